@@ -155,6 +155,39 @@ async def test_the_other_side_may_always_go_on(wire: Wire) -> None:
     assert len(caller.found[0]) == 3 * WINDOW_BYTES
 
 
+@given(
+    st.lists(st.tuples(st.integers(0, 1), st.integers(0, 30), st.none() | st.integers(0, 9)), max_size=12),
+    st.integers(1, 50),
+)
+def test_plain_and_padded_frames_of_two_calls_keep_their_order(frames: list[Any], read_bytes: int) -> None:
+    async def run() -> None:
+        wire = Wire()
+        calls = [begin(wire), begin(wire)]
+        messages = [[bytes(range(100)), b"", b"one"], [b"two", bytes(range(100, 200))]]
+        unsent = [b"".join(map(message, some)) for some in messages]
+        for number, _ in calls:
+            wire.answer(number, ends=False)
+        for call, size, padding in [*frames, (0, 999, None), (1, 999, None)]:
+            wire.server.send_data(calls[call][0], unsent[call][:size], pad_length=padding)
+            unsent[call] = unsent[call][size:]
+        for number, _ in calls:
+            wire.server.send_headers(number, [FINE], end_stream=True)
+        wire.give([read_bytes] * (600 // read_bytes))
+        assert [(caller.found, caller.ended) for _, caller in calls] == [(some, [None]) for some in messages]
+
+    asyncio.run(run())
+
+
+async def test_answers_to_cancelled_calls_do_not_use_up_the_connection(wire: Wire) -> None:
+    for _ in range(30):
+        number, _ = begin(wire)
+        wire.answer(number, bytes(WINDOW_BYTES // 10), ends=False)
+        late = wire.server.data_to_send()
+        wire.connection.cancel(number)
+        wire.connection.data_received(late)
+    assert WINDOW_BYTES // 2 < wire.server.outbound_flow_control_window <= WINDOW_BYTES + 65_535
+
+
 async def test_an_error_has_its_name_and_its_text(wire: Wire) -> None:
     number, caller = begin(wire)
     failed = [(b":status", b"200"), (b"grpc-status", b"14"), (b"grpc-message", b"etcdserver: no%20leader")]

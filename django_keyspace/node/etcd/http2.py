@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final, Protocol, cast
 from urllib.parse import unquote
@@ -27,6 +27,7 @@ from h2.events import (
 from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 
+from django_keyspace.node.etcd.data_frames import OTHER_FRAMES, FrameSplitter, Window
 from django_keyspace.node.etcd.failures import CallFailed
 
 Header = tuple[bytes, bytes]
@@ -67,43 +68,38 @@ class Caller(Protocol):
 class _Stream:
     """A call that is under way."""
 
-    def __init__(self, caller: Caller, request: bytes, is_last: bool) -> None:
+    def __init__(self, number: int, caller: Caller, request: bytes, is_last: bool) -> None:
         self.caller = caller
         self.is_last = is_last
         self.unsent = memoryview(b"\0" + len(request).to_bytes(_PREFIX_BYTES - 1, "big") + request)
         self.headers: dict[bytes, bytes] = {}
-        self.prefix = b""
-        self.message: bytearray | None = None
-        self.filled_bytes = 0
+        self.window = Window(number)
+        self._pieces: list[memoryview] = []
+        self._is_prefix, self._missing_bytes = True, _PREFIX_BYTES
 
-    def take(self, data: memoryview) -> None:
-        """Put messages together. Raises :class:`CallFailed` for one that is compressed, which nobody has asked for."""
-        while data:
-            if self.message is None:
-                missing = _PREFIX_BYTES - len(self.prefix)
-                self.prefix += data[:missing]
-                data = data[missing:]
-                if len(self.prefix) < _PREFIX_BYTES:
-                    return
-                if self.prefix[0]:
-                    raise CallFailed("INTERNAL", "its answer is compressed")
-                size = int.from_bytes(self.prefix[1:], "big")
-                self.prefix = b""
-                if size > MESSAGE_BYTES_MAX:
-                    raise CallFailed("INTERNAL", "its answer is too large")
-                if size <= len(data):
-                    self.caller.take(bytes(data[:size]))
-                    data = data[size:]
-                    continue
-                self.message, self.filled_bytes = bytearray(size), 0
-            begin, size = self.filled_bytes, len(self.message)
-            part = data[: size - begin]
-            self.filled_bytes += len(part)
-            self.message[begin : self.filled_bytes] = part
-            data = data[len(part) :]
-            if self.filled_bytes == size:
-                message, self.message = self.message, None
-                self.caller.take(cast(bytes, message))  # it is not changed any more, and a copy would take its time
+    def take(self, pieces: Iterable[memoryview]) -> None:
+        """Put messages together. Raises :class:`CallFailed` for one that is too large, or compressed without being asked for."""
+        for piece in pieces:
+            while len(piece) >= self._missing_bytes:
+                whole = b"".join([*self._pieces, piece[: self._missing_bytes]])
+                piece, self._pieces = piece[self._missing_bytes :], []
+                if self._is_prefix:
+                    self._is_prefix, self._missing_bytes = False, _size_in(whole)
+                else:
+                    self._is_prefix, self._missing_bytes = True, _PREFIX_BYTES
+                    self.caller.take(whole)
+            if piece:
+                self._pieces.append(piece)
+                self._missing_bytes -= len(piece)
+
+
+def _size_in(prefix: bytes) -> int:
+    if prefix[0]:
+        raise CallFailed("INTERNAL", "its answer is compressed")
+    size = int.from_bytes(prefix[1:], "big")
+    if size > MESSAGE_BYTES_MAX:
+        raise CallFailed("INTERNAL", "its answer is too large")
+    return size
 
 
 class Connection(asyncio.Protocol):
@@ -127,6 +123,8 @@ class Connection(asyncio.Protocol):
         self.failure: CallFailed | None = None
         self._transport: asyncio.Transport | None = None
         self._http = H2Connection(H2Configuration(client_side=True, header_encoding=None))
+        self._splitter = FrameSplitter()
+        self._window = Window(0)
         self._streams: dict[int, _Stream] = {}
         self._read_at_s = self._prompt_until_s = 0.0
         self._resuming: asyncio.TimerHandle | None = None
@@ -154,7 +152,7 @@ class Connection(asyncio.Protocol):
             self._http.send_headers(number, [method, (b":path", path.encode()), *rest, *headers])
         except ProtocolError as error:
             raise CallFailed("UNAVAILABLE", f"too many requests: {error}") from None
-        self._streams[number] = _Stream(caller, request, is_last)
+        self._streams[number] = _Stream(number, caller, request, is_last)
         self._send(number)
         self._flush()
         return number
@@ -219,8 +217,12 @@ class Connection(asyncio.Protocol):
         try:
             if not self.ready.done() and data.startswith(b"HTTP/1"):  # h2 would wait for the end of a long frame
                 raise ProtocolError("the answer is one of HTTP/1")
-            for event in self._http.receive_data(data):
-                self._take(event)
+            for number, pieces in self._splitter.split(data):
+                if number != OTHER_FRAMES:
+                    self._take_data(number, pieces)
+                    continue
+                for event in self._http.receive_data(b"".join(pieces)):
+                    self._take(event)
         except CallFailed as failed:
             self.close(failed)
         except ProtocolError as error:
@@ -230,6 +232,16 @@ class Connection(asyncio.Protocol):
             self._flush()
             if len(data) < READ_BYTES:
                 self._gather()
+
+    def _take_data(self, number: int, pieces: list[memoryview]) -> None:
+        """Take data that has gone past h2. That of a call which was cancelled still counts for the connection."""
+        size_bytes = sum(map(len, pieces))
+        frames = self._window.refill(size_bytes)
+        if (stream := self._streams.get(number)) is not None:
+            frames += stream.window.refill(size_bytes)
+            stream.take(pieces)
+        if frames and self._transport is not None:
+            self._transport.write(frames)
 
     def _gather(self) -> None:
         """Let what streams in come together in the system's buffer, unless somebody waits."""
@@ -272,7 +284,7 @@ class Connection(asyncio.Protocol):
         if isinstance(event, DataReceived):
             self._http.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
             if (stream := self._streams.get(event.stream_id)) is not None:
-                stream.take(memoryview(event.data))
+                stream.take([memoryview(event.data)])
         elif isinstance(event, ResponseReceived | TrailersReceived):
             if (stream := self._streams.get(event.stream_id)) is not None:
                 stream.headers.update(event.headers)

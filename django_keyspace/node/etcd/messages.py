@@ -93,7 +93,10 @@ def _fields(data: memoryview) -> Iterator[tuple[int, int, memoryview]]:
     position, end = 0, len(data)
     try:
         while position < end:
-            tag, position = _read_varint(data, position)
+            tag = data[position]
+            position += 1
+            if tag > 0x7F:
+                tag, position = _read_varint(data, position - 1)
             kind = tag & 7
             if kind == _VARINT:
                 number, position = _read_varint(data, position)

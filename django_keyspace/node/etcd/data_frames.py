@@ -1,0 +1,67 @@
+"""Takes the plain DATA frames out of an HTTP/2 connection before h2 sees it.
+
+Etcd sends a log in frames of 16 kB, whatever size it is offered, and h2 copies each of them four times and leads it through two
+state machines. A DATA frame without flags changes no state but the flow-control windows, so it can go past h2, as long as those
+are refilled: see :class:`Window`. All other frames are left to h2.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from typing import Final
+
+OTHER_FRAMES: Final = 0
+"""In place of a stream's number: no DATA frame has this one."""
+REFILL_BYTES: Final = 1024 * 1024
+_HEADER: Final = struct.Struct(">BHHI")
+"""The length in two parts, type and flags together, and the stream (RFC 9113, 4.1)."""
+_PLAIN_DATA: Final = 0x0000
+_WINDOW_UPDATE: Final = 0x0800
+_STREAM_MASK: Final = 2**31 - 1
+_FRAME_BYTES_MAX: Final = 16_384
+"""Longer ones are not allowed, which h2 says."""
+
+
+class FrameSplitter:
+    """Follows the borders of the frames of one connection."""
+
+    def __init__(self) -> None:
+        self._begun_header = b""
+        self._stream = OTHER_FRAMES
+        self._left_bytes = 0
+
+    def split(self, data: bytes) -> Iterator[tuple[int, list[memoryview]]]:
+        """Yield what has come, in order: a stream with pieces of its data, or :data:`OTHER_FRAMES` with bytes for h2."""
+        view = memoryview(self._begun_header + data)
+        stream, at, size, header_bytes = self._stream, self._left_bytes, len(view), _HEADER.size
+        pieces = [view[:at]] if at else []
+        while at + header_bytes <= size:
+            high, low, kind, number = _HEADER.unpack_from(view, at)
+            length = high << 16 | low
+            number = number & _STREAM_MASK if kind == _PLAIN_DATA and length <= _FRAME_BYTES_MAX else OTHER_FRAMES
+            if number != stream and pieces:
+                yield stream, pieces
+                pieces = []
+            stream, end = number, at + header_bytes + length
+            pieces.append(view[at if number == OTHER_FRAMES else at + header_bytes : end])
+            at = end
+        self._begun_header, self._stream, self._left_bytes = bytes(view[at:]), stream, max(at - size, 0)
+        if pieces:
+            yield stream, pieces
+
+
+class Window:
+    """Counts the data of a stream, or with 0 of the connection, that h2 has not seen."""
+
+    def __init__(self, stream: int) -> None:
+        self._stream = stream
+        self._used_bytes = 0
+
+    def refill(self, size_bytes: int) -> bytes:
+        """Note that so much has come. Returns: the frame that allows as much again; empty while that is not worth one."""
+        self._used_bytes += size_bytes
+        if self._used_bytes < REFILL_BYTES:
+            return b""
+        increment, self._used_bytes = self._used_bytes.to_bytes(4, "big"), 0
+        return _HEADER.pack(0, len(increment), _WINDOW_UPDATE, self._stream) + increment
