@@ -22,6 +22,7 @@ from typing import Any
 from django_keyspace import __version__
 from django_keyspace.build_form import BUILD_FORM
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, StorageError
+from django_keyspace.node.allocator import keep_freed_memory
 from django_keyspace.node.cli import add_arguments, command_of, config_from, log_format_of
 from django_keyspace.node.cluster.node import ClusterNode, is_clustered
 from django_keyspace.node.commit_log import LocalLog
@@ -282,6 +283,7 @@ async def _serving(
     # What exists now stays: the collector need not look at it again.
     gc.collect()
     gc.freeze()
+    keep_freed_memory()
     _print_block(config, folder, address, folder.socket_path if unix else None, http_address, [*facts, *dialects])
     try:
         yield
