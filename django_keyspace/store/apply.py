@@ -89,14 +89,15 @@ def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, 
     if deadline_ms and deadline_ms <= context.log_time_ms:
         delete_many(context, database, [key for key, _ in pairs])
         return len(pairs)
-    read, replace, handle = context.txn.get, context.replace, context.databases[database]
+    replace, handle = context.replace, context.databases[database]
     latest = (deadline_ms >> BUCKET_SHIFT) + 1 if deadline_ms else 0
     values = dict(pairs)  # of a key that comes twice, the later value
-    records: list[bytes] = []
-    append, unpack, pack, checksum = records.append, flags_and_bucket, pack_header, crc32
-    new_kept = 0
+    unpack, pack, checksum = flags_and_bucket, pack_header, crc32
+    cursor = context.txn.cursor(handle)  # it writes where it has just read, without a second way down the tree
+    read, put = cursor.get, cursor.put
+    new_kept = payload_bytes = 0
     for key, (tag, flags, payload) in values.items():
-        stored = read(key, None, handle)
+        stored = read(key)
         # Most records change neither the deadline index nor, by themselves, the number of kept ones: no call for these.
         if stored is not None:
             old_flags, bucket = unpack(stored)
@@ -107,14 +108,13 @@ def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, 
         else:
             bucket = 0
             new_kept += not flags & _EVICTABLE
-        append(pack(tag, flags, checksum(payload), revision, deadline_ms, bucket) + payload)
+        put(key, pack(tag, flags, checksum(payload), revision, deadline_ms, bucket) + payload)
+        payload_bytes += len(payload)
+    cursor.close()
     context.changed = True
     if new_kept:
         context.count_kept(database, new_kept)
-    context.written_bytes += sum(map(len, records)) + sum(map(len, values))
-    cursor = context.txn.cursor(handle)
-    cursor.putmulti(zip(values, records, strict=True))
-    cursor.close()
+    context.written_bytes += payload_bytes + HEADER_BYTES * len(values) + sum(map(len, values))
     usage = context.store.usage
     if usage.scores is not None:
         for key in values:

@@ -44,8 +44,8 @@ CLUSTER_PREFIX: Final = "etcd."
 """The ids of clusters whose log is in etcd begin so. Those of bundled ones are hexadecimal digits."""
 GROUP_BYTES: Final = 900_000
 """Writes that are packed together fit into one request."""
-APPLY_HERE_BYTES: Final = 512 * 1024
-"""What a follower gathers is mostly smaller. Giving it to another thread would take longer than the loop has to wait for it."""
+APPLY_HERE_BYTES: Final = 1024 * 1024
+"""Such a group is applied on the loop's thread. Another one would have to take the GIL from the loop after each call of LMDB."""
 FRESHNESS_MS: Final = 200
 AGAIN_S: Final = 1.0
 HAND_OVER_TIMEOUT_S: Final = 5.0

@@ -39,7 +39,8 @@ class SnapshotMaker:
     def __init__(
         self, cluster: str, parts: NodeParts, made: Callable[[int], None], failed: Callable[[BaseException], None]
     ) -> None:
-        share = 1 + JITTER * parts.random.random()  # not all nodes at the same entry
+        luck = parts.random.random()
+        share = 1 + JITTER * luck  # not all nodes at the same entry
         self._entries_max = int(parts.settings.snapshot_entries * share)
         self._bytes_max = int(parts.settings.snapshot_bytes * share)
         self._cluster = cluster
@@ -51,7 +52,8 @@ class SnapshotMaker:
         self._space = StoreSpace(parts)
         self._is_making = self._is_measuring = False
         self.is_installing = False
-        self.applied_bytes = 0
+        # The first one comes early, so that nodes that were started together spread theirs over the whole interval.
+        self.applied_bytes = int(parts.settings.snapshot_bytes * (1 - luck))
 
     def look(self) -> None:
         """Make a snapshot, if it is time, and look at the disk."""

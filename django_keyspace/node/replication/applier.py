@@ -16,6 +16,8 @@ THREAD = "applier"
 RETRY_MS = 500
 LATER_MS = 5
 """How long entries wait at most that nobody waits for. Those of that time are applied in one transaction."""
+LARGE_BYTES = 256 * 1024
+"""Such an entry does not wait for others: it is worth a transaction, and still in the processor's cache."""
 GROUP_ENTRIES_MAX = 256
 GROUP_BYTES_MAX = 4 * 1024 * 1024
 
@@ -80,7 +82,7 @@ class Applier:
             at_once: False if there is something more urgent than these: they are applied soon, with what comes until then.
         """
         self._queue.extend(entries)
-        if at_once or len(self._queue) >= GROUP_ENTRIES_MAX:
+        if at_once or len(self._queue) >= GROUP_ENTRIES_MAX or entries[-1].size_bytes >= LARGE_BYTES:
             self.hurry()
         elif not self._is_later:
             self._is_later = True

@@ -118,7 +118,7 @@ def log_time_of(entry: Entry | None) -> int:
         return 0
     _require_known(entry)
     # The operations are left alone: a new leader asks, and decoding a large value would cost it the lead.
-    unpacker = msgpack.Unpacker()
+    unpacker = msgpack.Unpacker(read_size=_TIME_BYTES_MAX)
     unpacker.feed(entry.data[1 : 1 + _TIME_BYTES_MAX])
     try:
         unpacker.read_array_header()
