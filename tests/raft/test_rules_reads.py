@@ -34,6 +34,48 @@ def test_rule_19_a_read_waits_for_a_majority_after_it_came() -> None:
     assert bench.reads == {read: 1}
 
 
+def asked_for_a_read(bench: Bench) -> tuple[int, list[str]]:
+    return bench.raft.read_index(), sorted(message.to for message in bench.of(Heartbeat))
+
+
+def test_a_read_asks_only_the_voters_that_answered_first() -> None:
+    bench = Bench(voters=["n1", "n2", "n3", "n4", "n5"], learners=["n6"])
+    bench.lead_settled(["n2", "n3", "n4", "n5", "n6"])
+    bench.tick()
+    bench.beat("n6", "n5", "n5", "n3", "n2", "n4")
+    bench.work()
+    read, asked = asked_for_a_read(bench)
+    assert asked == ["n3", "n5"]
+    bench.beat(*asked)
+    bench.work()
+    assert bench.reads == {read: 1}
+
+
+def test_a_read_asks_everybody_while_too_few_have_answered() -> None:
+    bench = Bench(learners=["n4"])
+    bench.lead_settled(["n2", "n3", "n4"])
+    bench.tick()
+    bench.beat("n4")
+    bench.work()
+    assert asked_for_a_read(bench)[1] == ["n2", "n3", "n4"]
+
+
+def test_a_voter_that_fails_holds_a_read_up_for_one_heartbeat() -> None:
+    bench = Bench()
+    bench.lead_settled()
+    bench.tick()
+    bench.beat("n2", "n3")
+    bench.work()
+    read, asked = asked_for_a_read(bench)
+    assert (asked, bench.reads) == (["n2"], {})
+    bench.tick()
+    assert sorted(message.to for message in bench.of(Heartbeat)) == ["n2", "n3"]
+    bench.beat("n3")
+    bench.work()
+    assert bench.reads == {read: 1}
+    assert asked_for_a_read(bench)[1] == ["n3"]
+
+
 def test_rule_19_a_new_leader_first_commits_an_entry_of_its_term() -> None:
     bench = Bench(terms=[1, 1, 1], commit=1)
     bench.lead()

@@ -4,6 +4,9 @@ A read notes the commit index and waits until a majority has answered a heartbea
 nobody else can have led when it began. Rounds are numbered and never reused, so an answer that was under way during a pause
 confirms only what was asked before the pause (rule 20). All reads that come in while a round is under way share the next.
 
+A round that begins for reads goes only to as many voters as a majority takes: those that answered the last regular round first.
+If one of them fails, the next regular round, which goes to everybody, confirms the reads.
+
 A lease is the promise of a majority not to elect another leader for some time after a round was sent. It is counted in
 ticks, so the driver has to deliver the ticks that are due before it asks (see the contract).
 """
@@ -16,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from .errors import Overloaded
 from .messages import Heartbeat, HeartbeatResponse
 from .progress import Flow
-from .quorum import reached_by_majority
+from .quorum import majority, reached_by_majority
 
 if TYPE_CHECKING:
     from .state import State
@@ -48,7 +51,16 @@ class _Pending(NamedTuple):
 class Reads:
     """A leader's reads, from their arrival to their confirmation."""
 
-    __slots__ = ("confirmed_log_time_ms", "done", "pending", "refused", "starts", "waiting")
+    __slots__ = (
+        "confirmed_log_time_ms",
+        "done",
+        "pending",
+        "quickest",
+        "refused",
+        "regular_round",
+        "starts",
+        "waiting",
+    )
 
     def __init__(self) -> None:
         self.confirmed_log_time_ms = 0
@@ -60,6 +72,10 @@ class Reads:
         self.refused: list[int] = []
         self.starts: deque[tuple[int, int, int]] = deque()
         """(tick, first round that began in it, log time that it carried), oldest first."""
+        self.regular_round = 0
+        """The last round that went to everybody."""
+        self.quickest: list[str] = []
+        """Who has answered it, in that order."""
 
     @property
     def count(self) -> int:
@@ -73,6 +89,7 @@ class Reads:
         self.waiting = []
         self.pending.clear()
         self.starts.clear()
+        self.quickest = []
         self.confirmed_log_time_ms = 0
 
 
@@ -101,13 +118,23 @@ def read_index(state: State, by_lease: bool) -> int:
 def begin_due_round(state: State) -> None:
     """Begin a round for the reads that wait, unless one is under way that others wait for."""
     if state.reads.waiting and not state.reads.pending and state.has_committed_in_term:
-        begin_round(state)
+        begin_round(state, quickest_majority(state))
 
 
-def begin_round(state: State) -> None:
-    """Send a heartbeat to everybody; the reads that wait join this round."""
+def quickest_majority(state: State) -> list[str] | None:
+    """The peers whose answers are enough for a round; None while too few voters have answered the last regular one."""
+    voters = state.membership.voters
+    needed = majority(len(voters)) - (state.node in voters)
+    quickest = [peer for peer in state.reads.quickest if peer in voters]
+    return quickest[:needed] if len(quickest) >= needed else None
+
+
+def begin_round(state: State, only: list[str] | None = None) -> None:
+    """Send a heartbeat to everybody, or only to some; the reads that wait join this round."""
     reads = state.reads
     state.round += 1
+    if only is None:
+        reads.regular_round, reads.quickest = state.round, []
     if not reads.starts or reads.starts[-1][0] != state.ticks:
         reads.starts.append((state.ticks, state.round, state.log_time_ms))
         while reads.starts[0][0] < state.ticks - state.config.election_ticks:
@@ -119,7 +146,8 @@ def begin_round(state: State) -> None:
         )
         reads.waiting = []
     acknowledged = state.may_be_acknowledged
-    for peer, progress in state.peers.items():
+    for peer in state.peers if only is None else only:
+        progress = state.peers[peer]
         progress.sent_commit = commit = min(progress.match, state.log.commit)
         state.send(Heartbeat(peer, state.node, state.term, commit, state.round, state.log_time_ms, acknowledged))
     confirm_reads(state)
@@ -132,6 +160,8 @@ def on_heartbeat_response(state: State, message: HeartbeatResponse) -> None:
         return
     state.log_time_ms = max(state.log_time_ms, message.log_time_ms)
     progress.heard_tick = state.ticks
+    if progress.round < message.round == state.reads.regular_round:
+        state.reads.quickest.append(message.sender)
     if message.round <= state.round:
         progress.round = max(progress.round, message.round)
     progress.probing = False
@@ -181,8 +211,10 @@ def confirmed_log_time_ms(state: State) -> int:
     if not state.is_leader:
         return 0
     confirmed = confirmed_round(state)
-    heard = [log_time_ms for _, first_round, log_time_ms in state.reads.starts if first_round <= confirmed]
-    return max(state.reads.confirmed_log_time_ms, *heard[-1:], 0)
+    for _, first_round, log_time_ms in reversed(state.reads.starts):
+        if first_round <= confirmed:
+            return max(state.reads.confirmed_log_time_ms, log_time_ms)
+    return state.reads.confirmed_log_time_ms
 
 
 def quorum_contact_ticks(state: State) -> int:
