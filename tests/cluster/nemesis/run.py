@@ -82,7 +82,7 @@ def run(place: Place, seed: int, faults: Sequence[str], folder: Path, say: Say =
             FAULTS[name](scene)
             place.start()  # whoever was left behind
             for each in place.nodes:
-                scene.follows(each) if each != scene.leader() else None
+                scene.knows_leader(each)
             result.faults[name] += 1
     say(f"{monotonic() - began_s:6.1f} s  the clients have ended; now everything is checked")
     history = History.merge(History.read(file) for file in files)

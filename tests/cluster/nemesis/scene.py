@@ -172,12 +172,12 @@ class Scene:
         except KeyspaceError as error:
             raise Broken(f"{name} does not answer a dirty read: {error}") from error
 
-    def follows(self, name: str) -> None:
-        """Wait until a node knows that another one leads."""
+    def knows_leader(self, name: str) -> None:
+        """Wait until a node knows who leads. That may change meanwhile, also to this node."""
 
         def look() -> bool | None:
             status = self.place.status(name)
-            return (status is not None and status["leader"] not in (None, name)) or None
+            return (status is not None and status["leader"] == self.leader()) or None
 
         if await_found(look, TROUBLE_TIMEOUT_S) is None:
-            raise Broken(f"{name} does not follow anybody: {self.place.status(name)}")
+            raise Broken(f"{name} does not know who leads: {self.place.status(name)}")
