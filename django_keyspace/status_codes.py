@@ -53,13 +53,17 @@ def status_of_error(error: exceptions.KeyspaceError) -> Status:
     return next(status for cls, status in _BY_ERROR if isinstance(error, cls))
 
 
+_SUCCESS, _FAILED = Status.SUCCESS, Status.FAILED  # a member of an enum is slow to look up
+_SEQUENCES = (list, tuple)
+
+
 def status_of_answer(answer: object) -> Status:
     """The command status that stands for an operation's answer: whether there was something to answer with."""
     if answer is None or answer is False:
-        return Status.FAILED
-    if isinstance(answer, list | tuple) and len(answer) == 2 and answer[0] is False:
-        return Status.FAILED
-    return Status.SUCCESS
+        return _FAILED
+    if isinstance(answer, _SEQUENCES) and len(answer) == 2 and answer[0] is False:
+        return _FAILED
+    return _SUCCESS
 
 
 class Statuses(NamedTuple):

@@ -14,12 +14,10 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Any, cast
 
 from django_keyspace.client.errors import closed_before_hello, connection_broke, time_is_over
-from django_keyspace.client.session_protocol import Failure, Link
+from django_keyspace.client.session_protocol import Answer, Failure, Link
 from django_keyspace.client.sync_connection import HEAVY_FRAME_BYTES, patience_s, prepare_socket
 from django_keyspace.exceptions import KeyspaceError, NoConnection, Overloaded
 from django_keyspace.protocol.addresses import Endpoint
-
-Answer = tuple[int, str, Any] | Failure
 
 
 class LoopConnection(asyncio.Protocol):
@@ -49,7 +47,7 @@ class LoopConnection(asyncio.Protocol):
         self._replace = replace
         self._transport: asyncio.Transport | None = None
         self._greeted: asyncio.Future[None] = loop.create_future()
-        self._waiting: dict[int, tuple[asyncio.Future[Answer], float]] = {}
+        self._waiting: dict[int, tuple[asyncio.Future[Answer | Failure], float]] = {}
         self._output: list[bytes] = []
         self._sent_id = 0
         self._flush_scheduled = False
@@ -118,7 +116,7 @@ class LoopConnection(asyncio.Protocol):
 
     # Calls
 
-    def call(self, name: str, arguments: Sequence[Any], deadline_at_s: float) -> asyncio.Future[Answer]:
+    def call(self, name: str, arguments: Sequence[Any], deadline_at_s: float) -> asyncio.Future[Answer | Failure]:
         """Make a request.
 
         Arguments:
@@ -132,7 +130,7 @@ class LoopConnection(asyncio.Protocol):
         """
         link = self.link
         frame = link.request(name, arguments)
-        future: asyncio.Future[Answer] = self.loop.create_future()
+        future: asyncio.Future[Answer | Failure] = self.loop.create_future()
         self._waiting[link.last_id] = (future, deadline_at_s)
         self._output.append(frame)
         if not self._flush_scheduled:

@@ -17,8 +17,8 @@ from typing import Any, cast
 from django_keyspace.client.async_connection import LoopConnection, connected_socket
 from django_keyspace.client.deduplication import Request, Sessions
 from django_keyspace.client.errors import connection_broke, socket_errors, time_is_over
-from django_keyspace.client.retries import Answer, Ask, Pause, SingleNode, Steps
-from django_keyspace.client.session_protocol import Failure, Link, shape_result
+from django_keyspace.client.retries import Ask, Pause, SingleNode, Steps
+from django_keyspace.client.session_protocol import Answer, Failure, Link, shape_result
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import CHANGES
 from django_keyspace.protocol.addresses import Endpoint
@@ -102,8 +102,8 @@ class LoopConnections:
         answer: Answer | Failure | None = None
         try:
             if connection is not None:
-                parts = (name, arguments) if request is None else request.parts()
-                answer = await connection.call(*parts, deadline_at_s)
+                sent_name, sent = (name, arguments) if request is None else request.parts()
+                answer = await connection.call(sent_name, sent, deadline_at_s)
                 if type(answer) is tuple and answer[1] == OK:
                     return shape_result(name, arguments, answer[2])
             request = request or Request(self._sessions, name, arguments)

@@ -8,8 +8,8 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from django_keyspace.client.async_pool import LoopConnections, acarry_out
 from django_keyspace.client.deduplication import Request, Sessions
-from django_keyspace.client.retries import Answer, Ask, Route
-from django_keyspace.client.session_protocol import Failure
+from django_keyspace.client.retries import Ask, Route
+from django_keyspace.client.session_protocol import Answer, Failure
 from django_keyspace.client.sync_pool import BlockingPool, carry_out
 from django_keyspace.client.topology import Cluster
 from django_keyspace.operations import CHANGES

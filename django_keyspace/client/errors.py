@@ -12,6 +12,10 @@ from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.security import is_loopback, tls_failed
 
 
+class ClusterMet(KeyspaceError):
+    """The node at the only address of a location is one of a cluster's: calls go by another way. No caller sees it."""
+
+
 def unknown_outcome(name: str, where: object, error: object) -> UnknownOutcome:
     """Return the error of a write that was sent, and of which no node says what became of it."""
     return UnknownOutcome(

@@ -15,9 +15,10 @@ from typing import Any
 from django_keyspace.client.async_pool import LoopConnections
 from django_keyspace.client.cluster_calls import BlockingCluster, LoopCluster
 from django_keyspace.client.deduplication import Sessions, error_of_answer
+from django_keyspace.client.errors import ClusterMet
 from django_keyspace.client.request_splitting import TOO_LARGE, in_parts
 from django_keyspace.client.retries import attempt_s
-from django_keyspace.client.session_protocol import TIMEOUT_MS_DEFAULT, ClusterMet, Link, require_single
+from django_keyspace.client.session_protocol import TIMEOUT_MS_DEFAULT, Link, require_single
 from django_keyspace.client.sync_connection import BlockingConnection
 from django_keyspace.client.sync_pool import BlockingPool
 from django_keyspace.client.topology import Cluster

@@ -22,7 +22,7 @@ from django_keyspace.client.circuit_breaker import Breaker
 from django_keyspace.client.consistency import note_seen, seen_index
 from django_keyspace.client.deduplication import Request
 from django_keyspace.client.errors import unknown_outcome
-from django_keyspace.client.session_protocol import ATTEMPTS_MAX, Attempts, Failure, RetryLimits, shape_result
+from django_keyspace.client.session_protocol import ATTEMPTS_MAX, Answer, Attempts, Failure, RetryLimits, shape_result
 from django_keyspace.client.topology import Cluster
 from django_keyspace.exceptions import (
     DeadlineExceeded,
@@ -87,8 +87,6 @@ class Pause(NamedTuple):
 
 
 Intent = Ask | Pause
-Answer = tuple[Any, ...]
-"""Id, status, result, and perhaps an index: what a node sent."""
 Steps = Generator[Intent, tuple[Answer | Failure | None, float], Any]
 
 

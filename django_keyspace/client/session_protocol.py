@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from django_keyspace import __version__
+from django_keyspace.client.errors import ClusterMet, time_is_over, unknown_outcome
 from django_keyspace.client.errors import connection_broke as connection_broke
 from django_keyspace.client.errors import no_connection as no_connection
-from django_keyspace.client.errors import time_is_over, unknown_outcome
 from django_keyspace.client.process_name import process_name, site_name
 from django_keyspace.exceptions import (
     AuthenticationFailed,
@@ -55,11 +55,9 @@ _TLS_ALERT: Final = b"\x15\x03"
 """How the answer of a TLS server begins to somebody who speaks something else."""
 
 
+Answer = tuple[Any, ...]
+"""Id, status, result, and perhaps an index: what a node sent."""
 Meet = Callable[[Endpoint, NodeHello], None]
-
-
-class ClusterMet(KeyspaceError):
-    """The node at the only address of a location is one of a cluster's: calls go by another way. No caller sees it."""
 
 
 def require_single(endpoint: Endpoint, node: NodeHello) -> None:
@@ -146,7 +144,7 @@ class Link:
         self.last_id = request_id
         return frame
 
-    def receive(self, data: bytes) -> list[tuple[int, str, Any]]:
+    def receive(self, data: bytes) -> list[Answer]:
         """Understand what came.
 
         Arguments:
@@ -174,7 +172,7 @@ class Link:
                     answers.append(answer)
         return answers
 
-    def understand(self, message: Any) -> tuple[int, str, Any] | None:
+    def understand(self, message: Any) -> Answer | None:
         """The answer in a decoded message; None if it is the node's last word on this connection.
 
         Raises:

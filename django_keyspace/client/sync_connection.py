@@ -18,7 +18,7 @@ from time import monotonic
 from typing import Any, Final
 
 from django_keyspace.client.errors import closed_before_hello, connection_broke, socket_error, socket_errors
-from django_keyspace.client.session_protocol import Failure, Link
+from django_keyspace.client.session_protocol import Answer, Failure, Link
 from django_keyspace.exceptions import (
     KeyspaceError,
     LocalError,
@@ -144,7 +144,7 @@ class BlockingConnection:
             uses_tls = isinstance(self._socket, ssl.SSLSocket)
             raise closed_before_hello(self.link.endpoint, uses_tls=uses_tls) from error
 
-    def exchange(self, name: str, arguments: Sequence[Any], deadline_at_s: float) -> tuple[int, str, Any]:
+    def exchange(self, name: str, arguments: Sequence[Any], deadline_at_s: float) -> Answer:
         """Send a request and receive its answer.
 
         Arguments:
@@ -183,7 +183,7 @@ class BlockingConnection:
             return self._receive_rest(data, deadline_at_s)
         raise link.ended_by or connection_broke(link.endpoint, "the node closed it")
 
-    def exchange_within(self, name: str, arguments: Sequence[Any], deadline_at_s: float) -> tuple[int, str, Any]:
+    def exchange_within(self, name: str, arguments: Sequence[Any], deadline_at_s: float) -> Answer:
         """Like :meth:`exchange`, for a call that has used up a part of its time."""
         left_s = deadline_at_s - monotonic()
         if left_s >= self._patience_s:
@@ -213,7 +213,7 @@ class BlockingConnection:
                 raise self._forgotten() from None
             rest = rest[sent_bytes:]
 
-    def _receive_rest(self, data: bytes, deadline_at_s: float, *, may_be_silent: bool = True) -> tuple[int, str, Any]:
+    def _receive_rest(self, data: bytes, deadline_at_s: float, *, may_be_silent: bool = True) -> Answer:
         """Receive an answer that comes in pieces, or late.
 
         Arguments:

@@ -15,8 +15,8 @@ from time import monotonic, sleep
 from typing import Any, Final
 
 from django_keyspace.client.deduplication import Request, Sessions
-from django_keyspace.client.retries import Answer, Ask, Pause, SingleNode, Steps
-from django_keyspace.client.session_protocol import Failure, Link, shape_result
+from django_keyspace.client.retries import Ask, Pause, SingleNode, Steps
+from django_keyspace.client.session_protocol import Answer, Failure, Link, shape_result
 from django_keyspace.client.sync_connection import BlockingConnection as BlockingConnection
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import CHANGES
@@ -105,13 +105,13 @@ class BlockingPool:
         connection = self._take(is_change, now_s) if not self._breaker.failures else None
         # A read that is answered at the first attempt needs no object of its own.
         request = Request(self._sessions, name, arguments) if is_change or connection is None else None
-        answer: tuple[Any, str, Any] | None = None
+        answer: Answer | None = None
         failure: Failure | None = None
         try:
             if connection is not None:
                 try:
-                    parts = (name, arguments) if request is None else request.parts()
-                    answer = connection.exchange(*parts, deadline_at_s)
+                    sent_name, sent = (name, arguments) if request is None else request.parts()
+                    answer = connection.exchange(sent_name, sent, deadline_at_s)
                 except (KeyspaceError, OSError) as error:
                     failure = self._give_up(connection, error)
                 except BaseException:

@@ -10,7 +10,6 @@ changes data first, in a child transaction.
 
 from __future__ import annotations
 
-import contextlib
 import re
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -168,8 +167,10 @@ def _number_at(
     deadline_ms = context.kept_deadline(expire, database, key, live)
     read = _decimal if flags & _DECIMAL and tag in (Tag.TEXT, Tag.BYTES) else accepted.get(tag)
     if read is not None:
-        with contextlib.suppress(ValueError):
+        try:
             return read(payload_of(live)), flags, deadline_ms, stored
+        except ValueError:
+            pass
     wanted = "an integer" if len(accepted) == 1 else "a number"
     raise NotANumber(f"The value under the key is not {wanted}. Nothing was changed. Store a number there first.")
 

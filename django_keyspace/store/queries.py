@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.checksum import crc32
@@ -45,17 +46,15 @@ def get(txn: Any, store: Environment, now_ms: int, database: int, key: bytes) ->
 
 def get_many(txn: Any, store: Environment, now_ms: int, database: int, keys: Sequence[bytes]) -> list[bytes | None]:
     """The records under many keys, in their order."""
-    read, handle = txn.get, store.databases[database]
-    records = []
-    for key in keys:
-        record = read(key, None, handle)
+    records: list[bytes | None] = list(map(txn.get, keys, repeat(None), repeat(store.databases[database])))
+    found = 0
+    for at, record in enumerate(records):
         if record is not None:
-            (deadline_ms,) = deadline_of(record)
-            if deadline_ms and deadline_ms <= now_ms:
-                record = None
-        records.append(record)
+            if 0 < deadline_of(record)[0] <= now_ms:
+                records[at] = None
+            else:
+                found += 1
     usage = store.usage
-    found = len(records) - records.count(None)
     usage.hits += found
     usage.misses += len(records) - found
     if usage.scores is not None:

@@ -94,7 +94,7 @@ class WriteContext:
 
     def kept_deadline(self, expire: Any, database: int, key: bytes, live: bytes | None) -> int:
         """The deadline for what a ``keep`` operation writes over ``live``: the old one, unless the argument sets another."""
-        if isinstance(expire, list | tuple) and expire[0] == "set":
+        if isinstance(expire, (list, tuple)) and expire[0] == "set":
             return self.deadline(expire[1])
         if live is not None or expire == KEEP:
             return self.own_deadline(database, key, live)

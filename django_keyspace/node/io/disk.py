@@ -126,11 +126,15 @@ def _explained(what: str, path: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if error.errno in _FULL:
-            raise NoSpace(f"The disk has no room to {what} {path}. Make room there.") from error
-        raise DiskFailed(
-            f"The disk would not {what} {path}: {error.strerror or error}. Look at the system's log and at the disk."
-        ) from error
+        raise _explain(error, what, path) from error
+
+
+def _explain(error: OSError, what: str, path: str) -> NoSpace | DiskFailed:
+    if error.errno in _FULL:
+        return NoSpace(f"The disk has no room to {what} {path}. Make room there.")
+    return DiskFailed(
+        f"The disk would not {what} {path}: {error.strerror or error}. Look at the system's log and at the disk."
+    )
 
 
 class HostFile:
@@ -148,10 +152,12 @@ class HostFile:
 
     def write_at(self, offset: int, data: bytes) -> None:
         """See :meth:`DiskFile.write_at`."""
-        with _explained("write", self._path):
+        try:
             written = os.pwrite(self._descriptor, data, offset)
             while written < len(data):  # a signal, or the last bytes before the disk is full
                 written += os.pwrite(self._descriptor, data[written:], offset + written)
+        except OSError as error:  # each entry comes here: a context manager would take five calls
+            raise _explain(error, "write", self._path) from error
 
     def read_at(self, offset: int, size: int) -> bytes:
         """See :meth:`DiskFile.read_at`."""
@@ -166,8 +172,10 @@ class HostFile:
 
     def sync(self) -> None:
         """See :meth:`DiskFile.sync`."""
-        with _explained("sync", self._path):
+        try:
             _sync_data(self._descriptor)
+        except OSError as error:
+            raise _explain(error, "sync", self._path) from error
 
     def close(self) -> None:
         """See :meth:`DiskFile.close`."""

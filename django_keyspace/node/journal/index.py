@@ -81,10 +81,12 @@ class LogIndex:
         first = entries[0].index
         if first <= self.last:
             self._cut(first)
-        self._terms.extend([entry.term for entry in entries])
-        self._places.extend([segment << _OFFSET_BITS | offset for offset in offsets])
-        self._body_bytes.extend([len(entry.data) + ENTRY_HEAD.size for entry in entries])
-        self.changes += [entry.index for entry in entries if entry.kind == CHANGE]
+        for (index, term, kind, data), offset in zip(entries, offsets, strict=True):
+            self._terms.append(term)
+            self._places.append(segment << _OFFSET_BITS | offset)
+            self._body_bytes.append(len(data) + ENTRY_HEAD.size)
+            if kind == CHANGE:
+                self.changes.append(index)
 
     def forget(self, index: int, term: int) -> None:
         """Make (index, term) the base: entries up to there are forgotten."""

@@ -11,8 +11,7 @@ takes no further call: whether a failed write reached the disk can only be found
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final
 
@@ -387,13 +386,8 @@ class Journal:
         if state.commit < commit:
             require(False, f"The commit index falls from {commit} to {state.commit}.")
 
-    @contextmanager
-    def _stopping_if_disk_fails(self) -> Iterator[None]:
-        try:
-            yield
-        except DiskFailed as error:
-            self._stopped = f"The journal has failed ({error})"
-            raise
+    def _stop(self, error: DiskFailed) -> None:
+        self._stopped = f"The journal has failed ({error})"
 
     def _moved(self) -> None:
         self.moves += 1
@@ -404,11 +398,14 @@ class Journal:
         size_bytes = sum([record_size(len(body)) for _, body in records])
         if size_bytes > BATCH_BYTES_MAX:
             require(False, f"A batch of {size_bytes:,} bytes is too large for the journal.")
-        with self._stopping_if_disk_fails():
+        try:
             self._clear_garbage()
             self._make_room(size_bytes, may_use_reserve=may_use_reserve)
             encoded = encode(records, self._number, self._batch + 1, self._previous)
             self._write_durably(self._end, encoded.parts, size_bytes)
+        except DiskFailed as error:
+            self._stop(error)
+            raise
         begin = self._end
         self._end += size_bytes
         self._previous = encoded.previous
@@ -484,8 +481,11 @@ class Journal:
             forgotten.append(number)
         for number in forgotten:
             del self._begins[number], self._sizes[number]
-        with self._stopping_if_disk_fails():
+        try:
             self._segments.remove(forgotten)
+        except DiskFailed as error:
+            self._stop(error)
+            raise
 
 
 def _pack_snapshot(meta: SnapshotMeta) -> bytes:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
 from threading import Thread
 from time import monotonic
 from typing import Final, NamedTuple
@@ -94,12 +94,11 @@ class JournalWriter:
 
     def _gather(self, first: _Job) -> tuple[list[_Job], _Job | None, bool]:
         """Return what has come together. Returns: a group of batches, a job that has to wait for them, and whether to end."""
+        if self._jobs.empty():
+            return [first], None, False
         group, size_bytes = [first], _bytes_of(first)
-        while len(group) < GROUP_BATCHES_MAX and size_bytes < GROUP_BYTES_MAX:
-            try:
-                job = self._jobs.get_nowait()
-            except Empty:
-                break
+        while len(group) < GROUP_BATCHES_MAX and size_bytes < GROUP_BYTES_MAX and not self._jobs.empty():
+            job = self._jobs.get()
             if job is None:
                 return group, None, True
             if job.batch is None:

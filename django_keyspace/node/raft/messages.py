@@ -185,6 +185,9 @@ Message = (
 # --- Wire form --------------------------------------------------------------------------------------------------------
 
 
+_SEQUENCES: Final = (tuple, list)
+
+
 def _number(value: Any) -> int:
     if type(value) is not int or not 0 <= value <= NUMBER_MAX:
         raise BadMessage(f"{value!r:.40} is not a number between 0 and 2**63.")
@@ -204,13 +207,13 @@ def _flag(value: Any) -> bool:
 
 
 def _entries(value: Any) -> tuple[Entry, ...]:
-    if not isinstance(value, tuple | list):
+    if not isinstance(value, _SEQUENCES):
         raise BadMessage("Entries are a list.")
-    return tuple(entry_from_wire(item) for item in value)
+    return tuple(map(entry_from_wire, value))
 
 
 def _snapshot(value: Any) -> SnapshotMeta:
-    if not isinstance(value, tuple | list) or len(value) != 3:
+    if not isinstance(value, _SEQUENCES) or len(value) != 3:
         raise BadMessage("A snapshot's description has three parts.")
     return SnapshotMeta(_number(value[0]), _number(value[1]), membership_from_wire(value[2]))
 
@@ -221,7 +224,7 @@ def entry_from_wire(value: Any) -> Entry:
     Raises:
         BadMessage: it is not one, or of a kind that this version does not know.
     """
-    if not isinstance(value, tuple | list) or len(value) != 4:
+    if not isinstance(value, _SEQUENCES) or len(value) != 4:
         raise BadMessage("An entry has four parts.")
     index, term, kind, data = value
     if _number(kind) not in KINDS:
@@ -280,16 +283,11 @@ def from_wire(value: Any) -> Message:
     Raises:
         BadMessage: it is not a message of this version.
     """
-    if (
-        not isinstance(value, tuple | list)
-        or not value
-        or type(value[0]) is not int
-        or not 0 <= value[0] < len(_CLASSES)
-    ):
+    if not isinstance(value, _SEQUENCES) or not value or type(value[0]) is not int or not 0 <= value[0] < len(_CLASSES):
         raise BadMessage("This is not a message between nodes of this version.")
     cls = _CLASSES[value[0]]
     if _is_plain(value):
-        plain: Message = cls(*value[1:])
+        plain: Message = tuple.__new__(cls, value[1:])  # without the call of Python that counts the fields again
         return plain
     checks = _FIELDS[cls]
     if len(value) != len(checks) + 1:
