@@ -1,7 +1,7 @@
 """Floors: clients and servers in Python that do nothing but what a call cannot do without.
 
 They use what the package uses (py-lmdb, msgpack, uvloop, one journal for each member) and have no expiry, eviction, checks,
-limits, retries or elections. ``processor_time.py --floors`` measures them: no cache of this kind can take less.
+limits, retries or elections. ``processor_time.py`` measures them: no cache of this kind can take less.
 
 ``python -m benchmarks.floors FOLDER PORT [PORT...]`` serves on the first port; the others are those of its two followers.
 """

@@ -34,7 +34,7 @@ MEMORY = Path("/dev/shm")
 """Etcd's data lies there if it can: a slow disk would hold up the writes, and have the nodes choose other leaders."""
 SETTLE_S = 3.0
 NICENESS = 10
-"""Of the followers. Etcd and the leader would have hosts of their own, where no write waits for fifty processes to have a turn."""
+"""Of the followers. Etcd and the leader would have hosts of their own, where no write waits behind fifty processes."""
 READS_PER_WRITE = 10
 
 

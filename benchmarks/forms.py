@@ -7,13 +7,15 @@ on one processor, each turn in new processes, and the time that client and node 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import os
 import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -23,6 +25,7 @@ KEYS = 1_000
 BULK = 100
 VALUE = "x" * 100
 CALLS = {"get": 6_000, "set": 3_000, "incr": 3_000, "get_many (100)": 150, "set_many (100)": 150}
+CALLS |= {"100 tasks, 10 aget each": 20, "100 tasks, 10 aset each": 20}
 FORMS = ("pure Python", "compiled")
 
 
@@ -39,9 +42,25 @@ def works(cache: Any) -> dict[str, Callable[[int], Any]]:
     }
 
 
+def concurrent_works(cache: Any, runner: asyncio.Runner) -> dict[str, Callable[[int], Any]]:
+    """The same for many tasks of one event loop."""
+
+    async def task(call: Callable[[str], Awaitable[Any]], first: int) -> None:
+        for number in range(first, KEYS, BULK):
+            await call(f"key{number}")
+
+    async def tasks(call: Callable[[str], Awaitable[Any]]) -> None:
+        await asyncio.gather(*(task(call, first) for first in range(BULK)))
+
+    return {
+        "100 tasks, 10 aget each": lambda number: runner.run(tasks(cache.aget)),
+        "100 tasks, 10 aset each": lambda number: runner.run(tasks(lambda key: cache.aset(key, VALUE))),
+    }
+
+
 def used_ns(pid: int) -> int:
     """The processor time of all threads of a process so far."""
-    return sum(int(file.read_text().split()[0]) for file in Path(f"/proc/{pid}/task").glob("*/schedstat"))
+    return time.clock_gettime_ns(~pid << 3 | 2)  # what clock_getcpuclockid answers on Linux
 
 
 @contextmanager
@@ -64,14 +83,14 @@ def turn(place: str) -> tuple[str, dict[str, float]]:
 
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     figures: dict[str, float] = {}
-    with location(place) as (found, pids), tempfile.TemporaryDirectory() as folder:
+    with location(place) as (found, pids), tempfile.TemporaryDirectory() as folder, asyncio.Runner() as runner:
         settings = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": found}
         configure({"default": settings}, Path(folder, "database"))
         from django.core.cache import caches
 
         cache = caches["default"]
         cache.set_many({f"key{number}": VALUE for number in range(KEYS)} | {"count": 0})
-        for name, work in works(cache).items():
+        for name, work in (works(cache) | concurrent_works(cache, runner)).items():
             for number in range(CALLS[name] // 10):
                 work(number)
             before = sum(map(used_ns, pids))
@@ -92,12 +111,19 @@ def start_turn(path: list[str], place: str) -> tuple[str, dict[str, float]]:
     return form, figures
 
 
-def measure(wheel: Path, rounds: int) -> dict[tuple[str, str, str], list[float]]:
-    """All figures, by place, measure and form."""
-    figures: dict[tuple[str, str, str], list[float]] = {}
+@contextmanager
+def installed(wheel: Path) -> Iterator[str]:
+    """A folder with the package of a wheel."""
     with tempfile.TemporaryDirectory() as folder:
         install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", folder, str(wheel)]
         subprocess.run(install, check=True)
+        yield folder
+
+
+def measure(wheel: Path, rounds: int) -> dict[tuple[str, str, str], list[float]]:
+    """All figures, by place, measure and form."""
+    figures: dict[tuple[str, str, str], list[float]] = {}
+    with installed(wheel) as folder:
         paths = [[str(ROOT)], [folder, str(ROOT)]]
         for number in range(rounds):
             for place in ("folder", "node"):

@@ -19,21 +19,21 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+if __name__ == "__main__":  # a turn is told where its package lies
+    sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks import floors
-from benchmarks.forms import VALUE, used_ns, works
-from benchmarks.servers import Workspace, child_environment
+from benchmarks.forms import ROOT, VALUE, installed, used_ns, works
+from benchmarks.servers import Workspace
 
 KEYSPACE = "django_keyspace.backend.KeyspaceCache"
 LOCMEM = "django.core.cache.backends.locmem.LocMemCache"
 PYLIBMC = "django.core.cache.backends.memcached.PyLibMCCache"
 RECORDS = {"few": 10_000, "many": 1_000_000}
 CALLS = {"get": 40_000, "set": 20_000, "get_many (100)": 1_000, "set_many (100)": 1_000}
-"""Linux counts processor time in steps of some milliseconds."""
 CALLS_OF_CLUSTERS = 1_000
-PAIRS = (("folder", "locmem"), ("node", "memcached"), ("many", "few"), ("cluster", "etcd"))
-FLOORS = (("bare-folder", "locmem"), ("bare-node", "memcached"), ("bare-cluster", "etcd"))
+RIVALS = {"folder": "locmem", "node": "memcached", "many": "few", "cluster": "etcd"}
+FLOORS = {"folder": "bare-folder", "node": "bare-node", "cluster": "bare-cluster"}
 """The least that these can take, as ``floors.py`` has it."""
 CLUSTERS = ("cluster", "etcd", "bare-cluster")
 NAMES = {
@@ -45,9 +45,6 @@ NAMES = {
     "few": "one with 10,000",
     "cluster": "three nodes",
     "etcd": "three members of etcd",
-    "bare-folder": "py-lmdb and a lock",
-    "bare-node": "the least node",
-    "bare-cluster": "the least three nodes",
 }
 
 
@@ -153,43 +150,66 @@ def fill(stores: Path) -> None:
             caches[name].set_many({f"record{number}": VALUE for number in range(start, start + 10_000)})
 
 
-def start_turn(subject: str, stores: Path) -> dict[str, float]:
-    """Have a process of its own take a turn."""
+def start_turn(subject: str, stores: Path, package: str) -> dict[str, float]:
+    """Have a process of its own take a turn, with the package that lies in a folder."""
     code = (
         "import json, pathlib, sys; from benchmarks.processor_time import turn; "
         "print(json.dumps(turn(sys.argv[1], pathlib.Path(sys.argv[2]))))"
     )
     command = [sys.executable, "-P", "-c", code, subject, str(stores)]
-    done = subprocess.run(command, env=child_environment(), check=True, stdout=subprocess.PIPE, text=True)
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join([package, str(ROOT)])}
+    done = subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE, text=True)
     figures: dict[str, float] = json.loads(done.stdout.splitlines()[-1])
     return figures
+
+
+def compare(subject: str, rounds: int, stores: Path, compiled: str | None) -> Iterator[str]:
+    """Yield the rows of a subject. It takes turns with its rival, its compiled form and its floor."""
+    rival, source = RIVALS[subject], str(ROOT)
+    turns = {"rival": (rival, source), "source": (subject, source)}
+    if subject in FLOORS:
+        turns["floor"] = FLOORS[subject], source
+        if compiled is not None:
+            turns["compiled"] = subject, compiled
+    found: dict[str, list[dict[str, float]]] = {column: [] for column in turns}
+    for number in range(rounds):
+        for column, (name, package) in reversed(turns.items()) if number % 2 else turns.items():
+            found[column].append(start_turn(name, stores, package))
+
+    def time_us(column: str, call: str) -> str:
+        return f"{statistics.median(one[call] for one in found[column]):,.1f}"
+
+    def ratio(column: str, call: str) -> str:
+        if column not in found:
+            return ""
+        pairs = zip(found[column], found["rival"], strict=True)
+        return f"{statistics.median(one[call] / other[call] for one, other in pairs):.2f}"
+
+    for call in found["source"][0]:
+        cells = [f"{NAMES[subject]}: {call}", time_us("source", call), NAMES[rival], time_us("rival", call)]
+        cells += [ratio(column, call) for column in ("source", "compiled", "floor")]
+        yield f"| {' | '.join(cells)} |"
 
 
 def main(arguments: list[str] | None = None) -> int:
     """The command line."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0] if __doc__ else None)
     parser.add_argument("--rounds", type=int, default=7, help="turns of each subject (%(default)s)")
-    usual, every = (",".join(ours for ours, _ in pairs) for pairs in (PAIRS, PAIRS + FLOORS))
-    parser.add_argument("--only", default=usual, help=f"these comparisons, of {every} (%(default)s)")
+    parser.add_argument("--only", default=",".join(RIVALS), help="these comparisons (%(default)s)")
+    parser.add_argument("--wheel", type=Path, help="also measure a wheel built with HATCH_BUILD_HOOKS_ENABLE=1")
     options = parser.parse_args(arguments)
-    pairs = [pair for pair in PAIRS + FLOORS if pair[0] in options.only.split(",")]
-    if len(pairs) != len(options.only.split(",")):
-        parser.error(f"--only takes {every}")
-    print("| | µs | beside | µs | ratio |\n|---|---:|---|---:|---:|", flush=True)
-    with tempfile.TemporaryDirectory() as folder:
-        if ("many", "few") in pairs:
-            fill(Path(folder))
-        for pair in pairs:
-            found: dict[tuple[str, str], list[float]] = {}
-            for number in range(options.rounds):
-                for subject in pair if number % 2 else reversed(pair):
-                    for name, cost_us in start_turn(subject, Path(folder)).items():
-                        found.setdefault((subject, name), []).append(cost_us)
-            for name in dict.fromkeys(name for _, name in found):
-                ours, other = found[pair[0], name], found[pair[1], name]
-                ratio = statistics.median(one / two for one, two in zip(ours, other, strict=True))
-                times = f"{statistics.median(ours):.1f} | {NAMES[pair[1]]} | {statistics.median(other):.1f}"
-                print(f"| {NAMES[pair[0]]}: {name} | {times} | {ratio:.2f} |", flush=True)
+    subjects = options.only.split(",")
+    if not set(subjects) <= set(RIVALS):
+        parser.error(f"--only takes {','.join(RIVALS)}")
+    with ExitStack() as stack:
+        stores = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        compiled = stack.enter_context(installed(options.wheel)) if options.wheel else None
+        print("| | µs | Beside | µs | Ratio | Compiled | Floor |\n|---|---:|---|---:|---:|---:|---:|", flush=True)
+        for subject in subjects:
+            if subject in RECORDS:
+                fill(stores)
+            for row in compare(subject, options.rounds, stores, compiled):
+                print(row, flush=True)
     return 0
 
 

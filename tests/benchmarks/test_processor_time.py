@@ -21,7 +21,7 @@ def test_a_folder_beside_locmem() -> None:
     assert [row.split(" | ")[0] for row in rows] == [
         f"| a folder: {call}" for call in ("get", "set", "get_many (100)", "set_many (100)")
     ]
-    assert all(re.search(r"\| [\d.]+ \| LocMemCache \| [\d.]+ \| [\d.]+ \|$", row) for row in rows)
+    assert all(re.search(r"\| [\d.,]+ \| LocMemCache \| [\d.,]+ \| [\d.]+ \|  \| [\d.]+ \|$", row) for row in rows)
 
 
 def test_an_unknown_comparison_is_refused() -> None:
