@@ -52,7 +52,7 @@ def compile_modules(root: str, modules: list[str], work: Path) -> dict[str, Path
         Each file that was made, by its path in the wheel.
     """
     os.chdir(root)  # mypy finds a module's name by its path from here
-    options = ["--config-file=", "--ignore-missing-imports", f"--cache-dir={work / 'types'}"]
+    options = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent", f"--cache-dir={work / 'types'}"]
     extensions = mypycify(
         [*options, *modules],
         target_dir=str(work / "source"),

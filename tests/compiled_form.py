@@ -16,6 +16,8 @@ import pytest
 
 from django_keyspace.build_form import IS_COMPILED
 
+source_only = pytest.mark.skipif(IS_COMPILED, reason="compiled code takes no stand-ins for its classes and constants")
+"""For tests that replace something without ``monkeypatch``."""
 _set = pytest.MonkeyPatch.setattr
 
 

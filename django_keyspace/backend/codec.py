@@ -29,6 +29,8 @@ import msgpack
 from django.conf import settings
 from django.core.signals import setting_changed
 
+from django_keyspace.backend.codec_errors import CannotPickle
+from django_keyspace.backend.codec_errors import Unreadable as Unreadable
 from django_keyspace.checksum import crc32
 from django_keyspace.conf import COMPRESS_MIN_BYTES_DEFAULT, Config
 from django_keyspace.exceptions import CannotSerialize, DamagedStore
@@ -45,12 +47,16 @@ security_logger = logging.getLogger("django.security.django_keyspace")
 
 SIGNATURE_BYTES: Final = 16
 _SIGNED_FROM: Final = HEADER_BYTES + SIGNATURE_BYTES
-_COMPRESSED, _SIGNED, _EVICTABLE = int(Flag.COMPRESSED), int(Flag.SIGNED), int(Flag.EVICTABLE)
-_ENCLOSED = _COMPRESSED | _SIGNED
-_BYTES, _TEXT, _INTEGER, _FLOAT, _BOOLEAN = (
-    int(tag) for tag in (Tag.BYTES, Tag.TEXT, Tag.INTEGER, Tag.FLOAT, Tag.BOOLEAN)
-)
-_PICKLE = int(Tag.PICKLE)
+_COMPRESSED: Final = int(Flag.COMPRESSED)
+_SIGNED: Final = int(Flag.SIGNED)
+_EVICTABLE: Final = int(Flag.EVICTABLE)
+_ENCLOSED: Final = _COMPRESSED | _SIGNED
+_BYTES: Final = int(Tag.BYTES)
+_TEXT: Final = int(Tag.TEXT)
+_INTEGER: Final = int(Tag.INTEGER)
+_FLOAT: Final = int(Tag.FLOAT)
+_BOOLEAN: Final = int(Tag.BOOLEAN)
+_PICKLE: Final = int(Tag.PICKLE)
 _AUTO_SHARE_MAX: Final = 2 / 3
 """The compressor ``auto`` has to save at least a third."""
 _AUTO_FROM: Final = 512
@@ -64,14 +70,6 @@ _AUTO_GLANCE: Final = 64
 _AUTO_KINDS_MAX: Final = 48
 """So many different bytes among the first figure's number are compressed data: at random there are 57, and in text 30."""
 _WINDOW_BITS_MIN: Final = 12
-
-
-class CannotPickle(CannotSerialize, pickle.PickleError):
-    """Pickle does not take this value. (``PickleError``, as Django's other backends raise.)"""
-
-
-class Unreadable(Exception):
-    """A record that this alias cannot read. It stays inside the backend: callers see a miss."""
 
 
 def _dump_json(value: Any) -> bytes:
@@ -221,7 +219,7 @@ class Codec:
         """Encode several values as :meth:`encode` does. Fast path: many short texts need no call for each."""
         if set(map(type, values)) == {str}:
             short = min(self._compress_from - 1, self._limit_bytes)
-            if len(max(values, key=len)) <= short and "".join(values).isascii():
+            if max(map(len, values)) <= short and "".join(values).isascii():
                 flags = self.flags
                 return [(_TEXT, flags, value.encode()) for value in values]
         return [self.encode(value) for value in values]

@@ -54,7 +54,8 @@ LATER = (
 def make_release(folder: Path, changes: tuple[Change, ...]) -> Path:
     """Make a release in a folder. Returns: the folder, for ``PYTHONPATH``."""
     package = folder / "django_keyspace"
-    shutil.copytree(OURS / "django_keyspace", package)  # with what is compiled: that takes seconds on a busy machine
+    # With the bytecode, which takes seconds to make on a busy machine. Machine code would not notice the changes.
+    shutil.copytree(OURS / "django_keyspace", package, ignore=shutil.ignore_patterns("*.so"))
     for change in changes:
         file = package / change.file
         source = file.read_text(encoding="utf-8")

@@ -13,6 +13,7 @@ from django_keyspace.node.journal import Batch, Journal
 from django_keyspace.node.journal.records import SECTOR_BYTES, SegmentHead, encode, header_at
 from django_keyspace.node.raft.messages import SnapshotMeta
 from django_keyspace.node.raft.storage import HardState
+from tests.compiled_form import source_only
 from tests.journal.helpers import MEMBERS, append, compact, log_of, open_journal, segment_names, sim_disk
 from tests.sim.disk import SimDisk, sectors_of
 
@@ -197,6 +198,7 @@ def test_rule_10_a_node_that_lost_its_journal_does_not_begin_as_if_it_were_new()
     assert "it is not there" in refuses(disk)
 
 
+@source_only
 def test_rule_34_a_journal_of_a_newer_release_is_refused() -> None:
     """A record of another format or kind stops the start; it is not skipped."""
     from django_keyspace.node.journal import records
@@ -428,7 +430,6 @@ def test_rule_44_a_record_in_the_place_of_another_is_not_handed_out() -> None:
     overwrite(disk, FIRST, three, content[one : one + 160])
     with pytest.raises(DamagedJournal, match="another entry"):
         journal.entries(3, 3, 0)
-    journal = Journal.__new__(Journal)
     state = next(at for at in range(0, len(content), 32) if (header_at(content, at) or (0,) * 9)[3] == 2)
     disk = sim_disk()
     journal = open_journal(disk)

@@ -76,11 +76,7 @@ class Watch:
             if last < last_index and journal.term(last) <= last_term:
                 raise Violated(f"{node.id} had entry {last_index} of term {last_term}, and comes back with {last}")
         runtime, machine = node.runtime, node.machine
-        carry_out, apply, install = runtime._carry_out, machine.apply, machine.install
-
-        def watched_carry_out(ready: Any) -> None:
-            self.saw_ready(node, ready)
-            carry_out(ready)
+        apply, install = machine.apply, machine.install
 
         def watched_apply(entries: Sequence[LoggedCalls]) -> Any:
             results = apply(entries)
@@ -92,7 +88,7 @@ class Watch:
             self.world.counts["install"] += 1
             self.compare_digest(node, snapshot.place)
 
-        runtime._carry_out = watched_carry_out
+        runtime.on_ready = lambda ready: self.saw_ready(node, ready)
         machine.apply = watched_apply
         machine.install = watched_install
 

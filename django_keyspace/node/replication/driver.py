@@ -11,7 +11,7 @@ The way of a write is that of ``log_driver.py``: the core replicates an entry wh
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from django_keyspace.exceptions import KeyspaceError, NoConnection, NoSpace
@@ -51,11 +51,13 @@ class RaftDriver(LogDriver):
     Attributes:
         raft: the consensus core.
         reads: the reads: see :class:`~django_keyspace.node.commit_log.Reads`.
+        on_ready: shown what the core wants done, before it is carried out: for the simulator's checks.
     """
 
     def __init__(self, node: str, cluster: str, parts: Parts) -> None:
         super().__init__(node, cluster, parts)
         self.parts = parts
+        self.on_ready: Callable[[consensus.Ready], None] | None = None
         settings, scheduler, machine = parts.settings, parts.scheduler, parts.machine
         self._versions = MemberVersions(self, parts)
         directory = Directory(self, parts.clock, 2 * settings.election_timeout_ms)
@@ -306,6 +308,8 @@ class RaftDriver(LogDriver):
         self._tell_answered()
 
     def _carry_out(self, ready: consensus.Ready) -> None:
+        if self.on_ready is not None:
+            self.on_ready(ready)
         for message in ready.messages:
             if isinstance(message, SnapshotRequest):
                 self._keeper.send(message)

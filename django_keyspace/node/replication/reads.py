@@ -33,8 +33,6 @@ class NodeReads(LogReads):
         machine, clock, log_clock, scheduler, settings: parts of the node.
     """
 
-    _core: RaftDriver
-
     def __init__(
         self,
         core: RaftDriver,
@@ -45,12 +43,13 @@ class NodeReads(LogReads):
         settings: RuntimeSettings,
     ) -> None:
         super().__init__(core, machine, log_clock, scheduler, settings)
+        self._driver = core
         self._freshness = Freshness(clock)
 
     def _leased_view(self) -> StoreView | None:
         """The view of a read by lease, if the lease holds now and the store has all that is committed."""
-        self._core.pass_time()  # first: this process may have slept through the end of its lease
-        lease = self._core.raft.lease
+        self._driver.pass_time()  # first: this process may have slept through the end of its lease
+        lease = self._driver.raft.lease
         if lease is None or lease.index > self._machine.applied_index:
             return None
         if lease.log_time_ms > self._floor_ms:  # otherwise the clock would change nothing
@@ -58,12 +57,12 @@ class NodeReads(LogReads):
         return self._view(self._floor_ms, 0)
 
     def _refusal(self) -> KeyspaceError | None:
-        return None if self._core.raft.role is consensus.Role.LEADER else self._core.not_leader()
+        return None if self._driver.raft.role is consensus.Role.LEADER else self._driver.not_leader()
 
     @property
     def age_ms(self) -> int | None:
         """See :attr:`LogReads.age_ms`."""
-        raft = self._core.raft
+        raft = self._driver.raft
         if raft.role is consensus.Role.LEADER:
             return raft.quorum_contact_ticks * self._settings.tick_ms
         return self._freshness.age_ms(self._machine.applied_index)
@@ -77,7 +76,7 @@ class NodeReads(LogReads):
         """Have a majority confirm that this node leads, once for all reads that have come together."""
         if not self._gathering:
             return
-        raft = self._core.raft
+        raft = self._driver.raft
         gathering, self._gathering = self._gathering, {}
         for is_lease, batch in gathering.items():
             if not is_lease:
@@ -85,19 +84,19 @@ class NodeReads(LogReads):
             try:
                 self._waiting.ask(raft.read_index(lease=is_lease), batch)
             except consensus.Refused as error:
-                self._refuse(batch, self._core.public(error))
+                self._refuse(batch, self._driver.public(error))
 
     def take(self, ready: consensus.Ready) -> None:
         """Take what the core says about reads."""
         for read in ready.reads:
             self._waiting.confirmed(read.read_id, read.index)
         for read_id in ready.refused_reads:
-            self._waiting.refuse(read_id, self._core.not_leader())
+            self._waiting.refuse(read_id, self._driver.not_leader())
         self._waiting.applied(self._machine.applied_index)
 
     def _answer(self, batch: Batch) -> None:
         if batch.is_confirmed:
-            view = self._confirmed_view(batch.came_ms, self._core.raft.confirmed_log_time_ms)
+            view = self._confirmed_view(batch.came_ms, self._driver.raft.confirmed_log_time_ms)
         else:
             view = self._view(self._log_clock.now_ms(), self.age_ms)
         self._give(batch, view)

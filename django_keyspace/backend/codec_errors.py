@@ -1,0 +1,15 @@
+"""The errors of ``codec.py``, which is compiled: a compiled class cannot have bases such as these."""
+
+from __future__ import annotations
+
+from pickle import PickleError  # noqa: TID251
+
+from django_keyspace.exceptions import CannotSerialize
+
+
+class CannotPickle(CannotSerialize, PickleError):
+    """Pickle does not take this value. (``PickleError``, as Django's other backends raise.)"""
+
+
+class Unreadable(Exception):
+    """A record that this alias cannot read. It stays inside the backend: callers see a miss."""
