@@ -39,7 +39,7 @@ READS_PER_WRITE = 10
 
 
 class Load:
-    """Writes values at a steady rate, some together, and looks after each write how much the next few followers have.
+    """Writes values at a steady rate, some together, and looks before each write how much the next few followers have.
 
     Arguments:
         address: of the leader.
