@@ -10,7 +10,8 @@ from .table import TABLE, Mutation
 from .tool import complaint, complaint_of_test, find_test, first_seed
 
 SEEN_BY_SCHEDULES = ["always-truncate", "vote-for-anybody", "no-2015-correction", "read-without-quorum"]
-SEEDS = 60
+SEEDS = 1_000
+"""The search ends at the first one that notices. For ``read-without-quorum``, about one in a hundred does."""
 
 
 @pytest.mark.parametrize("mutation", TABLE, ids=lambda mutation: mutation.name)
