@@ -96,7 +96,7 @@ def why_no_leader(answers: Answers) -> list[str]:
         return ["No node answers.", *_silent(answers.answers)]
     known = answers.freshest or {}
     if known.get("log") == ETCD:
-        return [f"{status['node']}: {status['no_leader']}" for status in answers.statuses if status["no_leader"]]
+        return _why_none_by_etcd(answers)
     voters = [member for member in known["members"] if member["role"] == "voter"]
     if not voters:
         return ["The nodes that answer have joined a cluster and know none of its voters yet."]
@@ -117,6 +117,20 @@ def why_no_leader(answers: Answers) -> list[str]:
         return sentences
     statuses = [answer.facts for answer in present]
     return [*sentences, *_links(statuses, needed), *_electable(statuses, needed), _votes(statuses)]
+
+
+def _why_none_by_etcd(answers: Answers) -> list[str]:
+    """Return each reason that nodes give, once; without one, they name a leader that cannot write or does not answer."""
+    names: dict[str, list[str]] = {}
+    for status in answers.statuses:
+        if (
+            reason := status.get("etcd_trouble")
+            or status["no_leader"]
+            or (status.get("is_full") and "The disk is full.")
+        ):
+            names.setdefault(reason, []).append(status["node"])
+    reasons = [f"{', '.join(nodes)}: {reason}" for reason, nodes in names.items()]
+    return reasons or ["The node that the others name as their leader does not answer.", *_silent(answers.answers)]
 
 
 def _silent(answers: list[Answer]) -> list[str]:
@@ -218,6 +232,9 @@ def _about_members(answers: Answers) -> list[str]:
         )
     if leader is None:
         return found
+    found += [
+        f"{status['node']}: {status['etcd_trouble']}" for status in answers.statuses if status.get("etcd_trouble")
+    ]
     silent = {answer.member_id for answer in answers.answers if answer.status is None}
     for member in leader.facts["members"]:
         if member["id"] in silent:

@@ -55,8 +55,8 @@ def health_of_nodes(answers: Answers) -> Verdict:
     if leader.facts.get("log") == ETCD:
         nodes = counted(len(leader.facts["members"]), "node")
         sentence = f"{leader.name} leads, and etcd keeps the log; {nodes}; lag {_lag(answers):,}."
-        is_full = any(status.get("is_full") for status in answers.statuses)
-        return Verdict(Health.WARNING if is_full else Health.OK, " ".join([sentence, *warnings_of(answers)]))
+        has_trouble = any(status.get("is_full") or status.get("etcd_trouble") for status in answers.statuses)
+        return Verdict(Health.WARNING if has_trouble else Health.OK, " ".join([sentence, *warnings_of(answers)]))
     voters = [member for member in leader.facts["members"] if member["role"] == "voter"]
     full = {status["member_id"] for status in answers.statuses if status.get("is_full")}
     lost = [voter["name"] for voter in voters if not _takes_part(voter) or voter["id"] in full]

@@ -161,6 +161,10 @@ class FakeClient:
         self._is_closed = False
         self.is_cut = False
 
+    @property
+    def trouble(self) -> str:
+        return "simulated" if self.is_cut or self._etcd.faults.is_silent else ""
+
     def cut(self) -> None:
         """Nothing gets through to etcd, nor back."""
         self.is_cut = True

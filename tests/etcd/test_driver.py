@@ -137,7 +137,7 @@ def test_a_leader_that_was_stopped_acknowledges_nothing_afterwards(fleet: Fleet)
 def test_a_lease_that_is_lost_ends_the_lead(fleet: Fleet) -> None:
     leader = fleet.leader()
     term = leader.runtime.term
-    fleet.etcd.lose_lease(leader.runtime._leadership._lease)
+    fleet.etcd.lose_lease(leader.runtime.leadership._lease)
     fleet.until(lambda: leader.runtime.term != term)
     assert fleet.leader().write(incr()) == [1]
     fleet.settle()
@@ -326,7 +326,7 @@ def test_whatever_fails_counters_are_exact_and_stores_equal(make: Make, seed: in
                 fleet.run(chance.randint(10, 4_000))
                 node.resume()
             case 3 if node.leads:
-                fleet.etcd.lose_lease(node.runtime._leadership._lease)
+                fleet.etcd.lose_lease(node.runtime.leadership._lease)
             case 4:
                 fleet.etcd.compact()
             case 5:

@@ -47,6 +47,11 @@ class EtcdClient:
         self._under_way: dict[asyncio.Task[Any], Callable[[Any], None]] = {}
         self._is_closed = False
 
+    @property
+    def trouble(self) -> str:
+        """Why no member can be used; empty if one can."""
+        return self._members.trouble
+
     def transact(
         self,
         compares: Sequence[Compare],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from django_keyspace.node.etcd.failures import QUOTA_IS_FULL
 from django_keyspace.node.identity import name_of
 
 if TYPE_CHECKING:
@@ -15,7 +16,7 @@ NODE: Final = "node"
 
 def members(driver: EtcdDriver) -> dict[str, Any]:
     """The nodes that run, as the operation ``members`` answers it."""
-    leader = driver.directory.leader
+    leader = _leader(driver)
     nodes = [
         {"name": name, "address": facts.address, "role": NODE} for name, facts in sorted(driver.directory.nodes.items())
     ]
@@ -30,7 +31,7 @@ def describe(driver: EtcdDriver, last_index: int) -> dict[str, Any]:
         last_index: the last entry that it knows to be committed.
     """
     directory = driver.directory
-    leader = directory.leader
+    leader = _leader(driver)
     age_ms = driver.reads.age_ms
     return {
         "role": "leader" if driver.leads else "follower",
@@ -50,7 +51,8 @@ def describe(driver: EtcdDriver, last_index: int) -> dict[str, Any]:
         "heard_ms_ago": age_ms,
         "log_ms": driver.log_time_ms(),
         "pending_writes": driver.pending_calls,
-        "is_full": driver.is_full,
+        "is_full": "disk" in driver.lacks_room,
+        "etcd_trouble": _trouble(driver),
         "snapshots": [snapshot.place for snapshot in driver.parts.snapshots.kept],
         "handing_over_to": None,
         "election_timeout_ms": driver.settings.election_timeout_ms,
@@ -70,11 +72,31 @@ def describe(driver: EtcdDriver, last_index: int) -> dict[str, Any]:
             }
             for name, facts in sorted(directory.nodes.items())
         ],
-        "no_leader": None if leader else _why_no_leader(driver),
+        "no_leader": why_no_leader(driver),
     }
 
 
-def _why_no_leader(driver: EtcdDriver) -> str:
-    if not driver.directory.is_known:
-        return f"Node {driver.name} does not reach etcd. Look at etcd, and at the network."
-    return driver.waits_for or "No node has taken the lead yet. That takes a moment; look again."
+def why_no_leader(driver: EtcdDriver) -> str | None:
+    """Why the node knows of no leader; None if it knows one."""
+    if _leader(driver):
+        return None
+    return _trouble(driver) or driver.waits_for or "No node has taken the lead yet. That takes a moment; look again."
+
+
+def _leader(driver: EtcdDriver) -> str | None:
+    """The id of the leader. The directory may be out of date, or name this node for a lease that it holds no more."""
+    if driver.term:
+        return driver.node
+    directory = driver.directory
+    is_current = directory.is_known and not driver.etcd.trouble
+    return directory.leader if is_current and directory.leader != driver.node else None
+
+
+def _trouble(driver: EtcdDriver) -> str | None:
+    """What is wrong with etcd, as this node sees it."""
+    if driver.etcd.trouble or not driver.directory.is_known:
+        cause = driver.etcd.trouble.rstrip(".") or "no answer yet"
+        return f"The node does not reach etcd ({cause}). Look at etcd, and at the network."
+    if "quota" in driver.lacks_room or driver.leadership.is_quota_full or driver.registration.is_quota_full:
+        return QUOTA_IS_FULL
+    return None

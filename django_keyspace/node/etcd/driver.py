@@ -13,15 +13,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from django_keyspace.exceptions import (
-    ChangeRefused,
-    ConfigurationError,
-    DeadlineExceeded,
-    KeyspaceError,
-    NoConnection,
-    NoSpace,
-    NotLeader,
-)
+from django_keyspace.exceptions import ChangeRefused, DeadlineExceeded, KeyspaceError, NoConnection, NoSpace, NotLeader
 from django_keyspace.node.etcd.appending import Appender
 from django_keyspace.node.etcd.catching_up import Ask, CatchUp
 from django_keyspace.node.etcd.describing import describe, members
@@ -72,6 +64,8 @@ class EtcdDriver(LogDriver):
     Attributes:
         reads: the reads: see :class:`~django_keyspace.node.commit_log.Reads`.
         directory: the nodes.
+        registration, leadership: this node's own key, and its attempts to lead.
+        lacks_room: what is full, ``disk`` or ``quota``.
         seen_term: the term of the last entry that it knows.
         waits_for: why the node's store is behind and stays so; empty if it does not.
     """
@@ -89,12 +83,12 @@ class EtcdDriver(LogDriver):
         super().__init__(facts.id, cluster, parts)
         self.parts = parts
         self._facts = facts
-        self._etcd = etcd
+        self.etcd = etcd
         self._keys = keys
         clock, scheduler, machine = parts.clock, parts.scheduler, parts.machine
         self.directory = Directory(self, etcd, keys, scheduler)
-        self._registration = Registration(facts, etcd, keys, clock, scheduler, self._is_second)
-        self._leadership = Leadership(facts.id, etcd, keys, clock, scheduler, parts.random, self._won, self._lost)
+        self.registration = Registration(facts, etcd, keys, clock, scheduler, self.fail)
+        self.leadership = Leadership(facts.id, etcd, keys, clock, scheduler, parts.random, self._won, self._lost)
         self._follower = Follower(self, etcd, keys, scheduler)
         self._appender: Appender | None = None
         self._taking_over: Won | None = None
@@ -110,7 +104,7 @@ class EtcdDriver(LogDriver):
         self._queued_bytes = 0
         self._is_replayed = self._is_handing_over = False
         self._timer: Handle | None = None
-        self._lacks_room: set[str] = set()
+        self.lacks_room: set[str] = set()
         self.seen_term = 0
         self.waits_for = ""
 
@@ -136,10 +130,6 @@ class EtcdDriver(LogDriver):
         self.kill()
         self.parts.give_up(reason)
 
-    def _is_second(self, error: ConfigurationError) -> None:
-        """Another node has this one's name."""
-        self.fail(error)
-
     def stop(self, left: Callable[[], None] = lambda: None) -> None:
         """End it. Call after :meth:`stop_leading` and a drain. ``left`` is called once others can see it, if etcd answers."""
         if self.is_over:
@@ -147,7 +137,7 @@ class EtcdDriver(LogDriver):
             return
         error = NoConnection(f"Node {self.name} has stopped.")
         self.kill()
-        self._leadership.release(lambda _: self._registration.stop(left))
+        self.leadership.release(lambda _: self.registration.stop(left))
         self._refuse_writes(error)
         self.reads.refuse_all(error)
         self._tell_answered()
@@ -168,8 +158,8 @@ class EtcdDriver(LogDriver):
         self._timer = self._scheduler.call_later(
             self.settings.tick_ms * (1 if self._is_busy else SLOW_TICKS), self._tick
         )
-        self._registration.look()
-        self._leadership.look()
+        self.registration.look()
+        self.leadership.look()
         self._look_for_leader()
         self._pruner.look()
         self._versions.look()
@@ -184,7 +174,7 @@ class EtcdDriver(LogDriver):
     def _is_busy(self) -> bool:
         """Return whether there is more to look after than on a node that follows a leader."""
         leader = self.directory.leader
-        return bool(self._leadership.term) or leader in (None, self.node) or not self._registration.is_done
+        return bool(self.leadership.term) or leader in (None, self.node) or not self.registration.is_done
 
     def _tick_now(self) -> None:
         if self._timer is not None and not self.is_over:
@@ -197,21 +187,19 @@ class EtcdDriver(LogDriver):
         """Nobody leads: this node does, if it has the whole log and room for more."""
         directory = self.directory
         is_able = (
-            self._follower.is_live
-            and not self.is_full
-            and not self._keeper.is_installing
-            and self._registration.is_done
+            self._follower.is_live and not self.is_full and not self._keeper.is_installing and self.registration.is_done
         )
         if directory.leader == self.node:
-            self._leadership.end_former(directory.lead)  # of a process that was killed
+            self.leadership.end_former(directory.lead)  # of a process that was killed
         elif directory.is_known and directory.leader is None and is_able:
-            self._leadership.campaign()
+            self.leadership.campaign()
 
     @fail_stop
     def leader_changed(self) -> None:
         """See :class:`~django_keyspace.node.etcd.nodes.Listener`."""
-        if self._leadership.term and self.directory.leader not in (None, self.node):
-            self._leadership.release()
+        self.leadership.is_quota_full = False  # the next attempt finds out
+        if self.leadership.term and self.directory.leader not in (None, self.node):
+            self.leadership.release()
         self._tick_now()
         self._look_for_leader()
 
@@ -237,7 +225,7 @@ class EtcdDriver(LogDriver):
         self._log_clock.lead(max(won.published.log_ms, self._machine.log_ms, self._handed_ms))
         self._appender = Appender(
             self,
-            self._etcd,
+            self.etcd,
             self._keys,
             won.term,
             won.head,
@@ -268,7 +256,7 @@ class EtcdDriver(LogDriver):
     @fail_stop
     def overtaken(self) -> None:
         """See :class:`~django_keyspace.node.etcd.appending.Leader`."""
-        self._leadership.release()
+        self.leadership.release()
 
     def transfer(self, told: Told) -> None:
         """Hand over to another node, once what is under way is committed."""
@@ -285,7 +273,7 @@ class EtcdDriver(LogDriver):
         if self._appender is not appender:
             told(None)  # somebody else has taken it
         elif appender.is_idle and not self._proposals.entries:
-            self._leadership.release(told, STAND_BACK_MS)
+            self.leadership.release(told, STAND_BACK_MS)
         elif self._clock.monotonic_ms() > deadline_ms:
             self._is_handing_over = False
             told(DeadlineExceeded("What was under way did not end in time. The node leads on."))
@@ -419,7 +407,7 @@ class EtcdDriver(LogDriver):
             logger.error("The store of node %s has no room on the disk for what is committed. It waits.", self.node)
         self._note_room("disk", is_full=is_full)
         if is_full and len(self.directory.nodes) > 1:
-            self._leadership.release()
+            self.leadership.release()
 
     def quota_is_full(self, is_full: bool) -> None:
         """See :class:`~django_keyspace.node.etcd.appending.Leader`."""
@@ -427,10 +415,10 @@ class EtcdDriver(LogDriver):
 
     def _note_room(self, where: str, *, is_full: bool) -> None:
         if is_full:
-            self._lacks_room.add(where)
+            self.lacks_room.add(where)
         else:
-            self._lacks_room.discard(where)
-        self.is_full = bool(self._lacks_room)
+            self.lacks_room.discard(where)
+        self.is_full = bool(self.lacks_room)
 
     def has_room_again(self) -> None:
         """Whoever was told that there is no room is told when there is."""
@@ -440,14 +428,14 @@ class EtcdDriver(LogDriver):
     def say(self, **changes: Any) -> None:
         """Tell the others something new of this node: see :class:`~django_keyspace.node.etcd.keys.NodeFacts`."""
         self._facts = replace(self._facts, **changes)
-        self._registration.say(self._facts)
+        self.registration.say(self._facts)
         self._tick_now()
 
     @fail_stop
     def lacks(self, index: int) -> None:
         """See :class:`~django_keyspace.node.etcd.following.Reader`. Another node's store, or a shared snapshot, leads on."""
-        if self._leadership.term:
-            self._leadership.release()
+        if self.leadership.term:
+            self.leadership.release()
         self._is_replayed = False
         self._catch_up.begin(index)
 

@@ -8,6 +8,11 @@ from typing import Final, NamedTuple
 from django_keyspace.node.etcd.interfaces import EtcdCompacted, EtcdError, EtcdFull, EtcdLeaseLost
 from django_keyspace.quoting import printable
 
+QUOTA_IS_FULL: Final = (
+    "etcd's quota is used up: it takes no more writes. Delete keys that nobody needs, run 'etcdctl compact REVISION' and "
+    "'etcdctl defrag --cluster', and then 'etcdctl alarm disarm'. A higher --quota-backend-bytes makes more room."
+)
+
 
 class CallFailed(Exception):
     """A call to a member of etcd failed. Stays within this package's client.
@@ -44,12 +49,7 @@ class Failure(NamedTuple):
 
 
 _REFUSALS: Final[tuple[tuple[str, type[EtcdError], str], ...]] = (
-    (
-        "database space exceeded",
-        EtcdFull,
-        "etcd's quota is used up: it takes no more writes. Delete keys that nobody needs, run 'etcdctl compact REVISION' and "
-        "'etcdctl defrag --cluster', and then 'etcdctl alarm disarm'. A higher --quota-backend-bytes makes more room.",
-    ),
+    ("database space exceeded", EtcdFull, QUOTA_IS_FULL),
     (
         "request is too large",
         EtcdError,

@@ -126,6 +126,10 @@ class Watch(Protocol):
 class Etcd(Protocol):
     """A connection to a cluster of etcd, by whichever of its members answers."""
 
+    @property
+    def trouble(self) -> str:
+        """Why no member can be used; empty if one can. Watches do not tell of that: they wait."""
+
     def transact(
         self,
         compares: Sequence[Compare],

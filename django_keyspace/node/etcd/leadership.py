@@ -11,7 +11,17 @@ from functools import partial
 from random import Random
 from typing import Final, NamedTuple
 
-from django_keyspace.node.etcd.interfaces import Compare, Done, Etcd, EtcdError, EtcdLeaseLost, KeyValue, Put, Read
+from django_keyspace.node.etcd.interfaces import (
+    Compare,
+    Done,
+    Etcd,
+    EtcdError,
+    EtcdFull,
+    EtcdLeaseLost,
+    KeyValue,
+    Put,
+    Read,
+)
 from django_keyspace.node.etcd.keys import Keys, Place, Published, read_place, read_published
 from django_keyspace.node.io.clock import NodeClock
 from django_keyspace.node.io.interfaces import Scheduler
@@ -64,6 +74,7 @@ class Leadership:
 
     Attributes:
         term: the number of this time of leading; 0 if this node does not lead.
+        is_quota_full: whether etcd had no room for the last attempt.
     """
 
     def __init__(
@@ -87,7 +98,7 @@ class Leadership:
         self._lost = lost
         self._lease = 0
         self._ends_ms = self._renew_at_ms = self._try_at_ms = 0
-        self._is_trying = False
+        self._is_trying = self.is_quota_full = False
         self.term = 0
 
     # --- Beginning ----------------------------------------------------------------------------------------------------
@@ -105,6 +116,7 @@ class Leadership:
         self._etcd.grant(LEASE_S, self._granted)
 
     def _granted(self, lease: int | EtcdError) -> None:
+        self.is_quota_full = isinstance(lease, EtcdFull)
         if isinstance(lease, EtcdError):
             self._give_up(0)
         else:

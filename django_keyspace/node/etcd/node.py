@@ -19,6 +19,7 @@ from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.etcd.address import EtcdAddress
 from django_keyspace.node.etcd.catching_up import Ask
 from django_keyspace.node.etcd.connecting import connect
+from django_keyspace.node.etcd.describing import why_no_leader
 from django_keyspace.node.etcd.driver import EtcdDriver
 from django_keyspace.node.etcd.interfaces import Compare, Done, Etcd, EtcdError, EtcdUnknown, Put, Read
 from django_keyspace.node.etcd.keys import Keys, NodeFacts
@@ -220,7 +221,8 @@ class EtcdNode(ServedMember):
         """See :meth:`ServedMember.not_ready`."""
         if not self.runtime.can_read:
             return self.runtime.waits_for or "The log is being read."
-        return None if self.runtime.directory.leader else "The node knows of no leader."
+        reason = why_no_leader(self.runtime)
+        return f"The node knows of no leader. {reason}" if reason else None
 
     def facts(self) -> list[tuple[str, str]]:
         """For the block that a node prints when it is ready."""

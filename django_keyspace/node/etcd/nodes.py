@@ -12,6 +12,7 @@ from django_keyspace.node.etcd.interfaces import (
     Done,
     Etcd,
     EtcdError,
+    EtcdFull,
     EtcdLeaseLost,
     Events,
     KeyValue,
@@ -59,7 +60,7 @@ class Directory:
         versions: the newest version of entries that each reads, also of those that are away.
         leader: the id of the node that leads; None if none does.
         lead: the value of its key.
-        is_known: whether this node hears of changes. While it is cut off from etcd, it knows of no leader.
+        is_known: whether all this was read, and is watched. It stays as it is while etcd is out of reach.
     """
 
     def __init__(self, listener: Listener, etcd: Etcd, keys: Keys, scheduler: Scheduler) -> None:
@@ -150,6 +151,7 @@ class Registration:
 
     Attributes:
         is_done: whether others can see this node.
+        is_quota_full: whether etcd had no room for the last attempt.
     """
 
     def __init__(
@@ -171,7 +173,7 @@ class Registration:
         self._lease = self._renew_at_ms = 0
         self._began_ms = clock.monotonic_ms()
         self._is_busy = self._is_over = self._is_changed = False
-        self.is_done = False
+        self.is_done = self.is_quota_full = False
 
     def say(self, facts: NodeFacts) -> None:
         """Something has changed."""
@@ -201,6 +203,7 @@ class Registration:
             done()
 
     def _granted(self, lease: int | EtcdError) -> None:
+        self.is_quota_full = isinstance(lease, EtcdFull)
         if isinstance(lease, EtcdError):
             self._end(AGAIN_MS)
         else:
@@ -240,6 +243,7 @@ class Registration:
     def _written(self, answer: Done | EtcdError) -> None:
         if isinstance(answer, EtcdLeaseLost):
             self._lease = 0
+        self.is_quota_full = isinstance(answer, EtcdFull)
         self.is_done = not isinstance(answer, EtcdError) and answer.succeeded
         self._end(LEASE_S * 1_000 // RENEWALS if self.is_done and not self._is_changed else AGAIN_MS)
 
