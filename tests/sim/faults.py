@@ -230,7 +230,15 @@ class Spirit:
         return self._fail("eio_sync")
 
     def eio_read(self) -> bool:
-        return self._fail("eio_read")
+        """A node that runs seldom reads, so half of these errors meet one that starts."""
+        if self.random.random() < 0.5:
+            return self._fail("eio_read")
+        node = self.some()
+        if node is None:
+            return False
+        self._end(node, "kill")
+        node.disk.fail("eio_read", self.random.randrange(8))
+        return True
 
     def _fail(self, kind: str) -> bool:
         node = self.leader() if self.random.random() < 0.3 else self.some()

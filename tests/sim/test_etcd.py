@@ -11,8 +11,8 @@ from tests.sim.test_sim import complain
 
 CHUNK = 10
 CHUNKS = 4
-RICH_SEEDS = range(1000, 1200)
-"""Seeds of the full mix. Some sixty of them have every kind of fault."""
+RICH_SEEDS = range(1000, 1600)
+"""Seeds of the full mix. They are run until every kind of fault has happened."""
 
 
 @pytest.mark.slow

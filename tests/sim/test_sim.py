@@ -17,8 +17,8 @@ from tests.sim.world import Life, Violated, World
 CHUNK = 6
 CHUNKS = 6
 """So many times so many seeds, of all profiles."""
-RICH_SEEDS = range(1000, 1160)
-"""Seeds of the full mix. About thirty of them have every kind of fault; a change of the package may make it a few more."""
+RICH_SEEDS = range(1000, 1600)
+"""Seeds of the full mix. They are run until every kind of fault has happened; the rarest come in one of some fifty."""
 
 
 def complain(outcome: Outcome) -> None:
