@@ -158,6 +158,20 @@ def test_nobody_leads_while_etcd_is_silent(fleet: Fleet) -> None:
     fleet.settle()
 
 
+def test_a_node_that_starts_shows_nothing_until_it_has_read_the_log(fleet: Fleet) -> None:
+    """Its store may be behind what it showed before."""
+    fleet.leader().write(incr())
+    fleet.settle()
+    node = fleet.followers()[0]
+    node.end(power_cut=True)
+    fleet.etcd.silence()
+    node.start()
+    assert isinstance(node.view("dirty"), TooStale)
+    fleet.etcd.speak()
+    fleet.settle()
+    assert node.get(b"n", "dirty") == b"1"
+
+
 def test_leadership_is_handed_over(fleet: Fleet) -> None:
     leader, told = fleet.leader(), []
     leader.runtime.administer(("transfer_leadership", None), told.append)

@@ -83,6 +83,7 @@ def run(place: Place, seed: int, faults: Sequence[str], folder: Path, say: Say =
             place.start()  # whoever was left behind
             for each in place.nodes:
                 scene.knows_leader(each)
+                scene.catches_up(each)
             result.faults[name] += 1
     say(f"{monotonic() - began_s:6.1f} s  the clients have ended; now everything is checked")
     history = History.merge(History.read(file) for file in files)

@@ -172,6 +172,18 @@ class Scene:
         except KeyspaceError as error:
             raise Broken(f"{name} does not answer a dirty read: {error}") from error
 
+    def catches_up(self, name: str) -> None:
+        """Wait until a node shows its copy. One that has just started does not."""
+
+        def look() -> bool | None:
+            with contextlib.suppress(Broken):
+                self.reads_here(name)
+                return True
+            return None
+
+        if await_found(look, TROUBLE_TIMEOUT_S) is None:
+            raise Broken(f"{name} does not catch up: {self.place.status(name)}")
+
     def knows_leader(self, name: str) -> None:
         """Wait until a node knows who leads. That may change meanwhile, also to this node."""
 
