@@ -96,7 +96,7 @@ def why_no_leader(answers: Answers) -> list[str]:
         return ["No node answers.", *_silent(answers.answers)]
     known = answers.freshest or {}
     if known.get("log") == ETCD:
-        return _why_none_by_etcd(answers)
+        return _why_no_leader_with_etcd(answers)
     voters = [member for member in known["members"] if member["role"] == "voter"]
     if not voters:
         return ["The nodes that answer have joined a cluster and know none of its voters yet."]
@@ -119,15 +119,13 @@ def why_no_leader(answers: Answers) -> list[str]:
     return [*sentences, *_links(statuses, needed), *_electable(statuses, needed), _votes(statuses)]
 
 
-def _why_none_by_etcd(answers: Answers) -> list[str]:
-    """Return each reason that nodes give, once; without one, they name a leader that cannot write or does not answer."""
+def _why_no_leader_with_etcd(answers: Answers) -> list[str]:
+    """Return each reason once, with the nodes that give it. If none gives one, their leader does not answer."""
     names: dict[str, list[str]] = {}
     for status in answers.statuses:
-        if (
-            reason := status.get("etcd_trouble")
-            or status["no_leader"]
-            or (status.get("is_full") and "The disk is full.")
-        ):
+        full_disk = "The disk is full." if status["is_full"] else None
+        reason = status.get("etcd_trouble") or status["no_leader"] or full_disk
+        if reason:
             names.setdefault(reason, []).append(status["node"])
     reasons = [f"{', '.join(nodes)}: {reason}" for reason, nodes in names.items()]
     return reasons or ["The node that the others name as their leader does not answer.", *_silent(answers.answers)]

@@ -87,14 +87,17 @@ def _leader(driver: EtcdDriver) -> str | None:
     """The id of the leader. The directory may be out of date, or name this node for a lease that it holds no more."""
     if driver.term:
         return driver.node
-    directory = driver.directory
-    is_current = directory.is_known and not driver.etcd.trouble
-    return directory.leader if is_current and directory.leader != driver.node else None
+    leader = driver.directory.leader
+    return leader if _reaches_etcd(driver) and leader != driver.node else None
+
+
+def _reaches_etcd(driver: EtcdDriver) -> bool:
+    return driver.directory.is_known and not driver.etcd.trouble
 
 
 def _trouble(driver: EtcdDriver) -> str | None:
     """What is wrong with etcd, as this node sees it."""
-    if driver.etcd.trouble or not driver.directory.is_known:
+    if not _reaches_etcd(driver):
         cause = driver.etcd.trouble.rstrip(".") or "no answer yet"
         return f"The node does not reach etcd ({cause}). Look at etcd, and at the network."
     if "quota" in driver.lacks_room or driver.leadership.is_quota_full or driver.registration.is_quota_full:
