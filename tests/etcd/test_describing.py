@@ -5,8 +5,6 @@ from __future__ import annotations
 import io
 from collections.abc import Iterator
 from pathlib import Path
-from urllib.error import HTTPError
-from urllib.request import urlopen
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -18,6 +16,7 @@ from django_keyspace.testing.cluster import RunningCluster, await_found, running
 from tests.etcd.fleet import Fleet
 from tests.etcd.servers import RealEtcd, needs_etcd
 from tests.management.fakes import answers_of, member, status
+from tests.node.test_http import fetch
 
 
 @pytest.fixture
@@ -79,17 +78,8 @@ def cluster(tmp_path: Path, etcd: RealEtcd) -> Iterator[RunningCluster]:
         yield running
 
 
-def page(node: RunningNode, path: str) -> tuple[int, str]:
-    try:
-        answer = urlopen(f"{node.facts['http'].removesuffix('/status')}{path}", timeout=30)
-    except HTTPError as error:
-        answer = error
-    with answer:
-        return answer.status, answer.read().decode()
-
-
 def await_readiness(node: RunningNode, code: int) -> None:
-    assert await_found(lambda: page(node, "/readyz")[0] == code or None), page(node, "/readyz")
+    assert await_found(lambda: fetch(node, "/readyz")[0] == code or None), fetch(node, "/readyz")
 
 
 def status_of(cluster: RunningCluster) -> tuple[str, str]:
@@ -108,9 +98,9 @@ def test_nodes_are_not_ready_while_etcd_is_away(cluster: RunningCluster, etcd: R
     for go, come in ((etcd.kill, etcd.start), (etcd.pause, etcd.resume)):
         go(0)
         for node in cluster.nodes.values():
-            assert await_found(lambda node=node: "does not reach etcd" in page(node, "/readyz")[1] or None)
-            assert (page(node, "/readyz")[0], page(node, "/healthz")[0]) == (503, 200)
-            assert "cluster_has_leader 0" in page(node, "/metrics")[1]
+            assert await_found(lambda node=node: "does not reach etcd" in fetch(node, "/readyz")[2] or None)
+            assert (fetch(node, "/readyz")[0], fetch(node, "/healthz")[0]) == (503, 200)
+            assert "cluster_has_leader 0" in fetch(node, "/metrics")[2]
         assert f"127.0.0.1:{etcd.ports[0]}" in status_of(cluster)[1]
         come(0)
         for node in cluster.nodes.values():
@@ -124,6 +114,10 @@ def test_a_full_quota_is_not_called_a_full_disk(cluster: RunningCluster, etcd: R
         etcd.control("put", "filler", given="x" * 1_100_000)
     assert await_found(lambda: "alarm disarm" in status_of(cluster)[1] or None), status_of(cluster)
     assert "disk is full" not in "".join(status_of(cluster))
+    out = io.StringIO()
+    with pytest.raises(SystemExit) as ended:
+        call_command("keyspace_status", "--check", "--location", cluster.location, stdout=out)
+    assert ended.value.code == 2 and "quota is used up" in out.getvalue()
 
 
 # --- What the commands make of it -------------------------------------------------------------------------------------

@@ -230,7 +230,7 @@ class Spirit:
         return self._fail("eio_sync")
 
     def eio_read(self) -> bool:
-        """A node that runs seldom reads, so half of these errors meet one that starts."""
+        """Nodes read mostly when they start, so half of these errors come with a restart."""
         if self.random.random() < 0.5:
             return self._fail("eio_read")
         node = self.some()

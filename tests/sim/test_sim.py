@@ -18,7 +18,7 @@ CHUNK = 6
 CHUNKS = 6
 """So many times so many seeds, of all profiles."""
 RICH_SEEDS = range(1000, 1600)
-"""Seeds of the full mix. They are run until every kind of fault has happened; the rarest come in one of some fifty."""
+"""Seeds of the full mix. They are run until every kind of fault has happened."""
 
 
 def complain(outcome: Outcome) -> None:
