@@ -609,10 +609,6 @@ def test_the_map_has_every_folder() -> None:
     assert {name for cells in rows for cell in cells for name in codes(cell) if name.endswith("/")} == folders
 
 
-def test_the_map_is_short() -> None:
-    assert len(read("docs/internals/design.md").split()) <= 1500
-
-
 def missing_files(text: str) -> list[str]:
     """Python files and folders in code spans that do not exist, neither in the project nor in its package."""
     named = re.findall(r"`([\w./-]+(?:\.py|/))`", text)

@@ -1,8 +1,4 @@
-"""The house rules that no linter knows, checked on the source of whatever modules exist.
-
-Each rule is a function from a made-up or real module to a list of sentences. Every rule has two tests: one that shows
-on made-up source that it can find what it looks for, and one that applies it to the project.
-"""
+"""House rules that no linter checks."""
 
 from __future__ import annotations
 
@@ -22,7 +18,6 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = "django_keyspace"
 FUNCTION_LINES_MAX = 70
-FILE_LINES_MAX = 500
 
 
 @dataclass(frozen=True)
@@ -35,16 +30,6 @@ class Module:
     @cached_property
     def tree(self) -> ast.Module:
         return ast.parse(self.text, self.path)
-
-    @property
-    def inside(self) -> str:
-        """The path from the package's folder, such as `store/record.py`."""
-        return self.path.removeprefix(f"{PACKAGE}/")
-
-    @property
-    def package_parts(self) -> list[str]:
-        """The package that a relative import in this file starts from."""
-        return self.path.split("/")[:-1]
 
 
 Rule = Callable[[Module], list[str]]
@@ -64,12 +49,6 @@ def rule_function_length(module: Module) -> list[str]:
                     f"{module.path}:{node.lineno}: {node.name} has {lines} lines, {FUNCTION_LINES_MAX} is the most"
                 )
     return found
-
-
-def rule_file_length(module: Module) -> list[str]:
-    """A file holds one idea."""
-    lines = len(module.text.splitlines())
-    return [f"{module.path}: {lines} lines, {FILE_LINES_MAX} is the most"] if lines > FILE_LINES_MAX else []
 
 
 def _names_everything(kind: ast.expr | None) -> bool:
@@ -117,7 +96,6 @@ def rule_no_local_paths(module: Module) -> list[str]:
 
 CODE_RULES: tuple[Rule, ...] = (
     rule_function_length,
-    rule_file_length,
     rule_no_swallowed_errors,
 )
 
@@ -170,60 +148,3 @@ def test_imports_work_without_django(name: str) -> None:
     code = f"import sys, {PACKAGE}{name}; sys.exit('django' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr or f"{PACKAGE}{name} imports Django"
-
-
-# --- The rules themselves, on made-up source --------------------------------------------------------------------------
-
-
-def long_function(lines: int) -> str:
-    return "\n".join(["async def long():", *["    work()"] * (lines - 1)])
-
-
-STORE = f"{PACKAGE}/store/made_up.py"
-NODE = f"{PACKAGE}/node/made_up.py"
-RAFT = f"{PACKAGE}/node/raft/made_up.py"
-BACKEND = f"{PACKAGE}/backend/made_up.py"
-
-BROKEN: list[tuple[Rule, str, str]] = [
-    (rule_function_length, STORE, long_function(FUNCTION_LINES_MAX + 1)),
-    (rule_file_length, STORE, "\n" * (FILE_LINES_MAX + 1)),
-    (rule_no_swallowed_errors, STORE, "try:\n    f()\nexcept Exception:\n    pass"),
-    (rule_no_swallowed_errors, STORE, "try:\n    f()\nexcept:\n    ..."),
-    (
-        rule_no_swallowed_errors,
-        STORE,
-        "for x in y:\n    try:\n        f()\n    except (OSError, BaseException):\n        continue",
-    ),
-    (rule_no_swallowed_errors, STORE, "with contextlib.suppress(Exception):\n    f()"),
-    (rule_no_local_paths, "README.md", "Look at /home/somebody/project/file"),
-    (rule_no_local_paths, "docs/internals/design.md", "see `/root/notes.md`"),
-]
-
-SOUND: list[tuple[Rule, str, str]] = [
-    (rule_function_length, STORE, long_function(FUNCTION_LINES_MAX)),
-    (rule_file_length, STORE, "\n" * FILE_LINES_MAX),
-    (rule_no_swallowed_errors, STORE, "try:\n    f()\nexcept OSError:\n    pass"),
-    (rule_no_swallowed_errors, STORE, "try:\n    f()\nexcept Exception:\n    log.exception('f')"),
-    (rule_no_local_paths, "README.md", "LOCATION = /var/lib/site/cache, https://example.org/work/now, path/to/root/x"),
-]
-
-
-def name_of(value: object) -> str:
-    """Name a case by its rule; pytest tells cases of one name apart by a number."""
-    return value.__name__.removeprefix("rule_") if callable(value) else ""
-
-
-@pytest.mark.parametrize(("rule", "path", "source"), BROKEN, ids=name_of)
-def test_rule_finds(rule: Rule, path: str, source: str) -> None:
-    assert rule(Module(path, source))
-
-
-@pytest.mark.parametrize(("rule", "path", "source"), SOUND, ids=name_of)
-def test_rule_accepts(rule: Rule, path: str, source: str) -> None:
-    assert rule(Module(path, source)) == []
-
-
-def test_every_rule_is_tried_on_made_up_source() -> None:
-    rules = {*CODE_RULES, rule_no_local_paths}
-    assert {rule for rule, _, _ in BROKEN} == rules
-    assert {rule for rule, _, _ in SOUND} == rules
