@@ -13,8 +13,8 @@ from typing import Any, Final
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Info, Tags, Warning, register
 from django.core.exceptions import ImproperlyConfigured
-from django.utils.module_loading import import_string
 
+from django_keyspace.aliases import keyspace_aliases
 from django_keyspace.check_settings import check_entry, check_names
 from django_keyspace.conf import Config, make_config
 from django_keyspace.exceptions import ConfigurationError
@@ -31,25 +31,13 @@ _MODEL_PROBLEMS: Final = {"unordered": "keyspace.E103", "null-key": "keyspace.E1
 _SESSION_ENGINES: Final = frozenset({"django.contrib.sessions.backends.cache"})
 
 
-def our_aliases() -> Iterator[tuple[str, dict[str, Any]]]:
-    """The entries of ``CACHES`` whose backend is ours or derived from it."""
-    from django_keyspace.backend import KeyspaceCache
-
-    for alias, entry in settings.CACHES.items():
-        try:
-            backend = import_string(entry["BACKEND"])
-        except (ImportError, KeyError):
-            continue  # Django says so itself
-        if isinstance(backend, type) and issubclass(backend, KeyspaceCache):
-            yield alias, entry
-
-
 @register(Tags.caches)
 def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Check every alias of ours."""
     messages: list[CheckMessage] = []
     configs: dict[str, Config] = {}
-    for alias, entry in our_aliases():
+    for alias in keyspace_aliases():
+        entry: dict[str, Any] = settings.CACHES[alias]
         try:
             config = make_config(entry.get("LOCATION", ""), entry.get("OPTIONS") or {})
         except (ConfigurationError, ImproperlyConfigured, ImportError) as error:
@@ -189,7 +177,7 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     from django_keyspace.kv.registry import get_models
 
     labels = None if app_configs is None else {config.label for config in app_configs}
-    ours = dict(our_aliases())
+    ours = {alias: settings.CACHES[alias] for alias in keyspace_aliases()}
     messages: list[CheckMessage] = []
     places: dict[tuple[Any, ...], Any] = {}
     used: dict[str, Any] = {}

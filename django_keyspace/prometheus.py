@@ -16,9 +16,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from django.conf import settings
 from django.core.management.base import CommandError
 
+from django_keyspace.aliases import keyspace_aliases
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.management.targets import target_from
 from django_keyspace.node.server.metrics import store_families
@@ -51,7 +51,7 @@ class StoreCollector:
         """The families of metrics, each with the samples of all aliases."""
         up = self._core.GaugeMetricFamily("keyspace_store_up", "1 if the store can be read.", labels=["alias"])
         found: dict[str, Any] = {}
-        for alias in self._aliases if self._aliases is not None else _aliases():
+        for alias in self._aliases if self._aliases is not None else keyspace_aliases():
             try:
                 figures = target_from({"using": alias}, may_be_new=True).engine.execute("status")
             except (KeyspaceError, CommandError):
@@ -68,9 +68,3 @@ class StoreCollector:
                     family.add_metric([alias, *labelled.values()], value)
         yield up
         yield from found.values()
-
-
-def _aliases() -> list[str]:
-    return [
-        name for name, entry in settings.CACHES.items() if str(entry.get("BACKEND", "")).startswith("django_keyspace.")
-    ]

@@ -9,10 +9,10 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any, Final, TypeVar
 
-from django.conf import settings
 from django.core.management.base import CommandError
 from django.utils import timezone
 
+from django_keyspace.aliases import keyspace_aliases
 from django_keyspace.dashboard.charts import Chart, fill, hit_ratio, polylines
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.commands.keyspace_slowlog import slow_calls
@@ -33,10 +33,8 @@ T = TypeVar("T")
 
 
 def aliases() -> list[str]:
-    """The aliases of ``CACHES`` whose store is ours."""
-    return [
-        name for name, entry in settings.CACHES.items() if str(entry.get("BACKEND", "")).startswith("django_keyspace.")
-    ]
+    """Return the aliases that the admin lists."""
+    return keyspace_aliases()
 
 
 def target_of(alias: str) -> Target:

@@ -8,8 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from django.core.cache import caches
-
+from django_keyspace.aliases import keyspace_cache
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.codec import Codec, Unreadable
 from django_keyspace.conf import Config, make_config
@@ -149,5 +148,5 @@ def keys_from(options: Mapping[str, Any], *, may_be_new: bool = False) -> Keys:
             raise InvalidArgument(
                 f"There is no database {database}: there are {most}, numbered from 0. Nothing was changed."
             )
-    cache = None if options.get("location") else caches[options.get("using") or "default"]
-    return Keys(target, cache if isinstance(cache, KeyspaceCache) else None, database)
+    cache = None if options.get("location") else keyspace_cache(options.get("using") or "default")
+    return Keys(target, cache, database)

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from time import monotonic, sleep
 from typing import Any, Final
 
-from django.conf import settings
 from django.core.management.base import CommandError
 
+from django_keyspace.aliases import alias_config, keyspace_aliases
 from django_keyspace.client.remote import ask_node
-from django_keyspace.conf import make_config
+from django_keyspace.conf import Config
 from django_keyspace.exceptions import (
     ConfigurationError,
     KeyspaceError,
@@ -84,7 +84,7 @@ def place_from(options: dict[str, Any]) -> Place:
             if options.get("using"):
                 raise ConfigurationError("Give --location or an alias, not both.")
             return _place_of_location(options)
-        return _place_of_alias(options.get("using") or "default")
+        return _place_of_alias(options)
     except KeyspaceError as error:
         raise CommandError(str(error)) from error
 
@@ -99,15 +99,17 @@ def _place_of_location(options: dict[str, Any]) -> Place:
     return Place(found.endpoints, security, location)
 
 
-def _place_of_alias(alias: str) -> Place:
-    entry: Any = settings.CACHES.get(alias)
-    if entry is None:
+def config_from(options: Mapping[str, Any]) -> Config:
+    """Return the settings of the alias that a command names. Raises :class:`ConfigurationError`."""
+    if not options.get("using") and not keyspace_aliases():
         raise ConfigurationError(
-            f"There is no alias {alias!r} in CACHES. Name one, or give --location keyspace://HOST:PORT."
+            "No alias in CACHES uses django-keyspace. Name the store with --location: a folder, or keyspace://HOST:PORT."
         )
-    if not entry["BACKEND"].startswith("django_keyspace."):
-        raise ConfigurationError(f"The alias {alias!r} is a {entry['BACKEND']}, not a cache of django_keyspace.")
-    config = make_config(entry.get("LOCATION"), entry.get("OPTIONS", {}))
+    return alias_config(options.get("using") or "default")
+
+
+def _place_of_alias(options: Mapping[str, Any]) -> Place:
+    alias, config = options.get("using") or "default", config_from(options)
     if not config.is_remote:
         raise NotSupported(
             f"The store of the alias {alias!r} is the folder {config.location}, in the processes of the site: there are no "

@@ -5,17 +5,16 @@ from __future__ import annotations
 import os
 from argparse import ArgumentParser
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from django.conf import settings
 from django.core.management.base import CommandError
 
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.client.remote import remote_engine
-from django_keyspace.conf import EMBEDDED_SCHEME, make_config
+from django_keyspace.conf import EMBEDDED_SCHEME
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoConnection
-from django_keyspace.management.node_client import Place, place_from
+from django_keyspace.management.node_client import Place, config_from, place_from
 from django_keyspace.node.data_folder import STORE_FOLDER
 from django_keyspace.node.identity import IDENTITY_FILE
 from django_keyspace.operations import DATABASES_DEFAULT
@@ -139,18 +138,9 @@ def folder_of(location: str) -> str | None:
 
 
 def _target_of_alias(options: Mapping[str, Any], may_be_new: bool) -> Target:
-    alias = options.get("using") or "default"
-    entry: Any = settings.CACHES.get(alias)
-    backend = str((entry or {}).get("BACKEND", ""))
-    if not backend.startswith("django_keyspace."):
-        what = f"The alias {alias!r} is a {backend}, not a cache of django_keyspace." if entry else ""
-        raise ConfigurationError(
-            f"{what or f'There is no alias {alias!r} in CACHES.'} Name another one with --alias, or say with --location where "
-            "the data is: a folder, or keyspace://HOST:PORT."
-        )
-    config = make_config(entry.get("LOCATION"), entry.get("OPTIONS", {}))
+    config = config_from(options)
     if config.is_remote:
-        return _target_of_nodes(options)
+        return replace(_target_of_nodes(options), database=config.database)
     if not may_be_new:
         require_store(config.location)
     store = open_store(config.location, config.store)

@@ -303,8 +303,8 @@ def test_from_another_store_of_this_package(cache, tmp_path: Path) -> None:
         ("kyoto://127.0.0.1:1999/x", {}, "names the database 'x'"),
         ("tokyo://127.0.0.1:port", {}, "no usable port"),
         ("redis://127.0.0.1:1/0", {}, "could not be read: ConnectionError"),
-        ("redis://127.0.0.1:1/0", {"alias": "nowhere"}, "Name an alias of CACHES with --alias"),
-        ("redis://127.0.0.1:1/0", {"alias": "elsewhere"}, "not a cache of django_keyspace"),
+        ("redis://127.0.0.1:1/0", {"alias": "nowhere"}, "no alias 'nowhere' in CACHES"),
+        ("redis://127.0.0.1:1/0", {"alias": "elsewhere"}, "not a KeyspaceCache"),
     ],
 )
 def test_bad_input(cache, source: str, options: dict, words: str) -> None:

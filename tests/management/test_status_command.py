@@ -127,7 +127,7 @@ def test_the_nodes_of_an_alias(cluster: FakeCluster) -> None:
         (
             {"default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}},
             [],
-            "not a cache of django_keyspace",
+            "No alias in CACHES uses django-keyspace",
         ),
         (caches(LOCATION), ["--using", "default", "--location", LOCATION], "not both"),
         (caches(LOCATION), ["--location", "redis://127.0.0.1"], "the scheme is none of"),

@@ -10,11 +10,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, Final
 
-from django.core.cache import caches
-from django.core.cache.backends.base import InvalidCacheBackendError
 from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError
 
+from django_keyspace.aliases import keyspace_cache
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.locations import find_place, holds_store
@@ -198,15 +197,9 @@ class Command(BaseCommand):
 
 def _cache(alias: str) -> KeyspaceCache:
     try:
-        cache = caches[alias]
-    except InvalidCacheBackendError as error:
-        raise CommandError(f"{error} Name an alias of CACHES with --alias.") from error
-    if not isinstance(cache, KeyspaceCache):
-        raise CommandError(
-            f"The alias {alias!r} is a {type(cache).__name__}, not a cache of django_keyspace. Nothing was imported. "
-            "Name another one with --alias."
-        )
-    return cache
+        return keyspace_cache(alias)
+    except KeyspaceError as error:
+        raise CommandError(str(error)) from error
 
 
 class _Mark:

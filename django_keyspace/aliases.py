@@ -1,0 +1,55 @@
+"""Decides which aliases of ``CACHES`` use this package: those whose backend is ``KeyspaceCache`` or a subclass."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, cast
+
+from django.conf import settings
+from django.core.cache import caches
+from django.utils.module_loading import import_string
+
+from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.conf import Config
+from django_keyspace.exceptions import ConfigurationError
+
+
+def is_keyspace_entry(entry: Mapping[str, Any]) -> bool:
+    """Return True if an entry of ``CACHES`` names ``KeyspaceCache`` or a subclass."""
+    try:
+        backend = import_string(entry.get("BACKEND", ""))
+    except ImportError:  # Django reports this when the alias is used
+        return False
+    return isinstance(backend, type) and issubclass(backend, KeyspaceCache)
+
+
+def keyspace_aliases() -> list[str]:
+    """Return the aliases that use this package, in the order of ``CACHES``."""
+    return [alias for alias, entry in settings.CACHES.items() if is_keyspace_entry(entry)]
+
+
+def keyspace_cache(alias: str) -> KeyspaceCache:
+    """Return the cache of an alias. Opens no file and no connection.
+
+    Raises:
+        ConfigurationError: the alias does not exist, has another backend, or has invalid settings.
+    """
+    entry = settings.CACHES.get(alias)
+    if entry is not None and is_keyspace_entry(entry):
+        return cast(KeyspaceCache, caches[alias])
+    if entry is None:
+        problem = f"There is no alias {alias!r} in CACHES."
+    else:
+        problem = f"The alias {alias!r} uses {entry.get('BACKEND')}, which is not a KeyspaceCache."
+    choices = ", ".join(map(repr, keyspace_aliases()))
+    remedy = f"Choose from: {choices}." if choices else "No alias uses django_keyspace.backend.KeyspaceCache."
+    raise ConfigurationError(f"{problem} {remedy}")
+
+
+def alias_config(alias: str) -> Config:
+    """Return the validated settings of an alias, including those that a subclass supplies in its ``__init__``.
+
+    Raises:
+        ConfigurationError: see :func:`keyspace_cache`.
+    """
+    return keyspace_cache(alias)._runtime.config
