@@ -128,3 +128,15 @@ def next_log_time(
     if advance_ms or now_boot_ms < last_boot_ms:
         return last_ms + advance_ms, now_boot_ms
     return last_ms, last_boot_ms
+
+
+def revision_floor(log_ms: int = 0) -> int:
+    """Return a revision above any that a store has handed out so far: the microseconds since the epoch.
+
+    A store that has lost writes continues from here. No store commits a million times a second, so its revisions never catch up
+    with the clock. The number stays below 2**53, which Lua and JavaScript hold exactly.
+
+    Arguments:
+        log_ms: a time that is known to have passed, in case the wall clock is behind.
+    """
+    return (restarted(log_ms)[0] + 1) * 1000
