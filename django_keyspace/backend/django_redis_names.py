@@ -42,13 +42,23 @@ class RedisNames(ListingMethods, FlightMethods):
             version: as for keys.
             blocking: False does not wait.
             blocking_timeout: django-redis's name for ``wait``.
-            sleep, thread_local: have no effect: the pauses between attempts are chosen, and each thread makes a lock of its own.
+            sleep: seconds between attempts. By default the pauses grow from 1 to 100 ms.
+            thread_local: True lets threads share the lock object: each sees only its own acquisition.
         Returns:
-            A :class:`~django_keyspace.backend.locks.Lock`, not acquired yet. Its documentation says what a lease lock is not.
+            A :class:`~django_keyspace.backend.locks.Lock` that is not acquired yet.
         """
         if blocking_timeout is not None:
             wait = blocking_timeout
-        return Lock(self._as_cache(), name, timeout, wait if blocking else 0, version)
+        return Lock(
+            self._as_cache(),
+            name,
+            timeout,
+            wait,
+            version,
+            blocking=blocking,
+            sleep=sleep,
+            thread_local=bool(thread_local),
+        )
 
     def iter_keys(self, pattern: str = "*", version: Any = None, *, itersize: int | None = None) -> Iterator[str]:
         """Yield the keys that match a glob pattern, in byte order, page by page; ``news:*`` looks at ``news:`` keys only.

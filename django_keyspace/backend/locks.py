@@ -1,21 +1,19 @@
 """Locks that expire, with fencing tokens.
 
-``with cache.lock("job", timeout=30) as lease:`` enters the block in one thread, task or process at a time, as long as every
-block ends before its lease does. A block that is paused for longer (a garbage collector, a suspended machine, a slow disk)
-does not know that its lease is over and that somebody else has the lock. So ``lease.token`` is a number that grows with
-every acquisition: pass it on with each write to whatever the lock protects, and let that refuse tokens below the highest it
-has seen. Without this a lease lock saves work, but does not protect data; Jepsen's analysis of etcd 3.4.3 shows writes that
-were lost under exactly such locks, in a store that is otherwise strictly serializable.
+A holder that is paused beyond its timeout does not notice that another process has the lock. ``lease.token`` grows with every
+acquisition, so the protected resource can refuse writes from an earlier holder. See docs/locks.md.
 
-A lock is a record with a random owner as its value. It is set only if there is none, and touched or deleted only by a
-comparison with the owner, each in one operation of the store. Its token is the record's revision, read in the transaction
-that made it.
+A lock is a record whose value is a random owner. It is created only if absent, and extended or deleted only if the owner still
+matches. Its token is the record's revision.
 """
 
 from __future__ import annotations
 
 import math
 import secrets
+import threading
+from datetime import timedelta
+from itertools import repeat
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -30,6 +28,8 @@ from django_keyspace.store.record import Flag, Tag, payload_of, revision_of
 if TYPE_CHECKING:
     from django_keyspace.backend.cache import KeyspaceCache
 
+Seconds = float | timedelta
+
 LOCK_STEM: Final = "lock:"
 """A lock's key is its name after this, with the alias's prefix and the version."""
 WAIT_S_DEFAULT: Final = 10.0
@@ -39,16 +39,16 @@ _LONGEST_MS: Final = DEADLINE_MS_MAX // 2
 
 
 class Lease(Waiting):
-    """One key that is held with a random owner until a deadline. What a lock and a single flight have in common.
+    """A key that one owner holds until it expires. Base class of locks and single flight.
 
     Arguments:
-        cache: where the key lies.
-        timeout_s: how long one acquisition lasts.
+        cache: the cache that stores the key.
+        timeout_s: how long one acquisition lasts; None for no limit.
     """
 
-    def __init__(self, cache: KeyspaceCache, timeout_s: float) -> None:
+    def __init__(self, cache: KeyspaceCache, timeout_s: float | None) -> None:
         super().__init__(cache)
-        self._timeout_ms = lease_ms(timeout_s)
+        self._timeout_ms = None if timeout_s is None else lease_ms(timeout_s)
 
     @property
     def _full(self) -> bytes:
@@ -82,37 +82,27 @@ class Lease(Waiting):
             self._cache._runtime.outages.note(self._cache._runtime.config.location, error)
 
 
-class Lock(Lease):
-    """A lease lock: ``cache.lock(name)`` makes it. For one user at a time: each thread or task makes its own.
+class _Held:
+    """The current acquisition of a lock object."""
 
-    Arguments:
-        cache: where it lies.
-        name: what it is for; everybody who uses the same name, alias, prefix and version shares the lock.
-        timeout: seconds (or a timedelta) until an acquisition ends by itself.
-        wait: seconds (or a timedelta) that an acquisition waits at most while somebody else holds the lock.
-        version: as for keys.
-    Raises:
-        InvalidArgument: a time is not a number, endless or too short.
+    owner: bytes | None = None
+    token = 0
 
-    It is both kinds of context manager. Leaving the block raises :class:`LockLost` if the lease was over before the block
-    was, unless the block raises something itself. It is not reentrant.
-    """
+
+class _HeldByThread(_Held, threading.local):
+    """The current acquisition, separately for each thread."""
+
+
+class BaseLock(Lease):
+    """Waiting, ownership and fencing tokens. Subclasses provide the methods to acquire and extend."""
 
     def __init__(
-        self,
-        cache: KeyspaceCache,
-        name: str,
-        timeout: Any = LEASE_S_DEFAULT,
-        wait: Any = WAIT_S_DEFAULT,
-        version: Any = None,
+        self, cache: KeyspaceCache, name: str, key: bytes, timeout_s: float | None, thread_local: bool
     ) -> None:
-        super().__init__(cache, seconds("timeout", timeout, _LEAST_S))
-        cache._key(name, version)  # refuses what is no key, before it becomes part of one
+        super().__init__(cache, timeout_s)
         self.name = name
-        self._lock_key = cache._key(f"{LOCK_STEM}{name}", version)
-        self._wait_s = seconds("wait", wait, 0)
-        self._owner: bytes | None = None
-        self._token = 0
+        self._lock_key = key
+        self._held = _HeldByThread() if thread_local else _Held()
 
     @property
     def _full(self) -> bytes:
@@ -122,108 +112,161 @@ class Lock(Lease):
     def token(self) -> int:
         """The fencing token: greater than that of every earlier acquisition of this lock.
 
-        It stays the same when the lease is extended. That there is one does not mean that the lease still lasts.
+        Extending the lease does not change it. Reading it does not check whether the lease has expired.
 
         Raises:
-            LockLost: this object holds no lease.
+            LockLost: this object has not acquired the lock.
         """
-        if self._owner is None:
-            raise self._lost("It has not been acquired, or was released.")
-        return self._token
+        self._owner()
+        return self._held.token
 
-    def _acquire(self, wait: Any = None, *, blocking: bool = True, blocking_timeout: Any = None) -> Steps[bool]:
-        """Acquire the lock.
+    def _owner(self) -> bytes:
+        owner = self._held.owner
+        if owner is None:
+            raise LockLost(f"The lock {self.name!r} has not been acquired, or was already released.")
+        return owner
 
-        A lease does not tell when it ends, so waiting is looking again: first after a millisecond, in the end about ten
-        times a second. Nobody is served in any order.
+    def _expired(self) -> KeyspaceError:
+        return LockLost(
+            f"The lock {self.name!r} expired or was deleted, so another process may have acquired it. Use a longer timeout."
+        )
 
-        Arguments:
-            wait: seconds to wait at most while another holder has it. 0 or False: try once. None or True: as the lock was made.
-            blocking: False tries once.
-            blocking_timeout: the name of ``wait`` in django-redis.
-        Returns:
-            True if this object holds it now, False if somebody else did until the time was over.
-        Raises:
-            KeyspaceError: the store cannot be reached, also with ``on_error="miss"``. After :class:`UnknownOutcome` the
-                lock may be held by nobody until its timeout is over.
-        """
-        if blocking_timeout is not None:
-            wait = blocking_timeout
-        if not blocking or wait is False:
-            wait = 0
-        wait_s = self._wait_s if wait is None or wait is True else seconds("wait", wait, 0)
+    def _timed_out(self, wait_s: float) -> LockNotAcquired:
+        return LockNotAcquired(f"The lock {self.name!r} was not released within {wait_s:g} s. Retry, or wait longer.")
+
+    def _wait_for(self, wait_s: float, sleep_s: float | None, owner: bytes | None = None) -> Steps[bool]:
+        """Try to acquire the lock for ``wait_s`` seconds. Without ``sleep_s``, the pauses between attempts grow."""
         until_s = monotonic() + wait_s
-        owner, lengths_s = secrets.token_hex(16).encode(), pauses_s()
+        owner = secrets.token_hex(16).encode() if owner is None else owner
+        lengths_s = pauses_s() if sleep_s is None else repeat(sleep_s)
         is_free = True
         while True:
-            if is_free:
-                token = yield from self._claim(owner)
-                if token:
-                    self._owner, self._token = owner, token
-                    self._cache._note(Status.SUCCESS)
-                    return True
-            left_s = until_s - monotonic()
-            if left_s <= 0:
+            if is_free and (token := (yield from self._claim(owner))):
+                self._held.owner, self._held.token = owner, token
+                self._cache._note(Status.SUCCESS)
+                return True
+            wait_s = min(wait_s, until_s - monotonic())
+            if wait_s <= 0:
                 self._cache._note(Status.FAILED)
                 return False
-            yield PAUSE, min(next(lengths_s), left_s)
-            # Looking takes no writer lock and writes no log, so those who wait do not hold up the one who works.
+            pause_s = min(next(lengths_s), wait_s)
+            wait_s -= pause_s  # ends the wait even if a test has frozen the clock
+            yield PAUSE, pause_s
+            # A read needs neither the writer lock nor the log, so waiters do not slow the holder down.
             is_free = not (yield "exists", self._cache._database, self._full)
 
-    acquire, aacquire = twins(_acquire)
+    def _forget(self, owner: bytes) -> None:
+        if self._held.owner == owner:  # otherwise a thread that shares this object has acquired the lock since
+            self._held.owner = None
 
     def _release(self) -> Steps[None]:
-        """Give the lock back.
+        """Release the lock.
 
         Raises:
-            LockLost: this object does not hold it: its time was over, and others may have worked since. Or it was never
-                acquired. Whoever holds it now keeps it.
+            LockLost: the lock has expired or was never acquired. Its current holder keeps it.
         """
-        if self._owner is None:
-            raise self._lost("It has not been acquired, or was released already.")
-        dropped = yield from self._drop(self._owner)
-        self._owner, self._token = None, 0
+        owner = self._owner()
+        dropped = yield from self._drop(owner)
+        self._forget(owner)
         if not dropped:
-            raise self._lost("It was over before the release: somebody else may have worked at the same time.")
+            raise self._expired()
 
     release, arelease = twins(_release)
 
-    def _extend(self, timeout: Any = None) -> Steps[None]:
-        """Let the lease last for ``timeout`` from now on.
-
-        Arguments:
-            timeout: seconds or a timedelta; None: as the lock was made.
-        Raises:
-            LockLost: the lease is over, so there is nothing to extend.
-        """
-        timeout_ms = self._timeout_ms if timeout is None else lease_ms(seconds("timeout", timeout, _LEAST_S))
-        if self._owner is None:
-            raise self._lost("It has not been acquired, or was released.")
+    def _if_owned(self, operation: str, *arguments: int | None) -> Steps[int]:
+        """Apply an operation to the lock's key if this object still owns it."""
         database, full = self._cache._database, self._full
-        condition = (database, owned_by(full, self._owner))
-        if not (yield "atomic", [condition], [("touch", database, full, timeout_ms)])[0]:
-            raise self._lost("It is over, so it was not extended.")
-
-    extend, aextend = twins(_extend)
+        condition = (database, owned_by(full, self._owner()))
+        done, results = yield "atomic", [condition], [(operation, database, full, *arguments)]
+        if not done:
+            raise self._expired()
+        return int(results[0])
 
     def _owned(self) -> Steps[bool]:
-        """Return True if this object held the lock when the store was asked. The lease may have ended since."""
-        if self._owner is None:
+        """Return True if this object holds the lock. The lease may expire right after the check."""
+        owner = self._held.owner
+        if owner is None:
             return False
         record = (yield "at", "safe", 0, None, ("get", self._cache._database, self._full))[0]
-        return record is not None and payload_of(record) == self._owner
+        return record is not None and payload_of(record) == owner
 
     owned, aowned = twins(_owned)
 
     def _locked(self) -> Steps[bool]:
-        """Return True if the lock was held, by this object or another one, when the store was asked."""
+        """Return True if this object or any other holds the lock."""
         return bool((yield "at", "safe", 0, None, ("exists", self._cache._database, self._full))[0])
 
     locked, alocked = twins(_locked)
 
+
+class Lock(BaseLock):
+    """The lock that ``KeyspaceCache.lock()`` returns; see there for the arguments. It is not reentrant.
+
+    Use it in ``with`` or ``async with``. Leaving the block raises :class:`LockLost` if the lease has expired, unless the block
+    itself raised an exception.
+
+    Raises:
+        InvalidArgument: a duration is not a number, infinite or too short.
+    """
+
+    def __init__(
+        self,
+        cache: KeyspaceCache,
+        name: str,
+        timeout: Seconds = LEASE_S_DEFAULT,
+        wait: Seconds = WAIT_S_DEFAULT,
+        version: Any = None,
+        *,
+        blocking: bool = True,
+        sleep: Seconds | None = None,
+        thread_local: bool = False,
+    ) -> None:
+        cache._key(name, version)  # refuses invalid names before they become part of a key
+        key = cache._key(f"{LOCK_STEM}{name}", version)
+        super().__init__(cache, name, key, seconds("timeout", timeout, _LEAST_S), thread_local)
+        self._blocking_wait_s = seconds("wait", wait, 0)
+        self._wait_s = self._blocking_wait_s if blocking else 0
+        self._sleep_s = None if sleep is None else seconds("sleep", sleep, 0)
+
+    def _acquire(
+        self, wait: Seconds | None = None, *, blocking: bool | None = None, blocking_timeout: Seconds | None = None
+    ) -> Steps[bool]:
+        """Acquire the lock. Waiters poll, and are served in no particular order.
+
+        Arguments:
+            wait: the longest wait in seconds. 0 or False tries once; None or True uses the lock's own limit.
+            blocking: False tries once. True waits even if the lock was created with ``blocking=False``.
+            blocking_timeout: django-redis' name for ``wait``.
+        Returns:
+            True if the lock was acquired, False if the wait ran out.
+        Raises:
+            KeyspaceError: the store is unreachable, even with ``on_error="miss"``. After :class:`UnknownOutcome` the lock may
+                stay taken until it expires.
+        """
+        if blocking_timeout is not None:
+            wait = blocking_timeout
+        if wait is False or not (blocking or blocking is None):
+            wait = 0
+        elif wait is None or wait is True:
+            wait = self._blocking_wait_s if blocking else self._wait_s
+        return (yield from self._wait_for(seconds("wait", wait, 0), self._sleep_s))
+
+    acquire, aacquire = twins(_acquire)
+
+    def _extend(self, timeout: Seconds | None = None) -> Steps[None]:
+        """Let the lease expire ``timeout`` seconds from now; None uses the lock's own timeout.
+
+        Raises:
+            LockLost: the lease has already expired.
+        """
+        timeout_ms = self._timeout_ms if timeout is None else lease_ms(seconds("timeout", timeout, _LEAST_S))
+        yield from self._if_owned("touch", timeout_ms)
+
+    extend, aextend = twins(_extend)
+
     def __enter__(self) -> Self:
         if not self.acquire():
-            raise self._not_acquired()
+            raise self._timed_out(self._wait_s)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
@@ -231,31 +274,22 @@ class Lock(Lease):
 
     async def __aenter__(self) -> Self:
         if not await self.aacquire():
-            raise self._not_acquired()
+            raise self._timed_out(self._wait_s)
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
         await self._arun(self._leave(failed=kind is not None))
 
     def _leave(self, failed: bool) -> Steps[None]:
-        """Release at the end of a block. What the block raised matters more than what became of the lease."""
-        owner = self._owner
+        """Release at the end of a block. The block's own exception takes precedence over a lost lease."""
+        owner = self._held.owner
         if owner is None:  # released within the block
             return
         if not failed:
             yield from self._release()
         else:
-            self._owner, self._token = None, 0
+            self._forget(owner)
             yield from self._drop_quietly(owner)
-
-    def _not_acquired(self) -> LockNotAcquired:
-        return LockNotAcquired(
-            f"The lock {self.name!r} is held by somebody else and did not become free within {self._wait_s:g} s. Try again "
-            "later, or wait longer."
-        )
-
-    def _lost(self, reason: str) -> LockLost:
-        return LockLost(f"This lease of the lock {self.name!r} is not held. {reason}")
 
 
 def owned_by(full: bytes, owner: bytes) -> tuple[str, bytes, int, bytes]:
@@ -264,5 +298,5 @@ def owned_by(full: bytes, owner: bytes) -> tuple[str, bytes, int, bytes]:
 
 
 def lease_ms(timeout_s: float) -> int:
-    """The ``expire`` argument for a lease, which is never endless and never nothing."""
+    """Return the ``expire`` argument for a lease: finite, and at least a millisecond."""
     return min(max(math.ceil(timeout_s * 1000), 1), _LONGEST_MS)

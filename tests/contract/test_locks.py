@@ -86,11 +86,11 @@ def test_others_get_an_error_or_false_within_their_time(face: Face) -> None:
 @covers("lock")
 def test_a_lease_that_is_over_is_lost(face: Face) -> None:
     lock = face.lock("job", timeout=0.02)
-    with pytest.raises(LockLost, match="over before"):
+    with pytest.raises(LockLost, match="expired"):
         with entered(face, lock) as lease:
             first = lease.token
             await_condition(lambda: not call(face, lock, "owned"))
-            with pytest.raises(LockLost, match="not extended"):
+            with pytest.raises(LockLost, match="expired"):
                 call(face, lock, "extend", 30)
             other = face.lock("job")
             assert call(face, other, "acquire") is True
