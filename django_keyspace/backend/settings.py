@@ -3,14 +3,29 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from types import FrameType
 from typing import Any, Final
 
 from django.conf import settings
+from django.utils.module_loading import import_string
 
+from django_keyspace.conf import OPTIONS
+from django_keyspace.foreign_options import restore_case
 from django_keyspace.protocol.addresses import is_remote, parse_location, tidy_url
 
 _CHECK_REGISTRY: Final = "django.core.checks.registry"
+
+
+def native_options(entry: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the ``OPTIONS`` of an entry of ``CACHES`` as ``KeyspaceCache`` names them.
+
+    Raises:
+        ConfigurationError: an option cannot be translated.
+    """
+    translate = getattr(import_string(entry["BACKEND"]), "_translate_options", None)
+    options = translate(entry.get("LOCATION", ""), entry) if translate else entry.get("OPTIONS")
+    return restore_case(options or {}, OPTIONS)
 
 
 def runs_checks() -> bool:

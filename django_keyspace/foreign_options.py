@@ -1,0 +1,94 @@
+"""Translates ``OPTIONS`` that were written for django-redis or produced by django-environ."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.quoting import shown
+from django_keyspace.units import duration_s
+
+_TIMEOUTS: Final = ("SOCKET_TIMEOUT", "SOCKET_CONNECT_TIMEOUT")
+_CLASSES: Final = ("SERIALIZER", "COMPRESSOR")
+_WITHOUT_EFFECT: Final = (
+    "CLIENT_CLASS", "CLOSE_CONNECTION", "CONNECTION_FACTORY", "CONNECTION_POOL_CLASS", "CONNECTION_POOL_KWARGS",
+    "PARSER_CLASS", "PICKLE_VERSION", "REDIS_CLIENT_CLASS", "REDIS_CLIENT_KWARGS", "REPLICA_READ_ONLY", "SENTINELS",
+    "SENTINEL_KWARGS", "USERNAME",
+)  # fmt: skip
+_DJANGO_REDIS: Final = frozenset({"IGNORE_EXCEPTIONS", "PASSWORD", *_TIMEOUTS, *_CLASSES, *_WITHOUT_EFFECT})
+_SERIALIZERS: Final = {
+    "django_redis.serializers.pickle.PickleSerializer": "pickle",
+    "django_redis.serializers.json.JSONSerializer": "django-json",
+    "django_redis.serializers.msgpack.MSGPackSerializer": "msgpack",
+}
+_URL_WORDS: Final = {"true": True, "false": False, "none": None}
+
+
+def restore_case(options: Mapping[str, object], known: Collection[str]) -> dict[str, object]:
+    """Return the options with the upper-cased names of a ``CACHE_URL`` spelled as in ``known``.
+
+    Raises:
+        ConfigurationError: an option is given in both spellings.
+    """
+    lower = {name.upper(): name for name in known if name.islower()}
+    restored = {}
+    for name, value in options.items():
+        if name in lower and not (name in _CLASSES and "." in str(value)):  # django-redis takes dotted paths there
+            if lower[name] in options:
+                raise ConfigurationError(f"OPTIONS has both {name!r} and {lower[name]!r}. Remove one of them.")
+            name, value = lower[name], _from_url(value)
+        restored[name] = value
+    return restored
+
+
+def translate(name: str, options: Mapping[str, object], is_remote: bool) -> dict[str, object]:
+    """Return the native equivalent of one django-redis option, or an empty dict if it has no meaning here.
+
+    Raises:
+        ConfigurationError: the option's value has no equivalent.
+    """
+    value = options[name]
+    if name == "IGNORE_EXCEPTIONS":
+        return {"on_error": "miss" if _from_url(value) else "raise"}
+    if name in _TIMEOUTS and value:
+        return {"timeout_ms": max(_milliseconds(other, options[other]) for other in _TIMEOUTS if options.get(other))}
+    if name == "PASSWORD" and value and is_remote:
+        return {"secret": value}
+    if name == "COMPRESSOR":
+        return {"compressor": None if str(value).endswith(".IdentityCompressor") else "zlib"}
+    if name == "SERIALIZER":
+        # Text and numbers bypass the serializer here, so a class that encrypts values would silently stop doing so.
+        if str(value) not in _SERIALIZERS:
+            raise ConfigurationError(
+                f"SERIALIZER {shown(value, 80)} is not supported. Remove the option to use pickle, or choose one of "
+                "django-redis' own serializers."
+            )
+        return {"serializer": _SERIALIZERS[str(value)]}
+    return {}
+
+
+def advice(name: str, options: Mapping[str, object], is_remote: bool) -> str | None:
+    """Return a sentence on how to replace a django-redis option, or None if django-redis has no such option."""
+    if name not in _DJANGO_REDIS:
+        return None
+    try:
+        native = translate(name, options, is_remote)
+    except ConfigurationError as error:
+        return str(error)
+    if not native:
+        return f"Remove {name!r}."
+    ((option, value),) = native.items()
+    return f"Rename {name!r} to 'secret'." if option == "secret" else f"Replace {name!r} with {option!r}: {value!r}."
+
+
+def _from_url(value: object) -> object:
+    return _URL_WORDS.get(value.lower(), value) if isinstance(value, str) else value
+
+
+def _milliseconds(name: str, value: object) -> int:
+    seconds = duration_s(value)
+    if seconds is None or seconds < 0:
+        raise ConfigurationError(f"{name} must be a positive number of seconds, not {shown(value, 80)}.")
+    return math.ceil(seconds * 1000)

@@ -1,0 +1,66 @@
+"""Redis' glob patterns: ``*``, ``?``, ``[a-z]``, ``[^a]``, and a backslash that escapes the next byte."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+_MEMBER: Final = rb"\\(.)|([^\]])-(.)|([^\]])"
+"""One member of a class: an escaped byte, a range, or a byte. As in Redis, a range may end in ``]``."""
+_MEMBERS: Final = re.compile(_MEMBER, re.DOTALL)
+_TOKENS: Final = re.compile(rb"\*+|\[\^?(?:%b)*+\]?|\\.|." % _MEMBER, re.DOTALL)
+
+
+class Pattern:
+    """A compiled pattern. It matches whole keys, byte by byte.
+
+    Attributes:
+        prefix: the literal start of every matching key.
+        is_prefix: whether every key with that prefix matches.
+    """
+
+    def __init__(self, pattern: bytes) -> None:
+        tokens = [token[0] for token in _TOKENS.finditer(pattern)]
+        plain = 0
+        while plain < len(tokens) and tokens[plain][:1] not in (b"*", b"?", b"["):
+            plain += 1
+        self.prefix = b"".join(token[-1:] for token in tokens[:plain])
+        self.is_prefix = tokens[plain:] == [b"*"]
+        parts: list[bytes] = [b""]
+        for token in tokens[plain:]:
+            if token[:1] == b"*":
+                parts.append(b"")
+            else:
+                parts[-1] += _expression(token)
+        # Atomic groups keep the time from growing exponentially with the number of stars.
+        middle = b"".join(b"(?>.*?%b)" % part for part in parts[1:-1])
+        end = b".*%b" % parts[-1] if len(parts) > 1 else b""
+        self._match = re.compile(re.escape(self.prefix) + parts[0] + middle + end, re.DOTALL).fullmatch
+
+    def matches(self, key: bytes) -> bool:
+        """Return whether a key matches."""
+        return self._match(key) is not None
+
+    def filter(self, keys: Sequence[bytes]) -> list[bytes]:
+        """Return the matches among keys that all start with :attr:`prefix`."""
+        return list(keys) if self.is_prefix else [key for key in keys if self._match(key)]
+
+
+def escape(text: str) -> str:
+    """Return a pattern that matches exactly this text."""
+    return re.sub(r"[*?\[\\]", r"\\\g<0>", text)
+
+
+def _expression(token: bytes) -> bytes:
+    """Return the regular expression for a token that matches one byte."""
+    if token == b"?":
+        return b"."
+    if token[:1] != b"[":
+        return re.escape(token[-1:])
+    members = set[int]()
+    for escaped, low, high, single in _MEMBERS.findall(token[1:].removeprefix(b"^")):
+        ends = escaped + low + high + single
+        members.update(range(min(ends), max(ends) + 1))
+    chosen = sorted(set(range(256)) - members if token[1:2] == b"^" else members)
+    return b"[%b]" % b"".join(b"\\x%02x" % byte for byte in chosen) if chosen else b"(?!)"
