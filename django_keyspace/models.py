@@ -1,6 +1,6 @@
-"""The model behind the page in Django's admin. It has no table: it is there for its permissions.
+"""The model that gives the admin page its permissions. It has no table, and exists only on sites with the admin.
 
-Sites without the admin have no model of this package at all. (For key-value models, see ``kv/__init__.py``.)
+For key-value models, see ``django_keyspace.kv``.
 """
 
 from __future__ import annotations
@@ -10,19 +10,31 @@ from django.db import models
 
 if apps.is_installed("django.contrib.admin"):
 
+    class EmptyManager(models.Manager["Store"]):
+        """Keeps ``dumpdata`` and other tools that visit every model from querying a table that does not exist."""
+
+        def get_queryset(self) -> models.QuerySet[Store]:
+            """Return no objects, without a query."""
+            return super().get_queryset().none()
+
     class Store(models.Model):
-        """A store of one of the site's aliases."""
+        """The store of one alias."""
 
         alias = models.CharField(primary_key=True, max_length=200)
+        objects = EmptyManager()
 
         class Meta:
-            """Permissions: to look at stores and their values, and to delete keys."""
+            """Permissions to view stores and their values, and to delete keys."""
 
             app_label = "django_keyspace"
             managed = False
+            base_manager_name = "objects"
             default_permissions = ("view", "delete")
             verbose_name = "store"
             verbose_name_plural = "stores"
 
         def __str__(self) -> str:
             return str(self.alias)
+
+    # manage.py shell imports every model that has a module, and this one would shadow a site's own Store.
+    Store.__module__ = ""

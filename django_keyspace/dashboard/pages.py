@@ -4,29 +4,33 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from itertools import islice
 from typing import Any, Final
 
+import django
 from django.contrib import admin, messages
 from django.contrib.admin.models import DELETION, LogEntry
 from django.contrib.contenttypes.models import ContentType
-from django.core.cache import caches
 from django.core.exceptions import PermissionDenied
+from django.core.management.base import CommandError
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
 from django.utils.http import urlencode
+from django.utils.translation import gettext
 
+from django_keyspace.aliases import keyspace_cache
 from django_keyspace.dashboard import sources
+from django_keyspace.dashboard.browsing import find_page, reference, resolve
+from django_keyspace.dashboard.masking import display
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.keys import Keys
 from django_keyspace.management.tables import plain, size
+from django_keyspace.management.value_display import Shown
 
-KEYS_SHOWN: Final = 50
 VALUE_CHARACTERS: Final = 10_000
 SHORT_CHARACTERS: Final = 80
 SURVEYED_RECORDS: Final = 50_000
-"""A larger store is surveyed only when somebody asks for it."""
+"""A larger store is surveyed only on request."""
 
 View = Callable[..., HttpResponse]
 
@@ -43,7 +47,7 @@ class StoreAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return False
 
     def get_urls(self) -> list[URLPattern]:
-        """All of the page's own."""
+        """Return the page's own URLs, without the ORM's add, change and history views."""
 
         def of(view: View, name: str, route: str) -> URLPattern:
             return path(route, self.admin_site.admin_view(view), name=f"django_keyspace_store_{name}")
@@ -51,18 +55,18 @@ class StoreAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return [
             of(self.index, "changelist", ""),
             of(self._of_alias(self.store), "store", "<str:alias>/"),
-            of(self._of_alias(self.key), "key", "<str:alias>/key/"),
-            of(self._of_alias(self.delete), "delete_key", "<str:alias>/key/delete/"),
+            of(self._of_key(self.key), "key", "<str:alias>/key/"),
+            of(self._of_key(self.delete), "delete_key", "<str:alias>/key/delete/"),
         ]
 
     def _of_alias(self, view: View) -> View:
-        """A view about one alias: for those with permission, and for aliases that there are."""
+        """Wrap a view so that it checks the permission and the alias."""
 
         @wraps(view)
         def checked(request: HttpRequest, alias: str) -> HttpResponse:
             self._require_view(request)
             if alias not in sources.aliases():
-                raise Http404(f"There is no store of an alias {alias!r:.80}.")
+                raise Http404(f"No store has the alias {alias!r:.80}.")
             return view(request, alias)
 
         return checked
@@ -75,9 +79,20 @@ class StoreAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         request.current_app = self.admin_site.name
         every = self.admin_site.each_context(request)
         found = {**every, "opts": self.model._meta, "title": title, **context}
+        found["trail"] = self._trail(context.get("alias"), context.get("name"))
+        found["breadcrumbs_are_a_list"] = django.VERSION >= (6, 1)
         return TemplateResponse(request, f"django_keyspace/dashboard/{name}.html", found)
 
-    # --- Views --------------------------------------------------------------------------------------------------------
+    def _trail(self, alias: str | None, key: str | None) -> list[tuple[str, str]]:
+        """Return the labels and URLs of the breadcrumbs."""
+        site = self.admin_site.name
+        return [
+            (gettext("Home"), reverse("admin:index", current_app=site)),
+            ("Keyspace", reverse("admin:app_list", args=[self.opts.app_label], current_app=site)),
+            ("Stores", reverse("admin:django_keyspace_store_changelist", current_app=site)),
+            *([(alias, self._url("store", alias))] if alias else []),
+            *([(key, "")] if key else []),
+        ]
 
     def index(self, request: HttpRequest) -> HttpResponse:
         """All stores."""
@@ -102,78 +117,81 @@ class StoreAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
                         lambda: sources.contents_of(target, counts_calls=is_asked)
                     )
         if "prefix" in request.GET:
-            context |= self._search(alias, request.GET["prefix"])
+            context["prefix"] = plain(request.GET["prefix"])
+            context["search"], context["search_error"] = sources.attempt(lambda: self._search(request, alias))
         return self._page(request, "store", f"Store {alias}", context)
 
-    def _search(self, alias: str, prefix: str) -> dict[str, Any]:
-        """Keys that begin with a prefix."""
-
-        def find() -> list[dict[str, Any]]:
-            keys = _keys_of(alias)
-            return [
-                {
-                    "name": plain(row.key),
-                    "url": self._url("key", alias, keys.stored(row.key)),
-                    "kind": row.shown.kind,
-                    "size": size(row.shown.size_bytes),
-                    "left": row.shown.left,
-                    "value": row.shown.text(SHORT_CHARACTERS),
-                }
-                for row in islice(keys.rows(prefix), KEYS_SHOWN + 1)
-            ]
-
-        found, error = sources.attempt(find)
-        rows = found or []
+    def _search(self, request: HttpRequest, alias: str) -> dict[str, object]:
+        """Return one page of the keys with a prefix."""
+        keys, prefix, before = _keys_of(alias), request.GET["prefix"], request.GET.get("before")
+        page = find_page(keys, prefix, before or request.GET.get("after", ""), forward=not before)
+        now_ms = keys.now_ms()
+        rows = [
+            {
+                "name": display(keys.named(key)),
+                "url": self._url("key", alias, key),
+                "kind": shown.kind,
+                "size": size(shown.size_bytes),
+                "left": shown.left,
+                "value": _value(shown, SHORT_CHARACTERS),
+            }
+            for key in page.keys
+            if (shown := keys.read(key, now_ms))
+        ]
         return {
-            "prefix": plain(prefix),
-            "found": rows[:KEYS_SHOWN],
-            "has_more": len(rows) > KEYS_SHOWN,
-            "search_error": error,
+            "rows": rows,
+            "previous": page.previous and urlencode({"prefix": prefix, "before": page.previous}),
+            "next": page.next and urlencode({"prefix": prefix, "after": page.next}),
         }
 
-    def key(self, request: HttpRequest, alias: str) -> HttpResponse:
-        """One key, with its value."""
-        keys, stored = _keys_of(alias), _stored_key(request)
-        try:
-            record = keys.target.engine.execute("get", keys.database, stored)
-            shown = None if record is None else keys.show(record, keys.now_ms())
-        except KeyspaceError as error:
-            self.message_user(request, plain(str(error)), messages.ERROR)
+    def _of_key(self, view: View) -> View:
+        """Wrap a view of the key in the URL. An error leads back to the store's page, with a message."""
+
+        @wraps(view)
+        def resolved(request: HttpRequest, alias: str) -> HttpResponse:
+            try:
+                keys = _keys_of(alias)
+                stored = resolve(keys, request.GET.get("key", ""))
+                if stored is not None:
+                    return view(request, alias, keys, stored)
+                self.message_user(request, "The key no longer exists.", messages.WARNING)
+            except (KeyspaceError, CommandError) as error:
+                self.message_user(request, display(str(error)), messages.ERROR)
             return HttpResponseRedirect(self._url("store", alias))
+
+        return self._of_alias(resolved)
+
+    def key(self, request: HttpRequest, alias: str, keys: Keys, stored: bytes) -> HttpResponse:
+        """Show one key with its value."""
+        shown = keys.read(stored, keys.now_ms())
         context = {
             "alias": alias,
-            "name": plain(keys.named(stored)),
+            "name": display(keys.named(stored)),
             "shown": shown,
-            "value": "" if shown is None else shown.text(VALUE_CHARACTERS),
+            "value": "" if shown is None else _value(shown, VALUE_CHARACTERS),
             "delete_url": self._url("delete_key", alias, stored) if self.has_delete_permission(request) else "",
         }
         return self._page(request, "key", "Key", context)
 
-    def delete(self, request: HttpRequest, alias: str) -> HttpResponse:
-        """Ask, and delete a key."""
+    def delete(self, request: HttpRequest, alias: str, keys: Keys, stored: bytes) -> HttpResponse:
+        """Delete a key after confirmation."""
         if not self.has_delete_permission(request):
             raise PermissionDenied
-        keys, stored = _keys_of(alias), _stored_key(request)
-        name = plain(keys.named(stored))
+        name = display(keys.named(stored))
         if request.method != "POST":
             context = {"alias": alias, "name": name, "key_url": self._url("key", alias, stored)}
             return self._page(request, "delete", "Are you sure?", context)
-        try:
-            was_there = keys.target.engine.execute("delete", keys.database, stored)
-        except KeyspaceError as error:
-            self.message_user(request, plain(str(error)), messages.ERROR)
+        if keys.target.engine.execute("delete", keys.database, stored):
+            self._log(request, alias, name)
+            self.message_user(request, f"The key {name} was deleted.")
         else:
-            if was_there:
-                self._log(request, alias, name)
-            self.message_user(
-                request, f"The key {name} was deleted." if was_there else f"There was no key {name} any more."
-            )
+            self.message_user(request, f"The key {name} no longer exists.", messages.WARNING)
         return HttpResponseRedirect(self._url("store", alias))
 
     def _url(self, name: str, alias: str, stored: bytes = b"") -> str:
         """The address of a page of this admin site."""
         address = reverse(f"admin:django_keyspace_store_{name}", args=[alias], current_app=self.admin_site.name)
-        return f"{address}?{urlencode({'key': stored.hex()})}" if stored else address
+        return f"{address}?{urlencode({'key': reference(stored)})}" if stored else address
 
     def _log(self, request: HttpRequest, alias: str, name: str) -> None:
         """Add an entry to the log of Django's admin."""
@@ -189,15 +207,9 @@ class StoreAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
 def _keys_of(alias: str) -> Keys:
     """The site's keys of an alias."""
-    return Keys(sources.target_of(alias), caches[alias])  # type: ignore[arg-type]
+    return Keys(sources.target_of(alias), keyspace_cache(alias))
 
 
-def _stored_key(request: HttpRequest) -> bytes:
-    """The key of a request: stored bytes as hexadecimal digits, since not every key is text."""
-    try:
-        key = bytes.fromhex(request.GET.get("key", ""))
-    except ValueError:
-        key = b""
-    if not key:
-        raise Http404("The address names no key.")
-    return key
+def _value(shown: Shown, characters_max: int) -> str:
+    # Mask a longer text than is shown: an id that is cut in two would not be recognized.
+    return display(shown.text(characters_max * 4), characters_max)

@@ -1,10 +1,8 @@
-"""What the page shows of a store: gathered from the folder or the nodes of an alias, each part by itself.
-
-A part that cannot be had becomes a sentence; the others are shown all the same.
-"""
+"""Collects the sections of a store's page. A section that fails shows its error, and the others still appear."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any, Final, TypeVar
@@ -14,6 +12,7 @@ from django.utils import timezone
 
 from django_keyspace.aliases import keyspace_aliases
 from django_keyspace.dashboard.charts import Chart, fill, hit_ratio, polylines
+from django_keyspace.dashboard.masking import display
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.commands.keyspace_slowlog import slow_calls
 from django_keyspace.management.commands.keyspace_status import figures_of
@@ -25,9 +24,10 @@ from django_keyspace.management.tables import duration, plain, size
 from django_keyspace.management.targets import Target, target_from
 from django_keyspace.management.top import look
 from django_keyspace.store import fill_history
+from django_keyspace.store.slow_calls import KEY_BYTES_KEPT
 
 SURVEY_MS: Final = 500
-"""For how long calls are counted while somebody waits for the page."""
+"""How long the page counts calls."""
 ROWS: Final = 10
 T = TypeVar("T")
 
@@ -43,11 +43,11 @@ def target_of(alias: str) -> Target:
 
 
 def attempt(what: Callable[[], T]) -> tuple[T | None, str]:
-    """``(result, "")``, or ``(None, why not)``."""
+    """Return ``(result, "")``, or ``(None, error message)``."""
     try:
         return what(), ""
     except (KeyspaceError, CommandError) as error:
-        return None, plain(str(error))
+        return None, display(str(error))
 
 
 def overview(alias: str) -> dict[str, Any]:
@@ -124,7 +124,7 @@ def contents_of(target: Target, *, counts_calls: bool) -> dict[str, Any]:
     prefixes = [
         {
             **group,
-            "prefix": plain(group["prefix"]),
+            "prefix": display(group["prefix"]),
             "size": size(group["bytes"]),
             "largest": size(group["largest_bytes"]),
         }
@@ -133,8 +133,14 @@ def contents_of(target: Target, *, counts_calls: bool) -> dict[str, Any]:
     return {
         "prefixes": prefixes,
         "is_counted": is_counted,
-        "keys": [{**key, "key": plain(key["key"])} for key in found.keys[:ROWS]],
+        "keys": [{**key, "key": display(key["key"])} for key in found.keys[:ROWS]],
     }
+
+
+def _slow_key(key: str) -> str:
+    """Mask a key of the slow log, which may have cut it in the middle of a session id."""
+    is_cut = len(key.encode(errors="surrogateescape")) >= KEY_BYTES_KEPT
+    return display(re.sub("[a-z0-9]{0,32}$", "...", key, count=1) if is_cut else key)
 
 
 def slow_calls_of(target: Target) -> list[dict[str, Any]]:
@@ -145,7 +151,7 @@ def slow_calls_of(target: Target) -> list[dict[str, Any]]:
             "at": datetime.fromtimestamp(call["at_s"], UTC),
             "ms": round(call["seconds"] * 1000),
             "operation": call["operation"],
-            "keys": plain(" ".join(call["keys"])),
+            "keys": " ".join(map(_slow_key, call["keys"])),
             "client": plain(call["client"]),
         }
         for call in calls[:ROWS]

@@ -96,8 +96,12 @@ class Keys:
 
     def get(self, key: str) -> Shown | None:
         """Return the value of a key."""
-        record = self._do("get", self.database, self.stored(key))
-        return None if record is None else self.show(record, self.now_ms())
+        return self.read(self.stored(key), self.now_ms())
+
+    def read(self, stored: bytes, now_ms: int) -> Shown | None:
+        """Return the value of a stored key."""
+        record = self._do("get", self.database, stored)
+        return None if record is None else self.show(record, now_ms)
 
     def rows(self, prefix: str) -> Iterator[Row]:
         """Keys that begin with a prefix, in order, and their records."""

@@ -19,7 +19,7 @@ _FORMULAS: Final = ("=", "+", "-", "@", "\t", "\r")
 
 def plain(text: str) -> str:
     """Return text that is safe for a terminal: characters that are not printable become Python escapes."""
-    if text.isprintable():
+    if type(text) is str and text.isprintable():  # a subclass such as SafeString would not be escaped in HTML
         return text
     return "".join(
         character if character.isprintable() else character.encode("unicode_escape", "surrogatepass").decode("ascii")

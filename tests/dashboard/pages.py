@@ -16,8 +16,10 @@ from django.contrib.auth.models import Permission, User
 from django.core.cache import caches
 from django.test import Client, override_settings
 from django.urls import reverse
+from django.utils.safestring import mark_safe
 
 from django_keyspace.store import fill_history
+from django_keyspace.store.slow_calls import note_in_folder
 from tests.operators.conftest import KINDS, Place, one_node, place_of, three_nodes
 
 __all__ = ["one_node", "three_nodes"]
@@ -64,7 +66,7 @@ def test_what_is_shown(place: Place) -> None:
     index = client.get(reverse("admin:django_keyspace_store_changelist")).content.decode()
     assert "default" in index and "The shop's own admin" in html.unescape(index) and "other" not in index
     page = client.get(STORE, {"prefix": "news:"}).content.decode()
-    for text in ("<strong>OK</strong>", "news:10", ":1:news:", "There are more", "50 B"):
+    for text in ("<strong>OK</strong>", "news:10", ":1:news:", 'rel="next"', "50 B"):
         assert text in page, text
     assert ("leader" in page) is (place.kind == "cluster")
     key = client.get(key_page("news:1")).content.decode()
@@ -88,10 +90,14 @@ def test_charts(tmp_path: Path, request: pytest.FixtureRequest) -> None:
 
 
 def test_values_stay_text(place: Place) -> None:
-    caches["default"].set(HOSTILE, HOSTILE)
+    caches["default"].set_many({HOSTILE: HOSTILE, "<fragment": mark_safe("<script>alert(1)</script>")})
     client = client_of(superuser=True)
     pages = [client.get(STORE, {"prefix": prefix}) for prefix in ("<", HOSTILE)]
-    pages += [client.get(key_page(HOSTILE)), client.get(key_page(HOSTILE, "key/delete/"))]
+    pages += [
+        client.get(key_page(HOSTILE)),
+        client.get(key_page("<fragment")),
+        client.get(key_page(HOSTILE, "key/delete/")),
+    ]
     for page in pages:
         text = page.content.decode()
         assert "alert(1)" in text and "<script>alert" not in text and "\x1b" not in text
@@ -112,6 +118,66 @@ def test_a_deletion_is_asked_for_and_noted(place: Place) -> None:
     client.post(key_page("cart", "key/delete/"))
     assert LogEntry.objects.count() == 1
     assert "There is no such key" in client.get(key_page("cart")).content.decode()
+
+
+def links_to_keys(page: str) -> list[str]:
+    return re.findall(r'<th scope="row"><a href="([^"]*)"', page)
+
+
+def follow(client: Client, page: str, direction: str) -> str:
+    link = re.search(f'rel="{direction}" href="([^"#]*)', page)
+    return client.get(STORE + html.unescape(link[1])).content.decode() if link else ""
+
+
+def test_paging_visits_each_key_once_in_both_directions(place: Place) -> None:
+    ids = [f"{number // 7:04}ghijklmnopqrstuvwxyz{number:08}" for number in range(70)]
+    names = [f"django.contrib.sessions.cache{one}" for one in ids] + [f"news:{number}" for number in range(50)]
+    caches["default"].set_many(dict.fromkeys(names, 1))
+    client = client_of("view_store")
+    pages = [client.get(STORE, {"prefix": ""}).content.decode()]
+    while page := follow(client, pages[-1], "next"):
+        pages.append(page)
+    assert [len(links_to_keys(page)) for page in pages] == [50, 50, 20]
+    assert len(set(links_to_keys("".join(pages)))) == 120
+    assert "ghijkl" not in "".join(pages) and b"ghijkl".hex() not in "".join(pages)
+    second = follow(client, pages[2], "prev")
+    first = follow(client, second, "prev")
+    assert links_to_keys(first + second) == links_to_keys(pages[0] + pages[1]) and 'rel="prev"' not in first
+    assert client.get(STORE, {"prefix": "", "after": b":1:news".hex()}).status_code == 404
+
+
+@pytest.mark.parametrize(
+    "pattern", ["django.contrib.sessions.cache{}", "django.contrib.sessions.cached_db{}", "{}:cart", "c:" * 35 + "{}"]
+)
+def test_session_ids_are_masked(pattern: str, tmp_path: Path) -> None:
+    session = "k3x9w7q2m5z8r1t4v6y0b2n4p6s8u1j3"
+    name, secret = pattern.format(session), session[4:12]
+    with caches_at(str(tmp_path)):
+        cache, client = caches["default"], client_of(superuser=True)
+        cache.set(name, "-" * 60 + session)
+        note_in_folder(str(tmp_path), [("get", 0, cache.make_key(name).encode())], 1.0)
+
+        def search(prefix: str) -> str:
+            return client.get(STORE, {"prefix": prefix}).content.decode()
+
+        listing = search("")
+        [link] = links_to_keys(listing)
+        assert links_to_keys(search(name)) == [link]
+        assert links_to_keys(search(name[: name.index(secret) + 1])) == []
+        delete = link.replace("key/", "key/delete/")
+        answers = [client.get(link), client.get(delete), client.post(delete, follow=True)]
+        for text in (listing, *(answer.content.decode() for answer in answers), str(LogEntry.objects.values().get())):
+            assert "k3x9****" in text and secret not in text and secret.encode().hex() not in text
+        assert "Slow calls" in listing and not cache.has_key(name)
+        assert "no longer exists" in client.get(link, follow=True).content.decode()
+
+
+def test_breadcrumbs_have_the_markup_of_the_admin(tmp_path: Path) -> None:
+    with caches_at(str(tmp_path)):
+        client = client_of(superuser=True)
+        pages = [client.get(url).content.decode() for url in (STORE, "/admin/auth/user/")]
+    ours, theirs = (re.findall(r'<(\w+) class="breadcrumbs"', page) for page in pages)
+    assert ours == theirs != []
 
 
 def test_who_may(tmp_path: Path) -> None:

@@ -1,0 +1,46 @@
+"""Hides session ids from the admin's pages. A session id is a credential: it logs its reader in as that visitor."""
+
+from __future__ import annotations
+
+import re
+from importlib import import_module
+from typing import Final
+
+from django.conf import settings
+
+from django_keyspace.management.tables import plain
+
+MASK: Final = "*" * 8
+_VISIBLE: Final = 4
+"""Characters of an id that stay readable, to tell sessions apart."""
+_DJANGO_PREFIXES: Final = ("django.contrib.sessions.cached_db", "django.contrib.sessions.cache")
+_ID: Final = re.compile(r"[a-z0-9]{32}(?![a-z0-9])")
+_HEX_DIGITS: Final = frozenset("0123456789abcdef")
+_DISTINCT_MIN: Final = 10
+"""A random id has about 21 different characters."""
+
+
+def mask(text: str) -> str:
+    """Mask what follows a session engine's key prefix, and anything shaped like Django's ids, as in ``cart:<id>``."""
+    own = getattr(import_module(settings.SESSION_ENGINE).SessionStore, "cache_key_prefix", None)
+    prefixes = "|".join(map(re.escape, filter(None, (*_DJANGO_PREFIXES, own))))
+    return _ID.sub(_mask_id, re.sub(rf"((?>{prefixes})[\w-]{{{_VISIBLE}}})[\w-]+", rf"\1{MASK}", text))
+
+
+def _mask_id(match: re.Match[str]) -> str:
+    characters = set(match[0])
+    is_id = len(characters) >= _DISTINCT_MIN and not characters <= _HEX_DIGITS  # not a hash or a UUID
+    return match[0][:_VISIBLE] + MASK if is_id else match[0]
+
+
+def display(text: str, characters_max: int | None = None) -> str:
+    """Return stored text for a template: masked, printable, shortened, and never marked as safe HTML."""
+    text = plain(mask(text))
+    return text if characters_max is None or len(text) <= characters_max else f"{text[:characters_max]}..."
+
+
+def visible_part(key: bytes) -> bytes:
+    """Return a stored key up to its first masked character."""
+    text = key.decode("latin-1")
+    masked = mask(text)
+    return key if masked == text else key[: masked.index(MASK)]
