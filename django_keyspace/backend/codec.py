@@ -35,6 +35,7 @@ from django_keyspace.checksum import crc32
 from django_keyspace.conf import COMPRESS_MIN_BYTES_DEFAULT, Config
 from django_keyspace.exceptions import CannotSerialize, DamagedStore
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
+from django_keyspace.rate_limited_log import RateLimitedLog
 from django_keyspace.store.record import HEADER_BYTES, NATIVE_TAGS, Flag, Tag, content_of, inflate, payload_of
 
 try:
@@ -76,6 +77,12 @@ def _dump_json(value: Any) -> bytes:
     return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
 
 
+def _dump_django_json(value: Any) -> bytes:
+    from django.core.serializers.json import DjangoJSONEncoder  # imports the ORM
+
+    return json.dumps(value, cls=DjangoJSONEncoder).encode()
+
+
 def _dump_pickle(value: Any) -> bytes:
     return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
 
@@ -98,6 +105,7 @@ def _dump_raw(value: Any) -> bytes:
 _SERIALIZERS: Final[dict[str, tuple[int, Callable[[Any], bytes], Callable[[bytes], Any]]]] = {
     "pickle": (Tag.PICKLE, _dump_pickle, pickle.loads),
     "json": (Tag.JSON, _dump_json, json.loads),
+    "django-json": (Tag.JSON, _dump_django_json, json.loads),
     "msgpack": (Tag.MSGPACK, _dump_msgpack, _load_msgpack),
     "raw": (Tag.RAW, _dump_raw, bytes),
 }
@@ -148,11 +156,26 @@ def _hasher(key: bytes, tag: int, compressed: int) -> Any:
     return blake2b(key=key, digest_size=SIGNATURE_BYTES, salt=b"%d.%d" % (tag, compressed))
 
 
-def _sign(key: bytes, payload: bytes, tag: int, compressed: int) -> bytes:
+def _sign(key: bytes, payload: bytes | memoryview, tag: int, compressed: int) -> bytes:
     hasher = _hasher(key, tag, compressed).copy()
     hasher.update(payload)
     signature: bytes = hasher.digest()
     return signature
+
+
+def signing_key_index(record: bytes, keys: tuple[bytes, ...] | None = None) -> int | None:
+    """Return which key signed a record: 0 for ``SECRET_KEY``, more for a fallback, None for an unknown key."""
+    signature, signed = record[HEADER_BYTES:_SIGNED_FROM], memoryview(record)[_SIGNED_FROM:]
+    for index, key in enumerate(signing_keys() if keys is None else keys):
+        if compare_digest(signature, _sign(key, signed, record[0], record[1] & _COMPRESSED)):
+            return index
+    return None
+
+
+def resigned_payload(record: bytes) -> bytes:
+    """Return the payload of a verified record, signed with ``SECRET_KEY``."""
+    signed = record[_SIGNED_FROM:]
+    return _sign(signing_keys()[0], signed, record[0], record[1] & _COMPRESSED) + signed
 
 
 class Codec:
@@ -174,6 +197,7 @@ class Codec:
         lacks_room: Callable[[], bool] = lambda: False,
     ) -> None:
         self._keys = keys
+        self._error_log = RateLimitedLog(security_logger)  # Django mails each error of this logger to the admins
         self._lacks_room = lacks_room
         self.flags = _EVICTABLE if config.evictable else 0
         self._config = config
@@ -342,11 +366,17 @@ class Codec:
                 )
                 raise Unreadable("it is an unsigned pickle")
             return payload_of(record)
-        signature, signed = record[HEADER_BYTES:_SIGNED_FROM], record[_SIGNED_FROM:]
-        for key in self._keys():
-            if compare_digest(signature, _sign(key, signed, tag, flags & _COMPRESSED)):
-                return signed
-        security_logger.warning(
-            "A pickle with a wrong signature was not loaded: it was written under another SECRET_KEY, or tampered with."
-        )
+        if signing_key_index(record, self._keys()) is not None:
+            return record[_SIGNED_FROM:]
+        if flags & _EVICTABLE:
+            security_logger.warning(
+                "A pickle with a wrong signature was not loaded: it was written under another SECRET_KEY, or tampered with."
+            )
+        else:
+            self._error_log.say(
+                logging.ERROR,
+                (),
+                f"A non-evictable record in {self._config.location or 'the store'} has an unknown signature and was not loaded. "
+                "If SECRET_KEY has changed, add the old key to SECRET_KEY_FALLBACKS, then run manage.py keyspace_resign.",
+            )
         raise Unreadable("its signature is wrong")
