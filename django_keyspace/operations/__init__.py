@@ -36,7 +36,7 @@ it, ``set`` replaces it by the ``expire`` argument, ``none`` means that the oper
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
@@ -134,7 +134,25 @@ def _write(
     return Operation(name, tuple(parameters), True, record_deadline, summary, grows, overlay)
 
 
-_GROWS = frozenset({"set", "set_many", "incr", "incr_float", "append", "cas", "set_expiry", "batch", "atomic"})
+_CREATED_KEYS: Final[dict[str, Callable[[Call], list[bytes]]]] = {
+    "set": lambda call: [] if call[5] == "present" else [call[2]],
+    "set_many": lambda call: [key for key, _ in call[2]],
+    "incr": lambda call: [] if call[4] is None else [call[2]],
+    "incr_float": lambda call: [] if call[4] is None else [call[2]],
+    "append": lambda call: [call[2]],
+    "cas": lambda call: [call[2][1]] if call[2][0] == "absent" and call[3] is not None else [],
+}
+"""The operations that create records, and so count for ``max_bytes`` and ``MAX_ENTRIES``."""
+BLOCKS: Final = frozenset({"batch", "atomic"})
+"""The operations whose last argument is a list of operations."""
+_GROWS = frozenset({*_CREATED_KEYS, *BLOCKS, "set_expiry"})
+
+
+def created_keys(call: Call) -> list[bytes]:
+    """Return the keys under which a single operation creates a record if there is none."""
+    keys_of = _CREATED_KEYS.get(call[0])
+    return [] if keys_of is None else keys_of(call)
+
 
 _OPERATIONS: Sequence[Operation] = (
     _read("get", [_DATABASE, _KEY], "The record's bytes, or None."),

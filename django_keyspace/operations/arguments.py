@@ -32,7 +32,7 @@ PAGE_ROWS_MAX: Final = 1000
 """A listing answers at most so many rows per page; whoever wants more asks for the next page."""
 BATCH_OPERATIONS_MAX: Final = 100_000
 RANGE_DIGEST_BYTES: Final = 16
-SCRIPT_LIBRARIES: Final = ("kyoto", "tokyo")
+SCRIPT_LIBRARIES: Final = ("kyoto", "tokyo", "redis")
 SCRIPT_TIME_MS_MAX: Final = 60_000
 SCRIPT_SOURCE_CHARACTERS_MAX: Final = 1_000_000
 SCRIPT_ARGUMENTS_BYTES_MAX: Final = 8 * 1024 * 1024

@@ -14,14 +14,14 @@ import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import groupby
-from operator import eq, itemgetter
+from operator import itemgetter
 from sys import getrefcount
 from traceback import clear_frames
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.checksum import crc32
 from django_keyspace.exceptions import KeyspaceError, MissingKey, NotANumber, NumberOverflow, WrongType
-from django_keyspace.operations import INT64_MAX, INT64_MIN, Call, Expire, Value, value_too_large
+from django_keyspace.operations import INT64_MAX, INT64_MIN, Call, Expire, Value, created_keys, value_too_large
 from django_keyspace.store import deduplication, expiry, expiry_by_name
 from django_keyspace.store.expiry import BUCKET_SHIFT
 from django_keyspace.store.page_density import close_ranks
@@ -380,24 +380,18 @@ def evict(context: WriteContext, addresses: Sequence[tuple[int, bytes]]) -> int:
 
 
 def is_culling_write(calls: Sequence[Call]) -> bool:
-    """Return whether a batch is what a cache with ``MAX_ENTRIES`` sends: a ``cull`` for the keys of the write that follows.
+    """Return whether a batch is what a cache with ``MAX_ENTRIES`` sends: a ``cull``, alone or before the write of its keys.
 
-    Then only evictable records count, and who orders the writes decides which of them go. A ``cull`` elsewhere counts all
-    records, as it always did.
+    Then only evictable records count, and the eviction policy chooses among them. A ``cull`` elsewhere counts all records.
     """
-    if len(calls) != 2 or calls[0][0] != "cull" or calls[0][1:2] != calls[1][1:2]:
+    if not 1 <= len(calls) <= 2 or calls[0][0] != "cull":
         return False
-    name, keys = calls[1][0], calls[0][2]
-    if name == "set":
-        return len(keys) == 1 and keys[0] == calls[1][2]
-    if name == "cas":
-        return len(keys) == 1 and keys[0] == calls[1][2][1]
-    return name == "set_many" and len(keys) == len(calls[1][2]) and all(map(eq, keys, map(itemgetter(0), calls[1][2])))
+    return len(calls) == 1 or (calls[0][1:2] == calls[1][1:2] and created_keys(calls[1]) in ([], list(calls[0][2])))
 
 
 def batch(context: WriteContext, calls: Sequence[Call]) -> list[tuple[str, Any]]:
     if context.evictor is not None and is_culling_write(calls):
-        calls = [("evict", context.evictor.cull(context, *calls[0][1:])), calls[1]]
+        calls = [("evict", context.evictor.cull(context, *calls[0][1:])), *calls[1:]]
     answers: list[tuple[str, Any]] = []
     for call in calls:
         try:
