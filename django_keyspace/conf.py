@@ -18,6 +18,7 @@ from typing import Any, Final
 from django.utils.module_loading import import_string
 
 from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.foreign_options import advice, restore_case
 from django_keyspace.locations import EMBEDDED_SCHEME, find_place
 from django_keyspace.operations import LEVELS
 from django_keyspace.protocol.security import NO_SECURITY, Security, Tls, make_security
@@ -29,7 +30,7 @@ logger = logging.getLogger("django_keyspace.conf")
 
 __all__ = ["EMBEDDED_SCHEME", "OPTIONS", "Config", "default_timeout", "make_config", "timeout_problem"]
 
-SERIALIZERS: Final = ("pickle", "json", "msgpack", "raw")
+SERIALIZERS: Final = ("pickle", "json", "django-json", "msgpack", "raw")
 COMPRESSORS: Final = ("auto", "zlib")
 COMPRESS_MIN_BYTES_DEFAULT: Final = 1024
 ON_ERROR: Final = ("raise", "miss")
@@ -42,7 +43,7 @@ OPTIONS: Final[dict[str, str]] = {
     "database": "number of the database that this alias uses, default 0 or the number at the end of the URL.",
     "value_bytes_max": "largest encoded value in bytes, default 64 MiB.",
     "timeout_ms": "how long a call may take, in milliseconds, default 5,000: also the wait for the writer lock.",
-    "serializer": "'pickle' (default), 'json', 'msgpack' or 'raw': for values that are not str, bytes, int, float, bool.",
+    "serializer": "'pickle' (default), 'json', 'django-json', 'msgpack' or 'raw': for values other than text and numbers.",
     "signed": "whether pickled values are signed with SECRET_KEY, default True. Unsigned pickles are read only if False.",
     "compressor": "'auto' (default), 'zlib' or None.",
     "compress_min_bytes": "payloads from this size on are compressed, default 1,024.",
@@ -168,9 +169,9 @@ def make_config(location: Any, options: Mapping[str, Any]) -> Config:
     Raises:
         ConfigurationError: something is missing, unknown, contradictory or out of range.
     """
-    for name in options:
-        if name not in OPTIONS:
-            raise ConfigurationError(_unknown(name))
+    address, is_remote, url_database, is_relative = find_place(location)
+    options = restore_case(options, OPTIONS)
+    _refuse_unknown(options, is_remote)
     for name, choices in _CHOICES.items():
         if name in options and (options[name] not in choices or isinstance(options[name], int) is not (name in _FLAGS)):
             raise ConfigurationError(f"Option {name} must be one of {choices}, not {shown(options[name], 80)}.")
@@ -185,7 +186,6 @@ def make_config(location: Any, options: Mapping[str, Any]) -> Config:
         checked_integer(
             f"Option {name}", number, least, most, error=ConfigurationError, then=f"{_meant(name, number)}."
         )
-    address, is_remote, url_database, is_relative = find_place(location)
     security = NO_SECURITY
     if is_remote:
         _refuse_embedded_options(options)
@@ -249,11 +249,26 @@ def _meant(name: str, value: object) -> str:
     return ""
 
 
+def _refuse_unknown(options: Mapping[str, object], is_remote: bool) -> None:
+    """Raise one error that names all unknown options."""
+    unknown = {name: advice(name, options, is_remote) for name in options if name not in OPTIONS}
+    sentences = [_unknown(name) for name, remedy in unknown.items() if remedy is None]
+    if sentences:
+        sentences.append(f"The options are: {', '.join(OPTIONS)}.")
+    if remedies := [remedy for remedy in unknown.values() if remedy is not None]:
+        sentences += [
+            "OPTIONS were written for django-redis. Set BACKEND to 'django_keyspace.backend.DjangoRedisCache', or change them.",
+            *remedies,
+        ]
+    if sentences:
+        raise ConfigurationError(" ".join(sentences))
+
+
 def _unknown(name: str) -> str:
     by_lower_case = {option.lower(): option for option in OPTIONS}
     nearest = difflib.get_close_matches(str(name).lower(), by_lower_case, n=1)
     hint = f" Did you mean {by_lower_case[nearest[0]]!r}?" if nearest else ""
-    return f"There is no option {shown(name, 80)} in OPTIONS.{hint} Known are: {', '.join(OPTIONS)}."
+    return f"There is no option {shown(name, 80)} in OPTIONS.{hint}"
 
 
 def _refuse_embedded_options(options: Mapping[str, Any]) -> None:

@@ -72,7 +72,7 @@ def test_bad_locations(location: Any) -> None:
 @pytest.mark.parametrize(
     ("name", "meant"),
     [("durabilty", "durability"), ("max_byte", "max_bytes"), ("Serializer", "serializer"), ("max_entries", "MAX_ENTRIES"),
-     ("timeout", "timeout_ms"), ("ON_ERROR", "on_error")],
+     ("timeout", "timeout_ms"), ("ON_EROR", "on_error")],
 )  # fmt: skip
 def test_an_unknown_option_names_the_nearest_known_one(name: str, meant: str) -> None:
     with pytest.raises(ConfigurationError, match=f"Did you mean '{meant}'"):
