@@ -131,7 +131,7 @@ BAD: dict[str, list[Any]] = {
     "sources": [
         None, "x", ["x"], [("a",)], [("", "x")], [("a\n", "x")], [("a" * 101, "x")], [("a", b"x")], [("a", "x" * 1_000_001)],
     ],
-    "library": ["", "redis", None, b"kyoto"],
+    "library": ["", "memcached", None, b"kyoto"],
     "function": [None, b"f", "f" * 201],
     "arguments": [None, {}, b"", b"X", b"A" * (8 * 1024 * 1024 + 1)],
     "tag": [-1, 256, None],

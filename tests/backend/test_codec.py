@@ -212,7 +212,7 @@ def test_every_bit_of_a_signed_record_counts(caplog: pytest.LogCaptureFixture) -
         for flags in (Flag.SIGNED | Flag.COMPRESSED, Flag.SIGNED, 0, Flag.COMPRESSED):
             bad = bytearray(good)
             if bad[1] & 3 != flags:
-                bad[1] = int(flags)
+                bad[1] = int(flags | Flag.EVICTABLE)
                 with pytest.raises(Unreadable):
                     one.decode(bytes(bad))
     security = [entry for entry in caplog.records if entry.name == "django.security.django_keyspace"]
