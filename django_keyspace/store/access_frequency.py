@@ -1,13 +1,17 @@
 """Counts how often records are used, for all processes that have a store open. Eviction decides by it.
 
 A small file beside the data is mapped into each process, so that noting a use takes neither a lock nor a system call. It holds
-a table of scores and, in its last page, figures. A hash of the key says where its score is, so keys that were evicted are
+a table of scores, two tables of read marks and, in its last page, figures. A hash of the key says where its score is, so keys that were evicted are
 remembered, too.
 
 **A score** is the logarithm of the number of uses, in which a use counts half after each half-life. The present stands on the
 same scale. A use raises a score, nothing lowers one, and of two records the one with the lower score is worth less. Time
 passes with eviction: :data:`TICKS` for a turnover of the whole store. So a quiet night ages nothing. A score well above the
 present is not raised any further, which keeps reads of popular keys short.
+
+**A read mark** says that a key was read, which a score cannot: writes raise scores too, and several keys share one. The marks
+are a Bloom filter with three bits for a key. One table is for this turnover and one for the last, so a mark lasts between one
+and two turnovers. Format 1 of the file had no marks; the first writer that finds one converts it.
 
 Lost updates do no harm. A file that is missing, damaged or not writable means that no uses are known; eviction then goes by
 the age of the records. The table is made once the store begins to fill. Its blocks are allocated before it is mapped, and it is
@@ -22,7 +26,9 @@ import math
 import mmap
 import os
 import struct
+from collections import deque
 from collections.abc import Callable, Sequence
+from itertools import combinations
 from threading import get_ident
 from typing import Any, Final
 
@@ -59,8 +65,20 @@ _PAUSE: Final = 1000.0
 _SCORE: Final = struct.Struct("=I")
 _SCORE_BYTES: Final = _SCORE.size
 
-_MAGIC: Final = int.from_bytes(b"keyspc1\0", "little")
-_HITS, _MISSES, _EVICTED, _IDLE_MS, _MOMENTS = 1, 2, 3, 4, 16
+_MARK_BYTES: Final = 2
+_SLOT_BYTES: Final = _SCORE_BYTES + 2 * _MARK_BYTES
+_MARKS: Final = tuple(sum(1 << bit for bit in bits) for bits in combinations(range(16), 3))
+"""The marks that a key can have. Its hash modulo :data:`_MARK_KINDS` selects one."""
+_MARK_KINDS: Final = 557
+_MARKS_SENT_BELOW: Final = 32
+"""A ``size`` below this announces marks, and is the logarithm of the table's size. Nodes without marks ignore such a part."""
+_GRACE_TICKS: Final = 3
+"""A record counts as new for one to two times this long after its write."""
+_WRITTEN_MAX: Final = 48
+
+_FORMAT_1: Final = int.from_bytes(b"keyspc1\0", "little")
+_FORMAT_2: Final = int.from_bytes(b"keyspc2\0", "little")
+_HITS, _MISSES, _EVICTED, _IDLE_MS, _GRACE_ENDS, _NEW_AFTER, _NEW_AFTER_NEXT, _MOMENTS = 1, 2, 3, 4, 5, 6, 7, 16
 """Places in the last page, in numbers of eight bytes after the magic one."""
 _MOMENTS_KEPT: Final = 256
 """The log time at which each of the last ticks began, by the tick's number."""
@@ -83,12 +101,16 @@ class Usage:
     Attributes:
         scores: None while there is no table. Readers look here before they call :meth:`note`.
         hits, misses: reads of this process that found a record, or none.
+        written: database and key of this process's latest writes, where eviction starts its search.
     """
 
     __slots__ = (
         "_evicted_bytes",
         "_figures",
+        "_format_1",
         "_identity",
+        "_tables",
+        "written",
         "_pause",
         "_max_bytes",
         "_path",
@@ -101,6 +123,9 @@ class Usage:
     def __init__(self, folder: str, max_bytes: int, makes_file: bool = True) -> None:
         self.scores: Scores | None = None
         self.hits = self.misses = 0
+        self.written: deque[tuple[int, bytes]] = deque(maxlen=_WRITTEN_MAX)
+        self._tables: tuple[Any, int, Any] | None = None
+        self._format_1: memoryview | None = None
         self._told = (0, 0)
         self._path = os.path.join(folder, USAGE_FILE)
         self._max_bytes = max_bytes
@@ -118,17 +143,61 @@ class Usage:
         return self.scores[1] + 1 if self.scores is not None else 0
 
     def note(self, database: int, key: bytes) -> None:
-        """Note a use of a key."""
-        scores = self.scores
-        if scores is None:
-            return
-        table, mask = scores
-        place = crc32(key, database) & mask
-        score, highest = table[place], table[-1]
-        if score < highest:
-            present = highest - _HEADROOM
-            distance = abs(score - present)
-            table[place] = max(score, present) + (_GAINS[distance] if distance < len(_GAINS) else 0)
+        """Record a write of a key."""
+        tables = self._tables
+        if tables is not None:
+            table, mask, _ = tables
+            place = crc32(key, database) & mask
+            if table[place] < table[-1]:
+                _raise_score(table, place)
+                self.written.append((database, key))
+
+    def note_read(self, database: int, key: bytes) -> None:
+        """Record a read of a live record."""
+        tables = self._tables
+        if tables is not None:
+            table, mask, marks = tables
+            hashed = crc32(key, database)
+            place, mark = hashed & mask, _MARKS[hashed % _MARK_KINDS]
+            if marks[place] & mark != mark:  # Fast path: reading a popular key dirties no shared page.
+                marks[place] |= mark
+            if table[place] < table[-1]:
+                _raise_score(table, place)
+
+    def mark(self, database: int, key: bytes) -> None:
+        """Give a key a read mark without raising its score."""
+        tables = self._tables
+        if tables is not None:
+            hashed = crc32(key, database)
+            tables[2][hashed & tables[1]] |= _MARKS[hashed % _MARK_KINDS]
+
+    def was_read(self, database: int, key: bytes) -> bool:
+        """Return whether a key has a read mark. Rarely true for an unread key, never false for a recently read one."""
+        tables = self._tables
+        if tables is None:
+            return False
+        _, mask, marks = tables
+        hashed = crc32(key, database)
+        place, mark = hashed & mask, _MARKS[hashed % _MARK_KINDS]
+        is_marked: bool = marks[place] & mark == mark or marks[place + mask + 1] & mark == mark
+        return is_marked
+
+    def new_after(self, revision: int, records: int) -> int:
+        """Return the revision after which records are too new to be judged by their reads.
+
+        Arguments:
+            revision: the store's.
+            records: how many the store has, for an estimate when it has just become full.
+        """
+        if self.scores is None:
+            return revision
+        figures, now = self._figures, self.scores[0][-1]
+        if now >= figures[_GRACE_ENDS]:
+            is_known = now < figures[_GRACE_ENDS] + TICKS // 2
+            estimate = revision - min(records, revision) * _GRACE_TICKS // TICKS
+            figures[_NEW_AFTER] = figures[_NEW_AFTER_NEXT] if is_known else estimate
+            figures[_NEW_AFTER_NEXT], figures[_GRACE_ENDS] = revision, now + _GRACE_TICKS
+        return int(figures[_NEW_AFTER])
 
     def score(self, database: int, key: bytes) -> int:
         """The score of a key above the present; without a table :data:`UNKNOWN`.
@@ -161,9 +230,9 @@ class Usage:
             freed_bytes: what the records took.
             now_ms: the log time.
         """
-        if self.scores is None or not scores:
+        if self._tables is None or not scores:
             return
-        figures, table = self._figures, self.scores[0]
+        figures, (table, mask, marks) = self._figures, self._tables
         figures[_EVICTED] += len(scores)
         present = table[-1] - _HEADROOM
         median = sorted(scores)[len(scores) // 2]
@@ -176,8 +245,17 @@ class Usage:
         for tick in range(present + 1, min(present + ticks, _PRESENT_MAX) + 1):
             figures[_MOMENTS + tick % _MOMENTS_KEPT] = now_ms
             table[-1] = tick + _HEADROOM
+            if (tick - _BEGINNING) % TICKS == 0:
+                size = mask + 1
+                marks[size:] = marks[:size]
+                marks[:size] = memoryview(bytes(size * _MARK_BYTES)).cast("H")
 
     # ------------------------------------------------------------------------------------------------ other nodes
+
+    @property
+    def parts(self) -> int:
+        """Return how many parts :meth:`recent` has: for each part of the scores, two of the marks."""
+        return 3 * max(self.size // KEY_SCORES_MAX, 1)
 
     def recent(self, part: int) -> tuple[int, int, bytes] | None:
         """Return what this node knows of recent uses, in a form that :meth:`learn` of another one takes.
@@ -186,13 +264,17 @@ class Usage:
             part: which part of the table, from 0 on; after the last one the first comes again.
         Returns:
             The number of scores in the table, the place of the first in the part, and a byte for each: how far it is above
-            the present less one half-life, or 0. None if there is no table.
+            the present less one half-life, or 0. For marks: the logarithm of that number, the offset, and their bytes.
+            None if there is no table.
         """
-        if self.scores is None:
+        if self._tables is None:
             return None
-        table, mask = self.scores
+        table, mask, marks = self._tables
         size = mask + 1
-        first = part * KEY_SCORES_MAX % size
+        first = part // 3 * KEY_SCORES_MAX % size
+        if part % 3:
+            offset = first * _MARK_BYTES + (part % 3 - 1) * KEY_SCORES_MAX
+            return mask.bit_length(), offset, bytes(marks[:size].cast("B")[offset : offset + KEY_SCORES_MAX])
         oldest: int = table[-1] - _HEADROOM - HALF_LIFE
         stored: list[int] = table[first : min(first + KEY_SCORES_MAX, size)].tolist()
         return size, first, bytes([min(score - oldest, _NEWS_MAX) if score > oldest else 0 for score in stored])
@@ -202,9 +284,15 @@ class Usage:
 
         The tables may differ in size: that depends on ``max_bytes``. One that is much smaller tells nothing of single keys.
         """
-        if self.scores is None or size * _LARGER_MAX < self.size:
+        has_marks = size < _MARKS_SENT_BELOW
+        if has_marks:
+            size = 1 << size
+        if self._tables is None or size * _LARGER_MAX < self.size:
             return
-        table, mask = self.scores
+        table, mask, marks = self._tables
+        if has_marks:
+            _merge_marks(marks[: mask + 1].cast("B"), size * _MARK_BYTES, first, scores)
+            return
         oldest = table[-1] - _HEADROOM - HALF_LIFE
         for place, score in enumerate(scores, first):
             if score:
@@ -267,7 +355,7 @@ class Usage:
     def close(self) -> None:
         """Let go of the file. It stays mapped until reads that are under way have ended."""
         self.look()
-        self.scores = self._figures = None
+        self.scores = self._tables = self._figures = self._format_1 = None
 
     def _attach(self) -> None:
         """Map the file, unless there is none that is sound, or it is mapped."""
@@ -285,31 +373,43 @@ class Usage:
         descriptor = os.open(self._path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
         try:
             stat = os.fstat(descriptor)
-            scores, rest = divmod(stat.st_size - _PAGE_BYTES, _SCORE_BYTES)
-            if rest or scores < 0 or scores & (scores - 1) or stat.st_blocks * 512 < stat.st_size:
+            table_bytes = stat.st_size - _PAGE_BYTES
+            if (
+                table_bytes < 0
+                or table_bytes % _SLOT_BYTES
+                or table_bytes & (table_bytes - 1)
+                or stat.st_blocks * 512 < stat.st_size
+            ):
                 raise ValueError("its size is wrong, or blocks are missing")
             mapped = memoryview(mmap.mmap(descriptor, stat.st_size))
         finally:
             os.close(descriptor)
-        table, figures = mapped.cast("I"), mapped[scores * _SCORE_BYTES :].cast("Q")
-        if figures[0] != _MAGIC or not _HEADROOM < table[-1] < _PRESENT_MAX:
+        table, figures = mapped.cast("I"), mapped[table_bytes:].cast("Q")
+        if figures[0] not in (_FORMAT_1, _FORMAT_2) or not _HEADROOM < table[-1] < _PRESENT_MAX:
             raise ValueError("it is damaged")
         self._figures = figures
+        scores = table_bytes // _SLOT_BYTES if figures[0] == _FORMAT_2 else 0
+        self._format_1 = mapped if table_bytes and not scores else None
         self.scores = (table, scores - 1) if scores else None
+        self._tables = (table, scores - 1, mapped[scores * _SCORE_BYTES : table_bytes].cast("H")) if scores else None
 
     def _make(self, scores: int, now_ms: int) -> None:
         """Make a file with so many scores, and map it. One with a table takes the place of what is there."""
         if self._pause:
             self._pause -= 1
             return
-        figures = [_MAGIC, *[0] * (_MOMENTS - 1), *[now_ms] * _MOMENTS_KEPT]
+        figures = [_FORMAT_2 if scores else _FORMAT_1, *[0] * (_MOMENTS - 1), *[now_ms] * _MOMENTS_KEPT]
         if self._figures is not None:
             figures[_HITS:_MOMENTS] = self._figures[_HITS:_MOMENTS]
         last_page = _FIGURES.pack(*figures).ljust(_PAGE_BYTES - _SCORE_BYTES, b"\0")
+        known, last_page = b"", last_page + _SCORE.pack(_BEGINNING + _HEADROOM)
+        if self._format_1 is not None:
+            known, last_page = bytes(self._format_1[:-_PAGE_BYTES]), last_page[:8] + self._format_1[8 - _PAGE_BYTES :]
+            scores = len(known) // _SCORE_BYTES
         temporary = f"{self._path}.{os.getpid()}.{get_ident()}"
         try:
             try:
-                _write(temporary, scores * _SCORE_BYTES, last_page + _SCORE.pack(_BEGINNING + _HEADROOM))
+                _write(temporary, known, scores * _SLOT_BYTES - len(known), last_page)
                 if scores:
                     os.replace(temporary, self._path)
                 else:
@@ -332,10 +432,26 @@ def inherit(old_folder: str, folder: str) -> None:
         os.link(os.path.join(old_folder, USAGE_FILE), os.path.join(folder, USAGE_FILE))
 
 
-def _write(path: str, zeros: int, end: bytes) -> None:
-    """Write a file of zeros and an end, with all its blocks. Raises OSError."""
+def _raise_score(table: Any, place: int) -> None:
+    score, present = table[place], table[-1] - _HEADROOM
+    distance = abs(score - present)
+    table[place] = max(score, present) + (_GAINS[distance] if distance < len(_GAINS) else 0)
+
+
+def _merge_marks(ours: memoryview, their_bytes: int, offset: int, theirs: bytes) -> None:
+    """Add a part of another node's marks. A larger table is folded onto ours, and a smaller one is repeated."""
+    for start in range(0, len(theirs), len(ours)):
+        for here in range((offset + start) % len(ours), len(ours), their_bytes):
+            piece = theirs[start : start + len(ours) - here]
+            span = slice(here, here + len(piece))
+            ours[span] = (int.from_bytes(ours[span]) | int.from_bytes(piece)).to_bytes(len(piece))
+
+
+def _write(path: str, start: bytes, zeros: int, end: bytes) -> None:
+    """Write a file with zeros between its start and its end, with all its blocks. Raises OSError."""
     descriptor = create_file(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     with open(descriptor, "wb") as file:
+        file.write(start)
         piece = bytes(min(zeros, 2**20))
         for _ in range(zeros // len(piece) if piece else 0):
             file.write(piece)

@@ -241,8 +241,8 @@ def test_what_is_read_on_another_node_stays(make_store: MakeStore, tmp_path: Pat
     for _ in range(20):
         number = fill(store, number, 0.25)
         for name in names:
-            elsewhere.note(0, name)
-        for part in range(max(elsewhere.size // KEY_SCORES_MAX, 1)):
+            elsewhere.note_read(0, name)
+        for part in range(elsewhere.parts):
             told = elsewhere.recent(part)
             assert told is not None
             usage.learn(*told)

@@ -15,13 +15,12 @@ from django_keyspace.exceptions import KeyspaceError, UnknownOperation
 from django_keyspace.node.replication.log_driver import LogDriver
 from django_keyspace.node.server.leader_forwarding import Forwarder
 from django_keyspace.operations import Call
-from django_keyspace.operations.arguments import KEY_SCORES_MAX
 from django_keyspace.store import Store
 from django_keyspace.store.access_frequency import Usage
 from django_keyspace.store.environment import Environment
 
-INTERVAL_S: Final = 0.5
-EMPTY_INTERVALS: Final = 10
+INTERVAL_S: Final = 0.25
+EMPTY_INTERVALS: Final = 20
 """While the store is far from full, nothing is noted, and the next look at its size comes after so many intervals."""
 UNKNOWN_S: Final = 60.0
 """For so long, a leader that does not know the request is left alone: it is of an earlier release."""
@@ -100,7 +99,7 @@ class SharedUses:
             return None
         hits = usage.figures()["hits"]
         if hits != self._hits:
-            self._hits, self._parts_left = hits, max(usage.size // KEY_SCORES_MAX, 1)
+            self._hits, self._parts_left = hits, usage.parts
         if not self._parts_left:
             return None
         self._part, self._parts_left = self._part + 1, self._parts_left - 1
