@@ -33,7 +33,7 @@ from django.core.cache import cache as default_cache
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django.test import modify_settings, override_settings
 
-from django_keyspace import check_settings, checks, exceptions, operations
+from django_keyspace import exceptions, operations
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.fallbacks import MISS_ANSWERS
 from django_keyspace.conf import OPTIONS, Config, make_config
@@ -460,7 +460,8 @@ def test_locations_of_the_page_are_legal() -> None:
 
 def test_system_checks_are_documented() -> None:
     rows = {codes(cells[0])[0] for cells in table_rows(read("docs/settings.md"), "Id")}
-    assert rows == set(re.findall(r"keyspace\.[EW]\d+", inspect.getsource(checks) + inspect.getsource(check_settings)))
+    sources = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "django_keyspace").rglob("check*.py"))
+    assert rows == set(re.findall(r"keyspace\.[EWI]\d+", sources))
 
 
 # --- The other tables -------------------------------------------------------------------------------------------------
