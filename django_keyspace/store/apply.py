@@ -70,8 +70,6 @@ def set_value(context: WriteContext, database: int, key: bytes, value: Value, ex
     else:
         stored, live = context.find(database, key)
         if presence != "always" and (presence == "absent") == (live is not None):
-            if live is not None:
-                context.store.usage.note(database, key)  # what guards a job is only ever asked for in this way
             return False
         deadline_ms = context.new_deadline(expire, database, key, live)
     tag, flags, payload = value

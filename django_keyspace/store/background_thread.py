@@ -6,6 +6,7 @@ starts one, and of several that are started at once, all but one end again.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 import time
@@ -74,7 +75,7 @@ class BackgroundThread:
 
     def wake(self) -> None:
         """End the thread's :meth:`sleep`, or its next one."""
-        if self._asleep.locked():
+        with contextlib.suppress(RuntimeError):  # it was woken already
             self._asleep.release()
 
     def _run(self) -> None:

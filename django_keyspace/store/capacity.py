@@ -85,6 +85,11 @@ class Admission:
         self._unchecked_bytes_max = 0
 
     @property
+    def limit_bytes(self) -> int:
+        """How much data the store may hold: ``max_bytes``, or less on a small disk."""
+        return self._limit
+
+    @property
     def room_bytes(self) -> int:
         """Return how much may be written before :meth:`admit` looks at the fill; 0 if it does so at each write."""
         return 0 if self._is_full else self._unchecked_bytes_max - self.unchecked_bytes
@@ -139,7 +144,7 @@ class Admission:
         if name == "batch" and is_culling_write(inner):
             _, database, keys, records_max, frequency = inner[0]
             chosen = self._evictor.cull(context, database, keys, records_max, frequency, ahead)
-            return ("batch", [("evict", chosen), inner[1]])
+            return ("batch", [("evict", chosen), *inner[1:]])
         return (*call[:-1], [self._settled(context, each, ahead) for each in inner])
 
     def needs_plan(self, calls: Sequence[Call]) -> bool:
@@ -183,7 +188,7 @@ class Admission:
 
     def _is_on_its_way(self, context: WriteContext, address: Address) -> bool:
         """Return whether what was planned to be evicted is still the record that it was."""
-        stored, _ = context.find(*address)
+        stored = context.txn.get(address[1], None, context.databases[address[0]])
         return stored is not None and unpack_header(stored)[3] <= self._planned_revision
 
     def _look(self, context: WriteContext, incoming: int) -> int:
@@ -280,6 +285,7 @@ class Admission:
             chosen = self._evictor.choose(context, step, records_max=step // _RECORD_BYTES_LEAST)
             if chosen:
                 self._counters.evicted += int(apply(context, ("evict", list(chosen))))
+                context.touched += len(chosen)
                 self._rounds_ahead += 1
                 return True
         # One commit more, and the pages that the last write has freed may be used, too.
@@ -299,6 +305,7 @@ class Admission:
             if not chosen:
                 return used, False
             self._counters.evicted += int(apply(context, ("evict", list(chosen))))
+            context.touched += len(chosen)
             used -= sum(chosen.values())  # about; the next look is exact
             if used + incoming > enough:
                 used = context.store.used_bytes(context.txn)

@@ -27,8 +27,8 @@ logger = logging.getLogger("django_keyspace.store")
 def renew(environment: Environment) -> bool:
     """Replace the data file of a store that is in use, and retire the old one.
 
-    Records that must not be dropped stay where they are: a process of an earlier release would write on into the old file. They
-    are copied when the store is opened, and no other process has it open.
+    The file stays while a process of an earlier release has it open, which would keep writing to the old one. It also stays if
+    it holds non-evictable records, whose readers must not lag. Both are copied when a process opens the store alone.
 
     Arguments:
         environment: the store, whose writer lock the caller holds.
@@ -37,7 +37,8 @@ def renew(environment: Environment) -> bool:
     """
     size_bytes = os.path.getsize(environment.folder.file(DATA_FILE))
     readers = [line.strip() for line in str(environment.lmdb.readers()).splitlines()[1:]]
-    if environment.folder.holds_kept_records() or not replace_file(environment):
+    must_stay = environment.folder.holds_kept_records() or environment.readers.has_earlier_releases()
+    if must_stay or not replace_file(environment):
         environment.outgrown_bytes = size_bytes * 5 // 4  # the next attempt
         return False
     environment.retire()
@@ -58,6 +59,9 @@ def replace_file(environment: Environment) -> bool:
     try:
         if not copy_data(environment, new):
             return False
+        if folder.state.clean is None:  # the checkpoint does not apply to the copy
+            environment.sync()
+            folder.mark_clean()
         create_with_room(folder.file(READERS_FILE), READERS_BYTES)  # the old table stays that of the old file
         os.replace(new, folder.file(DATA_FILE))
         sync_folder(folder.path)

@@ -22,13 +22,16 @@ from django_keyspace.exceptions import ForeignStore, NoSpace
 from django_keyspace.operations import MODELS_BASE, Limits
 from django_keyspace.store import clock
 from django_keyspace.store.access_frequency import Usage
+from django_keyspace.store.checkpoints import STAMP, STAMP_KEY, Checkpoints
 from django_keyspace.store.closed_descriptors import find_descriptors, lowest_free, protect_strangers
 from django_keyspace.store.disk_space import create_with_room, fill_holes
-from django_keyspace.store.errors import OutgrownFile, free_disk_bytes
+from django_keyspace.store.errors import LostDescriptors, MissingDatabases, OutgrownFile, free_disk_bytes
 from django_keyspace.store.file_ownership import give_to_owner, occupy_standard_files
 from django_keyspace.store.folder import DATA_FILE, READERS_FILE, Folder, FolderState
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
 from django_keyspace.store.page_check import LmdbFile
+from django_keyspace.store.reader_table import ReaderTable
+from django_keyspace.store.record import META_KEY as META_KEY
 
 logger = logging.getLogger("django_keyspace.store")
 
@@ -44,7 +47,6 @@ _LOOKS_MAX: Final = 100
 _FILE_FORMAT_LMDB_1: Final = 1
 _AS_THE_FILE_IS: Any = None  # lmdb documents None; its stub says int
 
-META_KEY: Final = b"\0keyspace"
 _KEPT_KEYS: Final = (b"\0kept", b"\0kept-models")
 """Counts of the numbered databases, and of those with models."""
 _ANSWERS_KEY: Final = b"\0answers"
@@ -57,7 +59,7 @@ _META_FORMAT: Final = 1
 _PAGES_OF_DATABASE = struct.Struct("=8xQQQ").unpack_from
 """Branch, leaf and overflow pages in LMDB's record of a named database."""
 META_CLEAN: Final = 1
-"""Flag of the meta record: the state file says clean, so the next unsynced write must first make it say dirty."""
+"""Flag of the meta record: an unsynced write that no checkpoint covers must first mark the state file dirty."""
 META_OVERLAY: Final = 2
 """Flag of the meta record: the expiry overlay may have entries. Without it no write looks there."""
 _INDEXES: Final = (b"deadlines", b"overlay", b"sessions")
@@ -115,10 +117,12 @@ class Environment:
         limits: what arguments are checked against.
         begin: LMDB's ``begin``.
         page_bytes: size of a page of the file.
+        readers: LMDB's table of readers.
+        checkpoints: protects the last synced state.
+        opening_meta: the meta record when the environment was opened.
         usage: how often records are used.
         file_bytes: pages of the file, used or free, when :meth:`used_bytes` looked last.
         opened_ms: when it was opened, by the wall clock.
-        general_writes: how many of the next writes make no attempt at :func:`~django_keyspace.store.overwriting.overwrite`.
         outgrown_bytes: size from which another file should take the place of this one; see ``compaction.py``.
     """
 
@@ -129,6 +133,14 @@ class Environment:
         self._read_only = read_only
         self.limits: Limits = options.limits
         self.lmdb = self._open(is_new)
+        try:
+            self.readers = ReaderTable(folder.file(READERS_FILE))
+        except BaseException:
+            self.lmdb.close()
+            raise
+        self.begin: Any = self.lmdb.begin
+        self.identity = folder.identity()
+        self.checkpoints = Checkpoints(self)
         try:
             if not is_new:
                 self._check_length()
@@ -143,20 +155,19 @@ class Environment:
             if not read_only:
                 self._check_roots()
             self.lmdb.reader_check()
+            with self.lmdb.begin() as txn:
+                self.opening_meta = self.read_meta(txn)
         except lmdb.BadTxnError as error:
-            self.lmdb.close()
+            self._close_files()
             if read_only:
                 raise  # a lost race with the writer
             raise lmdb.CorruptedError(f"a page is of a later transaction than the file: {error}") from error
         except BaseException:
-            self.lmdb.close()
+            self._close_files()
             raise
-        self.begin: Any = self.lmdb.begin
-        self.identity = folder.identity()
         self.page_bytes = int(self.lmdb.stat()["psize"])
         self.usage = Usage(folder.path, options.max_bytes, makes_file=not read_only)
         self.file_bytes = 0
-        self.general_writes = 0
         self._looked_in = 0  # number of the last write transaction in which the file's size was looked at
         self.outgrown_bytes = 2**63 if options.replicated else 2 * options.max_bytes + GROWTH_LEAST
 
@@ -278,6 +289,9 @@ class Environment:
                 f"{self.folder.path} has fewer than {self.options.databases} databases. It was not touched."
             )
         if not has_all:  # the option databases was raised, or an older release made the store
+            if self.options.durability != "commit":
+                raise MissingDatabases("databases have to be added")
+            self.checkpoints.catch_up()
             with self.lmdb.begin(write=True) as txn:
                 for name in names:
                     self.lmdb.open_db(name, txn=txn)
@@ -296,17 +310,28 @@ class Environment:
 
     def sync(self) -> None:
         """Bring every commit so far to the disk. A failure is remembered in the folder: a later success means nothing then."""
+        self.check_descriptors()
         try:
             self.lmdb.sync(True)
         except lmdb.Error:
             self.folder.note_failed_sync()
             raise
 
+    def check_descriptors(self) -> None:
+        """Raise LostDescriptors if LMDB would write to another file."""
+        if self.readers.is_lost():
+            raise LostDescriptors("the program has closed the store's descriptors")
+
     def close(self) -> None:
         """Close it. No transaction of this process may be running."""
         self.usage.close()
-        with protect_strangers(self._descriptors):
+        self._close_files()
+
+    def _close_files(self) -> None:
+        with protect_strangers(self._descriptors | self.readers.descriptors):
             self.lmdb.close()
+            self.readers.close()
+        self._descriptors = self.readers.descriptors = {}
 
     # ------------------------------------------------------------------------------------- inside a transaction
 
@@ -423,7 +448,7 @@ class Environment:
             "records": sum(records),
             "records_by_database": records,
             "kept_records_by_database": [self.kept_records(txn, number) for number in numbers],
-            "model_records_by_database": [entries[MODELS_BASE + number] for number in numbers],
+            "model_records_by_database": [self.kept_records(txn, MODELS_BASE + number) for number in numbers],
             "expiries": int(txn.stat(self.overlay)["entries"]) // 2,
             "used_bytes": self.used_bytes(txn),
             "max_bytes": self.options.max_bytes,
@@ -457,6 +482,11 @@ class Environment:
         return current * 2
 
 
+def count_databases(main_records: dict[bytes, bytes]) -> int:
+    """Return how many numbered databases a store has, given the records of its unnamed database."""
+    return sum(name.startswith(b"database") for name in main_records)
+
+
 def state_of_data(folder: Folder) -> FolderState | None:
     """What the state file of a folder must have said, by the records of its data file; None if that is not a store of ours.
 
@@ -471,5 +501,6 @@ def state_of_data(folder: Folder) -> FolderState | None:
     if len(meta) != _META.size:
         return None
     keeps_records = any(any(records.get(key, b"")) for key in _KEPT_KEYS)
-    is_clean = bool(unpack_meta(meta)[1] & META_CLEAN)
+    is_stamped = STAMP_KEY in records and STAMP.unpack(records[STAMP_KEY])[0] == file.transaction
+    is_clean = bool(unpack_meta(meta)[1] & META_CLEAN) and not is_stamped
     return FolderState(store_id=uuid.uuid4().hex, clean=is_clean, keeps_records=keeps_records)

@@ -1,10 +1,11 @@
-"""Translates LMDB's errors into this package's, and adds two of the store's own. Nothing from lmdb leaves ``store/``."""
+"""Translates LMDB's errors into this package's, and adds the store's own. Nothing from lmdb leaves ``store/``."""
 
 from __future__ import annotations
 
 import errno
 import os
 import resource
+import shlex
 from typing import Final
 
 import lmdb
@@ -46,6 +47,26 @@ class RetiredFile(lmdb.Error):
     """Another data file has taken the place of the one that is open: see ``environment.META_RETIRED``."""
 
 
+class LostDescriptors(lmdb.Error):
+    """The program has closed the store's descriptors, as daemons do. Their numbers may belong to other files now."""
+
+
+class MissingDatabases(lmdb.Error):
+    """The store has fewer databases than the options ask for. Opening it with durability ``commit`` adds them."""
+
+
+class UnsyncedFile(lmdb.Error):
+    """A cache has to be synced before it gets its first non-evictable record."""
+
+
+def salvage_advice(path: str) -> str:
+    """Return what to do about a store that cannot be opened and must not be dropped."""
+    return (
+        "Restore a backup, or copy the readable records into a new folder with: "
+        f"python manage.py keyspace_salvage {shlex.quote(path)} --to NEW_FOLDER"
+    )
+
+
 def free_disk_bytes(path: str) -> int:
     """Bytes that this user may still write on the disk of a path."""
     figures = os.statvfs(path)
@@ -67,19 +88,20 @@ def explain(error: lmdb.Error, path: str) -> KeyspaceError:
         return StorageError(
             f"All {2048} reader slots of {path} are taken by living processes. Use fewer processes and threads on one store."
         )
+    code = getattr(error, "code", 0)  # the store's own errors have none
     # Whatever there is by now: somebody may have made room in between.
-    has_no_room = isinstance(error, lmdb.DiskError) or error.code in _NO_ROOM
-    if has_no_room or isinstance(error, lmdb.MapFullError) or error.code == errno.EIO:
+    has_no_room = isinstance(error, lmdb.DiskError) or code in _NO_ROOM
+    if has_no_room or isinstance(error, lmdb.MapFullError) or code == errno.EIO:
         free_bytes = free_disk_bytes(path)
         is_limited = resource.getrlimit(resource.RLIMIT_FSIZE)[0] != resource.RLIM_INFINITY
-        if error.code == errno.EFBIG or (error.code == _SHORT_WRITE and is_limited and free_bytes > _FULL_BELOW_BYTES):
+        if code == errno.EFBIG or (code == _SHORT_WRITE and is_limited and free_bytes > _FULL_BELOW_BYTES):
             return NoSpace(f"The store {path} cannot grow: {error}. Nothing was written. {advice(errno.EFBIG)}")
         if has_no_room or free_bytes < _FULL_BELOW_BYTES:
             return NoSpace(
                 f"The disk of {path} is full ({free_bytes:,} bytes are free now): {error}. Nothing was written. Make room there, "
                 "or raise the quota."
             )
-    return StorageError(f"The store {path} failed: {error}. Nothing was written. {advice(error.code)}")
+    return StorageError(f"The store {path} failed: {error}. Nothing was written. {advice(code)}")
 
 
 def advice(code: int | None) -> str:

@@ -1,18 +1,10 @@
 """The files of a store's folder, and whether its data can be trusted after a crash.
 
-===================  ================================================================================================
-``data.mdb``         LMDB's data. Only LMDB opens it: closing any descriptor of it would drop LMDB's file locks.
-``lock.mdb``         LMDB's lock and reader table. The same.
-``keyspace.lock``    our writer lock; also held while the folder is set up
-``keyspace.json``    the state file: format, and what :class:`FolderState` says
-``keyspace.reserve``  on a small disk: room for deletes when it is full, see ``disk_space.py``
-``keyspace.failed``  there while the last sync has failed and the data has not been written anew
-===================  ================================================================================================
+docs/files.md lists the files.
 
-**No check-and-keep.** Without an fsync per commit (durability ``interval`` or ``none``) a power cut can leave a file that
-looks sound and is wrong; LMDB's own verifier accepted such files. So the state file says whether unsynced writes may exist,
-and in which boot of the machine. If the boot has changed and they may, the file is not used: a cache starts empty and says
-so, a store with records that must not be dropped refuses to open.
+Without an fsync per commit, a power cut can leave a data file that looks sound and is wrong. So the state file says whether
+unsynced writes may exist, and in which boot of the machine. If they may and the boot has changed, a cache starts empty. A store
+with non-evictable records returns to its checkpoint, or refuses to open if it has none.
 """
 
 from __future__ import annotations
@@ -29,9 +21,12 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
+import lmdb
+
 from django_keyspace.exceptions import DamagedStore, ForeignStore, StorageError, UncleanStore
 from django_keyspace.store import clock
-from django_keyspace.store.errors import OUT_OF_FILES, advice
+from django_keyspace.store.checkpoint_file import Checkpoint, read_checkpoint
+from django_keyspace.store.errors import OUT_OF_FILES, advice, salvage_advice
 from django_keyspace.store.failed_sync import write_anew
 from django_keyspace.store.file_ownership import (
     create_file,
@@ -40,7 +35,8 @@ from django_keyspace.store.file_ownership import (
     occupy_standard_files,
     sync_folder,
 )
-from django_keyspace.store.open_elsewhere import is_in_use
+from django_keyspace.store.open_elsewhere import is_in_use, is_present
+from django_keyspace.store.page_check import LmdbFile, write_roots
 
 logger = logging.getLogger("django_keyspace.store")
 
@@ -49,15 +45,25 @@ DATA_FILE: Final = "data.mdb"
 READERS_FILE: Final = "lock.mdb"
 LOCK_FILE: Final = "keyspace.lock"
 STATE_FILE: Final = "keyspace.json"
+CHECKPOINT_FILE: Final = "keyspace.checkpoint"
 FAILED_SYNC_FILE: Final = "keyspace.failed"
 RESERVE_FILE: Final = "keyspace.reserve"
 DAMAGED_SUFFIX: Final = ".damaged"
 NEW_SUFFIX: Final = ".new"
-_FILES: Final = (DATA_FILE, READERS_FILE, LOCK_FILE, STATE_FILE, FAILED_SYNC_FILE, DATA_FILE + DAMAGED_SUFFIX)
+_FILES: Final = (
+    DATA_FILE,
+    READERS_FILE,
+    LOCK_FILE,
+    STATE_FILE,
+    CHECKPOINT_FILE,
+    FAILED_SYNC_FILE,
+    DATA_FILE + DAMAGED_SUFFIX,
+)
 
 _CLOCK_SLACK_MS: Final = 60_000
 """By how much the wall clock may be corrected after the machine has started."""
-_REMEDY = "Restore the folder from a backup; or, to start empty, delete the folder."
+_RECOVERING: Final = "recovering"
+"""Stands for the boot id while a store returns to its checkpoint."""
 
 
 @dataclass(slots=True)
@@ -68,17 +74,20 @@ class FolderState:
         format: version of the files' layout.
         store_id: random name of this store, made with it.
         boot_id: the boot of the machine in which the store was last opened.
-        clean: False while writes may exist that were not synced to the disk.
+        clean: True if all writes are synced, None if a checkpoint covers the unsynced ones, otherwise False. Release 0.1 reads
+            None as not clean, and replaces it with False before it writes.
         keeps_records: True once the store has held a record that is not evictable.
         made: False while the data file is being made. Whoever finds it so knows that the maker was killed, and begins anew.
+        revision_floor: opening the store raises its revision to this, so that lost revisions are not used again.
     """
 
     format: int = FORMAT
     store_id: str = ""
     boot_id: str = ""
-    clean: bool = True
+    clean: bool | None = True
     keeps_records: bool = False
     made: bool = True
+    revision_floor: int = 0
 
 
 def boot_id() -> str:
@@ -126,7 +135,9 @@ class Folder:
     def __init__(self, path: str, boot: str | None = None) -> None:
         self.path = path
         self.state = FolderState()
+        self.last_write_ms = 0  # of the data file as a power cut has left it
         self._boot = boot
+        self._has_unnoted_failure = False
 
     def file(self, name: str) -> str:
         """The path of a file of this folder."""
@@ -178,13 +189,12 @@ class Folder:
             self.save()
             return True
         self.state = state
-        state.clean = state.clean and not self.has_failed_sync()
+        if self.has_failed_sync():
+            state.clean = False
         if not state.made:
             has_data = False  # what lies there was never a store
         if not has_data and state.keeps_records:
-            raise DamagedStore(
-                f"The data file {DATA_FILE} of {self.path} is missing, and it held records that must not be dropped. {_REMEDY}"
-            )
+            raise self._damaged(f"its file {DATA_FILE} is missing")
         if not has_data:
             # Somebody deleted it, perhaps beneath living processes. Two data files must not share one of LMDB's lock files.
             self._remove_data()
@@ -196,6 +206,9 @@ class Folder:
                 if now and not state.boot_id:
                     state.boot_id = now
                     self.save()
+                return False
+            if state.keeps_records:
+                self._roll_back()
                 return False
             self._drop_unsynced_data()
             has_data = False
@@ -222,6 +235,8 @@ class Folder:
         A service may see no boot id, or a container one of its own. Processes that have the store open prove that the machine
         is up. Otherwise an unknown boot counts as this one, unless the file was last written before the machine started.
         """
+        if then == _RECOVERING:
+            return False
         if self.is_in_use():
             return True
         if then and now:
@@ -229,14 +244,73 @@ class Folder:
         started_ms = clock.wall_ms() - clock.boot_ms()
         return os.stat(self.file(DATA_FILE)).st_mtime * 1000 > started_ms - _CLOCK_SLACK_MS
 
+    def refusal(self) -> StorageError | None:
+        """Return the error that opening the store would raise after a power cut or damage, as far as a quick look shows.
+
+        Changes nothing, and is safe in a process that has the store open.
+        """
+        try:
+            state = self.refresh()
+            if not state.keeps_records:
+                return None
+            if not os.path.exists(self.file(DATA_FILE)):
+                return self._damaged(f"its file {DATA_FILE} is missing")
+            if is_present(self.path):
+                return None
+            now = self._boot_now()
+            if now and state.boot_id not in ("", now) and (not state.clean or self.has_failed_sync()):
+                return None if self.trusted_checkpoint() else self._unclean()
+            with LmdbFile(self.file(DATA_FILE)) as file:
+                file.check_length()
+        except DamagedStore as error:
+            return error
+        except lmdb.CorruptedError as error:
+            return self._damaged(str(error))
+        except (StorageError, OSError):
+            pass  # no damage: opening the store explains these
+        return None
+
+    def trusted_checkpoint(self) -> Checkpoint | None:
+        """Return the checkpoint if it covers the unsynced writes and its pages are intact. Raises OSError."""
+        if self.state.clean is not None or self.has_failed_sync():
+            return None
+        checkpoint = read_checkpoint(self.file(CHECKPOINT_FILE))
+        return checkpoint if checkpoint is not None and checkpoint.is_intact(self.file(DATA_FILE)) else None
+
+    def _roll_back(self) -> None:
+        """Put the data file back to its checkpoint. Raises UncleanStore if there is none to trust."""
+        checkpoint = self.trusted_checkpoint()
+        if checkpoint is None:
+            raise self._unclean()
+        self.last_write_ms = self._last_known_ms()
+        self._change(boot_id=_RECOVERING)
+        with contextlib.suppress(FileNotFoundError):
+            os.remove(self.file(READERS_FILE))  # it names the last commit
+        write_roots(self.file(DATA_FILE), checkpoint.roots)
+
+    @property
+    def is_recovering(self) -> bool:
+        """Whether :meth:`prepare` has put the data file back to its checkpoint, and :meth:`mark_recovered` has to follow."""
+        return self.state.boot_id == _RECOVERING
+
+    def mark_recovered(self) -> None:
+        """Record that the recovered store is synced and may be used."""
+        self._change(boot_id=self._boot_now(), clean=True)
+
+    def _unclean(self) -> UncleanStore:
+        return UncleanStore(
+            f"The machine went down while {self.path} had unsynced writes and no usable checkpoint, so its data may be "
+            f"wrong. It holds records that must not be dropped. {salvage_advice(self.path)}"
+        )
+
+    def _damaged(self, reason: str) -> DamagedStore:
+        return DamagedStore(
+            f"The store {self.path} is damaged ({reason}) and holds records that must not be dropped. "
+            f"{salvage_advice(self.path)}"
+        )
+
     def _drop_unsynced_data(self) -> None:
-        """Remove data that a crash of the machine may have spoilt. Raises UncleanStore if it must not be dropped."""
-        if self.state.keeps_records:
-            raise UncleanStore(
-                f"The machine went down while {self.path} held writes that were not synced to the disk, so the file "
-                f"may be wrong without looking so. It holds records that must not be dropped. {_REMEDY} "
-                "Durability 'commit' avoids this."
-            )
+        """Remove the data of a cache that a crash of the machine may have spoilt."""
         logger.warning(
             "The machine went down while the cache %s held unsynced writes: it starts empty. "
             "Durability 'commit' would have kept it.",
@@ -292,9 +366,7 @@ class Folder:
             DamagedStore: the store holds records that must not be dropped.
         """
         if self.holds_kept_records():
-            raise DamagedStore(
-                f"The store {self.path} is damaged ({reason}) and holds records that must not be dropped. {_REMEDY}"
-            )
+            raise self._damaged(reason)
         with contextlib.suppress(FileNotFoundError):
             os.replace(self.file(DATA_FILE), self.file(DATA_FILE + DAMAGED_SUFFIX))
         self._remove_data()
@@ -309,8 +381,16 @@ class Folder:
 
     def holds_kept_records(self) -> bool:
         """Return whether the store has ever held records that must not be dropped, as far as any process knows."""
-        self.state = self._read_state(has_data=False) or self.state
-        return self.state.keeps_records
+        return self.refresh().keeps_records
+
+    def refresh(self) -> FolderState:
+        """Read :attr:`state` again, which another process may have changed, and return it."""
+        state = self.state = self._read_state(has_data=False) or self.state
+        return state
+
+    def mark_covered(self) -> None:
+        """Record durably that unsynced writes may exist, and that the saved checkpoint covers them."""
+        self._change(clean=None)
 
     def mark_dirty(self) -> None:
         """Say, durably, that unsynced writes may exist from now on."""
@@ -324,13 +404,14 @@ class Folder:
         """
         if self.has_failed_sync():
             self.write_anew()
+            self._has_unnoted_failure = False
             with contextlib.suppress(FileNotFoundError):
                 os.remove(self.file(FAILED_SYNC_FILE))
         self._change(clean=True)
 
     def has_failed_sync(self) -> bool:
         """Return whether a sync has failed, and the data has not been written anew since."""
-        return os.path.exists(self.file(FAILED_SYNC_FILE))
+        return self._has_unnoted_failure or os.path.exists(self.file(FAILED_SYNC_FILE))
 
     def note_failed_sync(self) -> None:
         """Say, durably if the disk allows it, that the next syncs prove nothing. Needs no lock."""
@@ -338,6 +419,7 @@ class Folder:
             os.close(create_file(self.file(FAILED_SYNC_FILE)))
             sync_folder(self.path)
         except OSError as error:
+            self._has_unnoted_failure = True
             logger.error("The failed sync of %s could not be noted: %s", self.path, error.strerror)
 
     def write_anew(self) -> None:
@@ -359,25 +441,33 @@ class Folder:
         """Say, durably, that the store holds records that must not be dropped."""
         self._change(keeps_records=True)
 
-    def _change(self, **fields: bool) -> None:
-        # Another process may have changed the other field meanwhile.
-        state = self._read_state(has_data=False) or self.state
-        self.state = state
+    def _change(self, **fields: bool | str | None) -> None:
+        state = self.refresh()
         if all(getattr(state, name) == value for name, value in fields.items()):
             return
-        for name, value in fields.items():
-            setattr(state, name, value)
-        self.save()
+        state = FolderState(**(asdict(state) | fields))
+        try:
+            self._write_state(state)
+        except StorageError as error:
+            if not (isinstance(error.__cause__, FileNotFoundError) and os.path.exists(self.file(STATE_FILE))):
+                raise
+            self._change(**fields)  # a reentrant write has taken the temporary file
+        else:
+            self.state = state
 
     def save(self) -> None:
-        """Write the state file: atomically, and synced with its folder."""
+        """Write :attr:`state` to the state file."""
+        self._write_state(self.state)
+
+    def _write_state(self, state: FolderState) -> None:
+        """Replace the state file atomically and durably."""
         path = self.file(STATE_FILE)
         temporary = f"{path}.new"
         try:
             with contextlib.suppress(FileNotFoundError):
                 os.remove(temporary)  # that of a process that was killed, perhaps another user's
             with open(create_file(temporary, os.O_WRONLY | os.O_CREAT, for_path=path), "w", encoding="utf-8") as file:
-                json.dump(asdict(self.state), file, indent=1)
+                json.dump(asdict(state), file, indent=1)
                 file.write("\n")
                 file.flush()
                 os.fsync(file.fileno())
@@ -406,7 +496,9 @@ class Folder:
                 f"The state file {path} cannot be opened: {error.strerror}. Nothing was changed. {advice(error.errno)}"
             ) from error
         except (ValueError, TypeError, KeyError) as error:
-            raise DamagedStore(f"The state file {path} cannot be read ({error}). {_REMEDY}") from error
+            raise DamagedStore(
+                f"The state file {path} cannot be read ({error}). {salvage_advice(self.path)}"
+            ) from error
         if state_format != FORMAT:
             raise ForeignStore(
                 f"The store {self.path} has format {state_format!r}; this release knows format {FORMAT}. It was not "
@@ -415,8 +507,18 @@ class Folder:
         known = {name: fields[name] for name in FolderState.__dataclass_fields__ if name in fields}
         return FolderState(**known)
 
+    def _last_known_ms(self) -> int:
+        try:
+            return os.stat(self.file(DATA_FILE)).st_mtime_ns // 1_000_000
+        except OSError:
+            return 0
+
     def _remove_data(self) -> None:
-        for name in (DATA_FILE, READERS_FILE, FAILED_SYNC_FILE):
+        if self.state.made:
+            self.state.revision_floor = clock.revision_floor(
+                max(self._last_known_ms(), self.state.revision_floor // 1000)
+            )
+        for name in (DATA_FILE, READERS_FILE, FAILED_SYNC_FILE, CHECKPOINT_FILE):
             with contextlib.suppress(FileNotFoundError):
                 os.remove(self.file(name))
         self.state.made = False

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import threading
 from collections.abc import Callable
 from threading import get_ident
@@ -23,19 +22,18 @@ import lmdb
 from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoSpace, StorageError, UnsafeFork
 from django_keyspace.process_id import process_id
 from django_keyspace.store.backup import StoreCopy
-from django_keyspace.store.compaction import renew, replace_file
+from django_keyspace.store.compaction import renew
 from django_keyspace.store.disk_space import DiskLimit
 from django_keyspace.store.environment import (
-    GROWTH_LEAST,
     Environment,
-    state_of_data,
 )
-from django_keyspace.store.errors import DAMAGE, OutgrownFile, RetiredFile, advice, explain
-from django_keyspace.store.folder import DATA_FILE, LOCK_FILE, Folder
+from django_keyspace.store.errors import DAMAGE, LostDescriptors, OutgrownFile, RetiredFile, advice, explain
+from django_keyspace.store.folder import LOCK_FILE, Folder
 from django_keyspace.store.locking import LockClosed, WriterLock
 from django_keyspace.store.open_elsewhere import Presence
 from django_keyspace.store.options import Counters, StoreOptions
 from django_keyspace.store.signal_safe_thread import run_apart
+from django_keyspace.store.startup import open_beside_writer, open_environment
 from django_keyspace.store.transaction_gate import TransactionGate
 
 if TYPE_CHECKING:
@@ -155,7 +153,7 @@ class OpenableStore:
                 try:
                     lock.acquire(_SETTLED_WAIT_S)
                 except LockTimeout:
-                    environment = self._open_beside_writer()
+                    environment = open_beside_writer(self.folder, self.options)
                     wait_s -= _SETTLED_WAIT_S
             if environment is None:
                 if not lock.is_mine():
@@ -173,6 +171,8 @@ class OpenableStore:
             raise StorageError(
                 f"A file of the store {self.path} cannot be opened: {error.strerror}. Nothing was changed. {advice(error.errno)}"
             ) from error
+        meta = environment.opening_meta
+        self._floor_ms, self._seen_clock = meta.log_ms, (meta.log_ms, meta.boot_ms)
         self._environment = environment
         self._presence = Presence(self.path)
         self._identities = self.folder.identities()
@@ -182,61 +182,7 @@ class OpenableStore:
         self.fit_to_disk()
 
     def _open_environment(self) -> Environment:
-        """Open the environment under the writer lock; a damaged cache begins anew."""
-        if self.folder.lacks_state() and (state := state_of_data(self.folder)) is not None:
-            self.folder.restore_state(state)
-        is_new = self.folder.prepare()
-        may_shrink = not is_new and self._may_shrink()
-        try:
-            environment = Environment(self.folder, self.options, is_new)
-            if may_shrink and environment.is_mostly_free() and replace_file(environment):
-                environment.close()
-                environment = Environment(self.folder, self.options, is_new=False)
-        except DAMAGE as error:
-            self.counters.damaged += 1
-            self.folder.set_aside(str(error))
-            environment = self._open_new()
-        except lmdb.Error as error:
-            raise explain(error, self.path) from error
-        try:
-            if not self.folder.state.made:
-                self.folder.mark_made(keeps_records=self.options.replicated)
-            with environment.begin() as txn:
-                self._floor_ms = environment.read_meta(txn).log_ms
-        except BaseException:
-            environment.close()
-            raise
-        return environment
-
-    def _may_shrink(self) -> bool:
-        """Return whether the data file is larger than the store may be, and no other process has it open."""
-        size_bytes = os.path.getsize(self.folder.file(DATA_FILE))
-        is_large = size_bytes > self.options.max_bytes * 5 // 4 + GROWTH_LEAST and not self.options.replicated
-        return is_large and not self.folder.is_in_use()
-
-    def _open_beside_writer(self) -> Environment | None:
-        """Open a store for reading while another process writes, or is paused in mid-write. The first write opens it anew.
-
-        Returns:
-            None if something has to be done about it, which takes the lock.
-        """
-        try:
-            environment = Environment(self.folder, self.options, is_new=False, read_only=True)
-        except (lmdb.Error, StorageError):
-            return None
-        try:
-            with environment.begin() as txn:
-                self._floor_ms = environment.read_meta(txn).log_ms
-        except lmdb.Error:
-            environment.close()
-            return None
-        return environment
-
-    def _open_new(self) -> Environment:
-        try:
-            return Environment(self.folder, self.options, is_new=True)
-        except lmdb.Error as error:
-            raise explain(error, self.path) from error
+        return open_environment(self.folder, self.options, self.counters)
 
     # ------------------------------------------------------------------------------------------------ trouble
 
@@ -249,13 +195,14 @@ class OpenableStore:
         """
         environment = self._environment
         if isinstance(error, lmdb.MapFullError) and lock is not None and environment is not None:
-            self._resize(environment.grown_map_bytes())
+            if not environment.checkpoints.catch_up():  # which frees the pages of the last checkpoint
+                self._resize(environment.grown_map_bytes())
         elif isinstance(error, lmdb.MapResizedError):
             self._resize(0)
         elif isinstance(error, OutgrownFile) and environment is not None:
             if renew(environment):
                 self._close(close_lock=False)
-        elif isinstance(error, RetiredFile):
+        elif isinstance(error, RetiredFile | LostDescriptors):
             self._close(close_lock=lock is None)
         elif isinstance(error, lmdb.PanicError):
             # LMDB could not write a meta page. It refuses everything until the environment is opened again.
@@ -263,7 +210,7 @@ class OpenableStore:
             self._close(close_lock=lock is None)
         elif isinstance(error, DAMAGE):
             self._leave_damaged_file(error)
-        elif isinstance(error, lmdb.ReadonlyError):  # see _open_beside_writer
+        elif isinstance(error, lmdb.ReadonlyError):  # see open_beside_writer
             self._close(close_lock=lock is None)
         elif isinstance(error, lmdb.BadTxnError):
             # A reader that was held up between choosing its snapshot and copying the snapshot's roots found those of a
@@ -281,6 +228,8 @@ class OpenableStore:
         environment = self._environment
         if environment is None or self.options.replicated:
             return False
+        if environment.checkpoints.catch_up():
+            return True
         limit_bytes = self._disk_limit.after_refusal(environment.committed_bytes())
         if limit_bytes is not None:
             self._admission.limit_to(limit_bytes)
@@ -333,10 +282,14 @@ class OpenableStore:
             raise
 
     def reopen_if_replaced(self) -> bool:
-        """Leave files that another process has set aside, or somebody has deleted. True if that was so."""
-        if self._environment is None or self.folder.identities() == self._identities:
+        """Close the store if its files were replaced or deleted, or its descriptors closed. Return True if so."""
+        environment = self._environment
+        if environment is None:
             return False
-        logger.warning("A file of the store %s was replaced or deleted: opening what is there now.", self.path)
+        if self.folder.identities() != self._identities:
+            logger.warning("A file of the store %s was replaced or deleted: opening what is there now.", self.path)
+        elif not environment.readers.is_lost():
+            return False
         self._close()
         return True
 

@@ -109,14 +109,18 @@ class Maintenance(BackgroundThread):
         if self._must_write_anew:
             self._must_write_anew = False
             store.write_anew()
-        if store.options.durability == "interval" and self._unsynced:
-            self._unsynced = False  # a write that lands from here on is counted
-            self._is_clean = False
-            try:
+        if store.options.durability != "interval":
+            return
+        try:
+            if self._unsynced:
+                self._unsynced = False  # a write that lands from here on is counted
+                self._is_clean = False
                 store.sync()
-            except KeyspaceError:
+            store.repair_checkpoint()
+        except KeyspaceError:
+            if store.folder.has_failed_sync():
                 self._has_failed = self._must_write_anew = True
-                raise
+            raise
         # After a failed sync the store counts as unclean until this process ends in good order.
         if not self._is_clean and not self._has_failed and self._idle_ticks >= _IDLE_TICKS_UNTIL_CLEAN:
             self._is_clean = True

@@ -53,7 +53,12 @@ def is_in_use(path: str, readers_file: str) -> bool:
     Raises:
         OSError: no more files can be opened now.
     """
-    return _is_locked(path, os.O_RDONLY, fcntl.flock) or _is_locked(readers_file, os.O_RDWR, _lock_first_byte)
+    return is_present(path) or _is_locked(readers_file, os.O_RDWR, _lock_first_byte)
+
+
+def is_present(path: str) -> bool:
+    """Return True if any process, this one included, holds a :class:`Presence` on a folder."""
+    return _is_locked(path, os.O_RDONLY, fcntl.flock)
 
 
 def _is_locked(path: str, flags: int, lock: Callable[[int, int], object]) -> bool:

@@ -20,6 +20,7 @@ import lmdb
 _MAGIC: Final = 0xBEEFC0DE
 _META = struct.Struct("=II8x8x48s48sQQ")
 """Magic, version, records of the free list and of the unnamed database, last page, transaction."""
+ROOTS_BYTES: Final = _META.size
 _DATABASE = struct.Struct("=IHH8x8x8x8xQ")
 """Page size (in the free list's record only), flags, depth, root."""
 _NODE = struct.Struct("=HHHH")
@@ -54,11 +55,21 @@ _LAYOUTS: Final = {
 }
 
 
+def write_roots(path: str, roots: bytes) -> None:
+    """Put a data file that no process has open back to an earlier state, durably. Raises OSError."""
+    _, version, free, *_ = _META.unpack(roots)
+    with open(path, "r+b", buffering=0) as file:
+        for number in range(_METAS):
+            os.pwrite(file.fileno(), roots, number * _DATABASE.unpack(free)[0] + _LAYOUTS[version].header.size)
+        os.fsync(file.fileno())
+
+
 class LmdbFile:
     """A data file, open for reading, in a ``with``. No process may write to it, or a read transaction must protect its pages.
 
     Arguments:
         path: the ``data.mdb``.
+        roots: the state to read, from :meth:`read_roots`; default: the last commit.
     Raises:
         lmdb.CorruptedError: its meta pages cannot be read.
         OSError: it cannot be opened.
@@ -69,10 +80,10 @@ class LmdbFile:
         transaction: number of the last commit.
     """
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, roots: bytes | None = None) -> None:
         self._file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            self._read_metas()
+            self._use(roots or self._latest_roots())
         except BaseException:
             os.close(self._file)
             raise
@@ -83,21 +94,28 @@ class LmdbFile:
     def __exit__(self, *_: object) -> None:
         os.close(self._file)
 
-    def _read_metas(self) -> None:
+    def _latest_roots(self) -> bytes:
         version = next((version for version, layout in _LAYOUTS.items() if self._has_magic(layout)), None)
         if version is None:
             raise lmdb.CorruptedError("the first page is not LMDB's")
         self._layout = _LAYOUTS[version]
-        start = self._layout.header.size
-        first = self._read(start, _META.size)
-        self.page_bytes = _DATABASE.unpack(_META.unpack(first)[2])[0]
-        second = self._read(self.page_bytes + start, _META.size)
-        metas = [_META.unpack(meta) for meta in (first, second)]
-        if any(meta[:2] != (_MAGIC, version) for meta in metas) or self.page_bytes < 256:
+        first = self._read(self._layout.header.size, _META.size)
+        self.page_bytes: int = _DATABASE.unpack(_META.unpack(first)[2])[0]
+        both = first, self.read_roots(1)
+        if any(_META.unpack(roots)[:2] != (_MAGIC, version) for roots in both) or self.page_bytes < 256:
             raise lmdb.CorruptedError("the meta pages are not LMDB's")
-        _, _, free, main, self.last_page, self.transaction = max(metas, key=lambda meta: int(meta[5]))
-        self._free_root, self._main_root = _DATABASE.unpack(free)[3], _DATABASE.unpack(main)[3]
+        return max(both, key=lambda roots: int(_META.unpack(roots)[5]))
+
+    def _use(self, roots: bytes) -> None:
+        _, version, free, main, self.last_page, self.transaction = _META.unpack(roots)
+        self._layout = _LAYOUTS[version]
+        self.page_bytes, _, _, self._free_root = _DATABASE.unpack(free)
+        self._main_root = _DATABASE.unpack(main)[3]
         self._pages_there = os.fstat(self._file).st_size // self.page_bytes
+
+    def read_roots(self, transaction: int) -> bytes:
+        """Return the content of the meta page that a commit has written. The next commit but one overwrites it."""
+        return self._read(transaction % _METAS * self.page_bytes + self._layout.header.size, _META.size)
 
     def _has_magic(self, layout: _Layout) -> bool:
         return os.pread(self._file, 4, layout.header.size) == struct.pack("=I", _MAGIC)
@@ -191,9 +209,9 @@ class LmdbFile:
 
     def _databases(self, page: bytes) -> Iterator[int]:
         """The root pages of the databases whose records are in a leaf page of the unnamed one."""
-        for flags, position, size in self._values(page):
+        for flags, position, _ in self._values(page):
             if flags & _IS_DATABASE:
-                root = _DATABASE.unpack(self._part(page, position, size))[3]
+                root = _DATABASE.unpack(self._part(page, position, _DATABASE.size))[3]
                 if root != _NO_PAGE:
                     yield root
 

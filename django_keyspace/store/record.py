@@ -65,6 +65,9 @@ class Flag(IntFlag):
     """A lock that is held until its deadline: never chosen for eviction, but deleted by ``clear`` as evictable ones are."""
 
 
+META_KEY: Final = b"\0keyspace"
+"""Key of the meta record in the unnamed database: see ``environment.Meta``."""
+
 _HEADER = struct.Struct("<BBIQQI")
 HEADER_BYTES: Final = _HEADER.size
 pack_header = _HEADER.pack

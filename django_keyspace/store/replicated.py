@@ -349,12 +349,7 @@ class ReplicatedStore(Store):
 
     def _open_environment(self) -> Environment:
         environment = super()._open_environment()
-        try:
-            with environment.begin() as txn:
-                self._applied_index = environment.read_meta(txn).revision
-        except BaseException:
-            environment.close()
-            raise
+        self._applied_index = environment.opening_meta.revision
         return environment
 
     def reopen_if_replaced(self) -> bool:

@@ -218,10 +218,33 @@ class Store(WritableStore):
     # ------------------------------------------------------------------------------------------------ upkeep
 
     def sync(self) -> None:
-        """Bring every commit so far to the disk."""
+        """Bring every commit so far to the disk, and move the checkpoint there if the store has one."""
         with self._inside("sync") as environment:
-            if environment is not None:
+            if environment is None:
+                return
+            if self.folder.refresh().clean is None:
+                environment.checkpoints.take()
+            else:
                 environment.sync()
+
+    def repair_checkpoint(self) -> None:
+        """Take the checkpoint that a killed writer has missed, or resume checkpoints after they were withdrawn."""
+        state = self.folder.refresh()
+        if state.clean or not state.keeps_records:
+            return
+
+        def resume() -> None:
+            with self._inside("checkpoint") as environment:
+                is_possible = environment is not None and environment.checkpoints.is_possible()
+            if is_possible and self._lock is not None:
+                self._set_flag_held(self._lock, META_CLEAN, self.folder.mark_clean)
+
+        if state.clean is False:
+            self._with_lock(resume)
+            return
+        with self._inside("checkpoint") as environment:
+            if environment is not None and environment.checkpoints.is_abandoned():
+                environment.checkpoints.take()
 
     def mark_clean(self, wait_s: float | None = None) -> None:
         """Sync, and say in the state file that nothing is unsynced.

@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from django_keyspace.checksum import crc32
-from django_keyspace.operations import KEEP, Expire
+from django_keyspace.operations import KEEP, MODELS_BASE, Expire
 from django_keyspace.store import expiry, expiry_by_name
 from django_keyspace.store.expiry import BUCKET_SHIFT
 from django_keyspace.store.record import Flag, deadline_of, flags_and_bucket, pack_header
+from django_keyspace.store.sequences import enters_block
 
 if TYPE_CHECKING:
     from django_keyspace.store.deduplication import Sessions
@@ -28,6 +29,8 @@ class WriteContext:
         revision: the number of this transaction; each record that it writes carries it.
         changed: whether anything was written; otherwise there is nothing to commit.
         written_bytes: payload bytes written so far, for the soft limit.
+        touched: about how many records were written or deleted, for the budget between checkpoints.
+        needs_checkpoint: a power cut must not undo this transaction: see ``sequences.py``.
         kept: change of the number of records that are not evictable, by database.
         has_overlay: whether names may have deadlines of their own; otherwise nothing looks for them.
         sessions: clients' sessions as they are now, those that were looked at.
@@ -42,9 +45,11 @@ class WriteContext:
         "has_overlay",
         "kept",
         "log_time_ms",
+        "needs_checkpoint",
         "revision",
         "sessions",
         "store",
+        "touched",
         "txn",
         "used_sessions",
         "written_bytes",
@@ -56,8 +61,8 @@ class WriteContext:
         self.databases = store.databases
         self.log_time_ms = log_time_ms
         self.revision = revision
-        self.changed = False
-        self.written_bytes = 0
+        self.changed = self.needs_checkpoint = False
+        self.written_bytes = self.touched = 0
         self.kept: dict[int, int] = {}
         self.has_overlay = has_overlay
         self.sessions: Sessions = {}
@@ -70,7 +75,11 @@ class WriteContext:
         if stored is None:
             return None, None
         (deadline_ms,) = deadline_of(stored)
-        return stored, None if deadline_ms and deadline_ms <= self.log_time_ms else stored
+        if deadline_ms and deadline_ms <= self.log_time_ms:
+            return stored, None
+        if self.store.usage.scores is not None:
+            self.store.usage.note_read(database, key)
+        return stored, stored
 
     def deadline(self, expire: Expire) -> int:
         """The deadline that an ``expire`` argument stands for, 0 for none. ``KEEP`` is the caller's business."""
@@ -116,6 +125,8 @@ class WriteContext:
             self.changed = True
         else:
             bucket = self.replace(database, key, flags, deadline_ms, stored)
+        if database >= MODELS_BASE and enters_block(key, tag, payload, stored):
+            self.needs_checkpoint = True
         record = pack_header(tag, flags, crc32(payload), self.revision, deadline_ms, bucket) + payload
         self.txn.put(key, record, True, True, False, self.databases[database])
         self.written_bytes += len(record) + len(key)
@@ -150,6 +161,7 @@ class WriteContext:
             self.count_kept(database, -1)
         if bucket:
             expiry.forget(self, database, key, bucket)
+        self.touched += 1
         self.changed = True
 
     def count_kept(self, database: int, change: int) -> None:

@@ -13,6 +13,7 @@ operations are functions of what is stored, so they can be applied again.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Sequence
 from threading import get_ident
 from time import monotonic
@@ -26,7 +27,7 @@ from django_keyspace.process_id import process_id
 from django_keyspace.store import clock, deduplication
 from django_keyspace.store.apply import apply
 from django_keyspace.store.call_counts import Reads, count_writes
-from django_keyspace.store.capacity import COMMIT_FIRST, Admission, grows
+from django_keyspace.store.capacity import COMMIT_FIRST, Admission, grows, written_keys
 from django_keyspace.store.environment import (
     META_CLEAN,
     META_KEY,
@@ -36,16 +37,16 @@ from django_keyspace.store.environment import (
     pack_meta,
     unpack_meta,
 )
-from django_keyspace.store.errors import RetiredFile
+from django_keyspace.store.errors import RetiredFile, UnsyncedFile
 from django_keyspace.store.exclusive_writes import ExclusiveWrites
 from django_keyspace.store.lifecycle import ATTEMPTS_MAX, OpenableStore
 from django_keyspace.store.locking import LockClosed, WriterLock
-from django_keyspace.store.overwriting import GENERAL_WRITES, overwrite
 from django_keyspace.store.queries import READS
 from django_keyspace.store.slow_calls import SLOW_S, note_in_folder
 from django_keyspace.store.write_transaction import WriteContext
 
 if TYPE_CHECKING:
+    from django_keyspace.store.checkpoints import Checkpoints
     from django_keyspace.store.maintenance import Maintenance
     from django_keyspace.store.options import StoreOptions
 
@@ -75,32 +76,11 @@ class WritableStore(OpenableStore):
         self._sessions: deduplication.Sessions = {}  # as of that commit
         self._seen_clock = (0, 0)  # the log clock as this process last knew it, and the host's monotonic clock then
 
-    def _open_environment(self) -> Environment:
-        known = self._boot_before()
-        environment = super()._open_environment()
-        if known and known != self.folder.state.boot_id and not self.options.replicated:
-            self._restart_clock(environment)
-        with environment.begin() as txn:
-            meta = environment.read_meta(txn)
-        self._seen_clock = meta.log_ms, meta.boot_ms
-        return environment
-
-    def _boot_before(self) -> str:
-        """The boot of the machine in which the store was last opened; empty if that is not known."""
-        try:
-            state = self.folder._read_state(has_data=False)
-        except StorageError:
-            return ""  # told by whoever opens it
-        return state.boot_id if state is not None else ""
-
-    def _restart_clock(self, environment: Environment) -> None:
-        """In another boot, or on another machine: what the monotonic clock said before means nothing here."""
-        with environment.begin(write=True) as txn:
-            meta = environment.read_meta(txn)
-            log_ms, boot_ms = clock.restarted(meta.log_ms)
-            environment.write_meta(txn, meta._replace(log_ms=log_ms, boot_ms=boot_ms))
-        environment.sync()  # the state file says that everything is
-        self._floor_ms = log_ms
+    def _recover(self, error: lmdb.Error, lock: WriterLock | None = None) -> None:
+        if isinstance(error, UnsyncedFile) and lock is not None:
+            self._set_flag_held(lock, META_CLEAN, self.folder.mark_clean)
+        else:
+            super()._recover(error, lock)
 
     def _close(self, *, close_lock: bool = True) -> None:
         super()._close(close_lock=close_lock)
@@ -231,6 +211,7 @@ class WritableStore(OpenableStore):
         lock = self._lock
         if lock is None:
             raise lmdb.Error("The store was closed by a reentrant call.")
+        environment.check_descriptors()
         txn = (lock.begin or lock.bind(environment.begin))()
         if lock.overtaken:
             raise lmdb.Error("A reentrant call has released the lock.")
@@ -246,28 +227,41 @@ class WritableStore(OpenableStore):
         if log_ms < self._floor_ms:
             # What a reader here saw expire must not come back.
             log_ms, now_ms = self._floor_ms, self._floor_ms if now_ms == log_ms else now_ms
-        if environment.general_writes:
-            environment.general_writes -= 1
-        elif expected_id == txn_id and not flags and len(calls) == 1 and self._maintenance.is_running:
-            room_bytes = self._admission.room_bytes
-            written_bytes = overwrite(txn, environment, now_ms, revision + 1, self._sessions, room_bytes, calls[0])
-            if written_bytes:
-                self._end(txn, txn_id, (version, flags, revision + 1, log_ms, boot_ms), self._sessions, written_bytes)
-                lock.begin.cache_clear()
-                self.counters.writes += 1
-                return [True]
-            if written_bytes is None:
-                environment.general_writes = GENERAL_WRITES
         context = WriteContext(txn, environment, now_ms, revision + 1, flags & META_OVERLAY != 0)
         if expected_id == txn_id:
             context.sessions = self._sessions
+        pin = None
+        try:
+            if flags & META_CLEAN:
+                pin = environment.checkpoints.pin(txn, self._admission.limit_bytes)
+                context.touched = sum(map(written_keys, calls))
+            results = self._apply(context, calls)
+            if context.changed:
+                self._commit(context, txn_id, version, flags, boot_ms, log_ms)
+            else:
+                txn.commit()  # writes nothing; an abort would wait for the end of a copy
+            lock.begin.cache_clear()
+        finally:
+            if pin is not None:
+                pin.abort()
+        if flags & META_CLEAN:
+            self._follow_up(environment.checkpoints)
+        if results is None:
+            return self._transact(environment, calls)
+        if context.changed:
+            self.counters.writes += len(calls)
+            if not self._maintenance.is_running:
+                self._maintenance.start()
+        return results
+
+    def _apply(self, context: WriteContext, calls: Sequence[Call]) -> list[Any] | None:
+        """Make room and apply operations. Return their results, or None if the evictions have to be committed first."""
         refusal = self._admission.admit(context, calls)
         if refusal is not None and refusal is not COMMIT_FIRST and self.fit_to_disk():
             refusal = self._admission.admit(context, calls)  # the disk has more room than a second ago
         if refusal is COMMIT_FIRST:
-            self._commit(context, txn_id, version, flags, boot_ms, log_ms)
-            lock.begin.cache_clear()
-            return self._transact(environment, calls)
+            context.changed = True
+            return None
         results: list[Any] = []
         for call in calls:
             if refusal is not None and grows(call) and not deduplication.is_kept(context, call):
@@ -277,16 +271,16 @@ class WritableStore(OpenableStore):
                 results.append(apply(context, call))
             except KeyspaceError as error:
                 results.append(error)
-        if not context.changed:
-            txn.commit()  # writes nothing; an abort would wait for the end of a copy
-            lock.begin.cache_clear()
-            return results
-        self._commit(context, txn_id, version, flags, boot_ms, log_ms)
-        lock.begin.cache_clear()
-        self.counters.writes += len(calls)
-        if not self._maintenance.is_running:
-            self._maintenance.start()
         return results
+
+    def _follow_up(self, checkpoints: Checkpoints) -> None:
+        """Take or request the checkpoint that a commit has asked for."""
+        if checkpoints.is_urgent:
+            with contextlib.suppress(lmdb.Error, StorageError):  # logged; the write is done and must not run again
+                checkpoints.catch_up()
+        elif checkpoints.is_due:
+            checkpoints.is_due = False
+            self._maintenance.wake()
 
     def _commit(
         self, context: WriteContext, txn_id: int, version: int, flags: int, boot_ms: int, log_ms: int | None = None
@@ -299,39 +293,38 @@ class WritableStore(OpenableStore):
             version, flags, boot_ms: of the meta record: format, flags before it, and the host's monotonic clock.
             log_ms: the log clock, if the transaction runs at another time.
         """
+        txn = context.txn
         if log_ms is None:
             log_ms = context.log_time_ms
         if context.used_sessions:
             deduplication.flush(context)
         if context.kept:
-            self._note_kept_records(context)
-        if flags & META_CLEAN and self.options.durability != "commit":
+            self._note_kept_records(context, flags)
+        if flags & META_CLEAN and not context.store.checkpoints.cover(
+            txn, context.written_bytes, context.touched, context.needs_checkpoint
+        ):
             self.folder.mark_dirty()
             flags ^= META_CLEAN
         if context.has_overlay is not (flags & META_OVERLAY != 0):
             flags ^= META_OVERLAY
         sessions = deduplication.remembered(context) if context.sessions else context.sessions
         meta = (version, flags, context.revision, log_ms, boot_ms)
-        self._end(context.txn, txn_id, meta, sessions, context.written_bytes)
-
-    def _end(
-        self, txn: Any, txn_id: int, meta: tuple[int, ...], sessions: deduplication.Sessions, written_bytes: int
-    ) -> None:
-        """Put the meta record, commit, and remember what the next transaction can then do without reading."""
         txn.put(META_KEY, pack_meta(*meta))
         txn.commit()
         self._sessions = sessions
         # After the sessions: what a reentrant call finds between the two is not taken for current.
         self._last_commit = txn_id + 1, meta
-        self._floor_ms = meta[3]
-        self._admission.unchecked_bytes += written_bytes
+        self._floor_ms = log_ms
+        self._admission.unchecked_bytes += context.written_bytes
         self.counters.commits += 1
 
-    def _note_kept_records(self, context: WriteContext) -> None:
+    def _note_kept_records(self, context: WriteContext, flags: int) -> None:
         """Before a commit: the state file must know that the store holds records which must not be dropped."""
         if any(context.kept.values()):
             keeps = context.store.change_kept_records(context.txn, context.kept)
             if keeps and not self.folder.state.keeps_records:
+                if not flags & META_CLEAN and context.store.checkpoints.is_possible():
+                    raise UnsyncedFile("the cache has unsynced writes")
                 self.folder.mark_keeps_records()
 
     def exclusive(self, wait_s: float) -> ExclusiveWrites:
@@ -399,12 +392,7 @@ class WritableStore(OpenableStore):
             raise StorageError(f"The store {self.path} is being written by an outer call of this thread. Try again.")
         try:
             lock.acquire(self._lock_wait_s if wait_s is None else wait_s)
-            for _ in range(ATTEMPTS_MAX):
-                lock.resume(self._lock_wait_s)
-                if self._set_flag_held(lock, flag):
-                    then()
-                    if not lock.overtaken:
-                        break
+            self._set_flag_held(lock, flag, then)
             lock.release()
         except LockClosed:
             return
@@ -413,19 +401,32 @@ class WritableStore(OpenableStore):
             lock.release()
             raise
 
-    def _set_flag_held(self, lock: WriterLock, flag: int) -> bool:
-        """Set a flag of the meta record and sync. False if a reentrant write came in between."""
+    def _set_flag_held(self, lock: WriterLock, flag: int, then: Callable[[], None]) -> None:
+        for attempt in range(ATTEMPTS_MAX):
+            lock.resume(self._lock_wait_s)
+            if self._try_to_set_flag(lock, flag, then, is_repeated=attempt > 0):
+                return
+
+    def _try_to_set_flag(self, lock: WriterLock, flag: int, then: Callable[[], None], is_repeated: bool) -> bool:
+        """Return False if a reentrant write came in between."""
         with self._inside("set a flag") as environment:
             if environment is None:
                 return True
             try:
+                environment.check_descriptors()
                 txn = (lock.begin or lock.bind(environment.begin))()
+                environment.checkpoints.catch_up()
                 meta = environment.read_meta(txn)
-                environment.write_meta(txn, meta._replace(flags=meta.flags | flag))
+                # The commit also outdates the checkpoints' stamp. A clean store needs none, and a power cut could tear it.
+                if is_repeated or not (meta.flags & flag and self.folder.refresh().clean):
+                    environment.write_meta(txn, meta._replace(flags=meta.flags | flag))
                 txn.commit()
                 lock.begin.cache_clear()
                 environment.sync()
-            except lmdb.Error:
-                if not lock.overtaken:
+            except BaseException as error:
+                lock.abort()
+                if not (lock.overtaken and isinstance(error, lmdb.Error)):
                     raise
+        if not lock.overtaken:
+            then()
         return not lock.overtaken

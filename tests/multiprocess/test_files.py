@@ -124,13 +124,13 @@ def test_power_cut_after_a_clean_end_or_with_commit_durability_keeps_everything(
 
 
 def test_power_cut_with_kept_records_refuses_and_touches_nothing(fleet, folder):
-    options = {"evictable": False}
+    options = {"evictable": False, "durability": "none"}
     assert fleet.run("storing.write_unsynced", folder=folder, options=options) == "written"
     before = (Path(folder) / "data.mdb").read_bytes()
 
     told = fleet.run("storing.open_after_boot", folder=folder, boot_id="another", options=options)
     assert [outcome.split(":")[0] for outcome in told["told"]] == ["UncleanStore"] * 3
-    assert "Restore the folder from a backup" in told["told"][0]
+    assert "keyspace_salvage" in told["told"][0]
     assert (Path(folder) / "data.mdb").read_bytes() == before
 
 

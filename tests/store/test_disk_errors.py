@@ -91,7 +91,7 @@ def test_the_upkeep_writes_the_data_anew_and_does_not_call_it_clean(
     written: list[str] = []
     monkeypatch.setattr(folder, "write_anew", written.append)
     with monkeypatch.context() as broken:
-        broken.setattr(store, "sync", lambda: (_ for _ in ()).throw(StorageError("failed")))
+        broken.setattr(store._opened(), "lmdb", Failing(store._opened().lmdb, "sync", lmdb.Error("Input/output error")))
         with pytest.raises(StorageError):
             store._maintenance.tick()
     assert written == []

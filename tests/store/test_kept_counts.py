@@ -37,7 +37,7 @@ def test_a_missing_data_file_of_a_store_with_kept_records_is_not_replaced(tmp_pa
     closed_after(tmp_path, 2, ("set", 0, b"k", KEPT, None, "always"))
     (tmp_path / "data.mdb").unlink()
     store = Store(str(tmp_path), StoreOptions(databases=2))
-    with pytest.raises(DamagedStore, match=r"data\.mdb of .* is missing"):
+    with pytest.raises(DamagedStore, match=r"data\.mdb is missing"):
         store.read("get", 0, b"k")
     assert not (tmp_path / "data.mdb").exists()
 

@@ -45,7 +45,7 @@ def test_a_stopped_store_is_whole_without_its_small_files(tmp_path: Path, names:
     assert got(store, b"k") == b"v"
     assert {**state(tmp_path), "store_id": ""} == {**before, "store_id": ""}
     put(store, b"k2")
-    assert state(tmp_path)["clean"] is False
+    assert state(tmp_path)["clean"] is (None if kept else False)
     store.shutdown()
 
 
@@ -139,7 +139,7 @@ def test_an_unknown_boot_is_no_other_boot(
     store._close()
     monkeypatch.setattr(folder, "boot_id", lambda: now)
     assert got(store, b"k") == b"v" and caplog.text == ""
-    assert (state(tmp_path)["boot_id"], state(tmp_path)["clean"]) == (then or now, False)
+    assert (state(tmp_path)["boot_id"], state(tmp_path)["clean"]) == (then or now, None)
     store.shutdown()
 
 
@@ -163,24 +163,11 @@ def test_a_file_that_a_living_process_holds_is_of_this_boot(tmp_path: Path, monk
     """A container may have a boot id of its own."""
     living = Counter(tmp_path)
     assert living.hear() == "1"
-    await_condition(lambda: state(tmp_path)["clean"] is False)
+    await_condition(lambda: state(tmp_path)["clean"] is None)
     monkeypatch.setattr(folder, "boot_id", lambda: "another boot")
     store = make(tmp_path)
     assert store.write("incr", 0, b"n", 1, 0, None, 0) == 2
     living.end()
-    store.shutdown()
-
-
-def test_after_a_power_cut_the_records_can_be_got_out_by_hand(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As docs/trouble.md says."""
-    store = make(tmp_path)
-    put(store, b"k", kept=True)
-    store._close()
-    monkeypatch.setattr(folder, "boot_id", lambda: "another boot")
-    with pytest.raises(UncleanStore):
-        got(store, b"k")
-    (tmp_path / STATE_FILE).write_text(json.dumps({**state(tmp_path), "clean": True}))
-    assert got(store, b"k") == b"v"
     store.shutdown()
 
 
