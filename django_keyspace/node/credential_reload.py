@@ -15,11 +15,11 @@ from django_keyspace.protocol.shared_secret import read_secret
 logger = logging.getLogger("django_keyspace.node")
 
 LOOK_S: Final = 6 * 3600.0
-"""How often the node looks whether a certificate ends soon."""
+"""Interval between checks for expiring certificates."""
 
 
-class Renewal:
-    """What a node shows and accepts, as its files were read last.
+class CredentialReloader:
+    """Holds a node's current secret and certificates.
 
     Arguments:
         config: names the files.
@@ -27,7 +27,7 @@ class Renewal:
 
     Attributes:
         secret: the secret, None for none.
-        takers: called with the secret after each reading.
+        listeners: called with the secret after each reload.
     """
 
     def __init__(self, config: NodeConfig, tls: ServerTls | None) -> None:
@@ -35,10 +35,10 @@ class Renewal:
         self._tls = tls
         self._watch: asyncio.TimerHandle | None = None
         self.secret = config.secret
-        self.takers: list[Callable[[bytes | None], None]] = []
+        self.listeners: list[Callable[[bytes | None], None]] = []
 
     def reload(self) -> None:
-        """Read all files again. What cannot be used stays as it was, and the log says why. Connections that stand go on."""
+        """Reload the files. An invalid file is logged and its old content stays in use. Open connections are not affected."""
         if self._file is not None:
             try:
                 self.secret = read_secret(self._file)
@@ -47,25 +47,28 @@ class Renewal:
                 logger.error("The secret stays as it was: %s", error)
         if self._tls is not None:
             self._tls.reload()
-        for take in self.takers:
-            take(self.secret)
+        for listener in self.listeners:
+            listener(self.secret)
         self._warn()
 
     def start(self) -> None:
-        """Begin to warn of certificates that end soon."""
+        """Start warning about certificates that expire soon."""
         self._warn()
         if self._tls is not None:
             self._watch = asyncio.get_running_loop().call_later(LOOK_S, self.start)
 
     def stop(self) -> None:
-        """End it."""
+        """Stop the warnings."""
         if self._watch is not None:
             self._watch.cancel()
 
     def warnings(self) -> list[str]:
-        """Return sentences about certificates that end soon."""
+        """Return warnings about certificates that expire soon."""
         return self._tls.warnings() if self._tls is not None else []
 
     def _warn(self) -> None:
         for warning in self.warnings():
             logger.warning("%s", warning)
+
+
+Renewal = CredentialReloader  # former name

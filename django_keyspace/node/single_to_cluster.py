@@ -1,8 +1,7 @@
-"""Makes a node that runs alone the first member of a cluster, while it serves.
+"""Converts a running standalone node into the first member of a cluster.
 
-Writes wait while the store is copied; reads go on. Then the node's identity is written, which decides: a crash before leaves a
-lone node, a crash after it a member. The server ends, and one for a cluster goes on with the same listening socket. Clients send
-again what was not answered.
+Writes wait while the store is copied; reads continue. Writing the new identity is the commit point: a crash before it leaves a
+standalone node, a crash after it a member. A new server then takes over the listening socket, and clients retry.
 """
 
 from __future__ import annotations
@@ -52,26 +51,28 @@ class Conversion:
         folder: its data folder.
         store: its store.
         log: its log.
-        scheduler: has the thread for the copy.
+        scheduler: runs the copy in a thread.
+        stop: called when the standalone server has to stop.
 
     Attributes:
         is_done: whether the folder is that of a member.
-        ended: set when the server has to end for that.
         placeholder: holds the clients of the Unix socket until the member listens there.
     """
 
     def __init__(
-        self, config: NodeConfig, folder: DataFolder, store: Store, log: LocalLog, scheduler: LoopScheduler
+        self,
+        config: NodeConfig,
+        folder: DataFolder,
+        store: Store,
+        log: LocalLog,
+        scheduler: LoopScheduler,
+        stop: Callable[[], None],
     ) -> None:
         self._config, self._folder, self._store, self._log, self._scheduler = config, folder, store, log, scheduler
         self._turn: Any = None
         self.is_done = False
-        self.ended = asyncio.Event()
+        self._stop = stop
         self.placeholder: socket.socket | None = None
-
-    async def wait(self) -> None:
-        """Return when the server has to end."""
-        await self.ended.wait()
 
     def begin(self, _: Call, done: Callable[[Any], None]) -> None:
         """Copy the store and make the node a member. ``done`` takes None, or an error: then nothing was changed."""
@@ -101,7 +102,7 @@ class Conversion:
             logger.info("Node %s is the first member of cluster %s", result.member_id, result.cluster)
             self.is_done = True
             done(None)
-            asyncio.get_running_loop().call_later(ANSWER_S, self.ended.set)
+            asyncio.get_running_loop().call_later(ANSWER_S, self._stop)
 
         self._turn = self._log.hold(granted)
 

@@ -123,7 +123,7 @@ def test_management_command_takes_defaults_from_the_settings() -> None:
     with override_settings(KEYSPACE={"NODE": {"LISTENS": "0.0.0.0:1"}}), pytest.raises(CommandError, match="'LISTENS'"):
         call_command("keyspace_node")
     with pytest.raises(CommandError, match="needs --id") as caught:
-        call_command("keyspace_node")
+        call_command("keyspace_node", "--data", "x")
     assert caught.value.returncode == 2
 
 

@@ -16,7 +16,7 @@ import trustme
 from django_keyspace.exceptions import AuthenticationFailed
 from django_keyspace.node.cluster.handshake import ASK, Accepting, Dialling, PeerHello
 from django_keyspace.node.config import NodeConfig
-from django_keyspace.node.credential_reload import Renewal
+from django_keyspace.node.credential_reload import CredentialReloader
 from django_keyspace.node.tls import ServerTls
 from django_keyspace.protocol.certificates import validity_of
 from django_keyspace.protocol.security import make_security
@@ -75,7 +75,7 @@ def test_certificates_that_end_soon_are_told(tmp_path: Path, caplog: pytest.LogC
     issued = files.authority.issue_cert("127.0.0.1", not_after=soon)
     Path(files.cert).write_bytes(issued.cert_chain_pems[0].bytes())
     Path(files.key).write_bytes(issued.private_key_pem.bytes())
-    renewal = Renewal(NodeConfig("n1", "127.0.0.1", 7080, "x"), tls)
+    renewal = CredentialReloader(NodeConfig("n1", "127.0.0.1", 7080, "x"), tls)
     with caplog.at_level(logging.WARNING):
         renewal.reload()
     assert f"A certificate in {files.cert} ends in 5 days" in caplog.text
@@ -136,9 +136,9 @@ def test_a_running_node_takes_the_secret_of_its_file(tmp_path: Path, caplog: pyt
     file = tmp_path / "secret"
     file.write_bytes(OLD)
     file.chmod(0o600)
-    renewal = Renewal(NodeConfig("n1", "127.0.0.1", 7080, "x", secret=OLD, secret_file=str(file)), None)
+    renewal = CredentialReloader(NodeConfig("n1", "127.0.0.1", 7080, "x", secret=OLD, secret_file=str(file)), None)
     taken: list[Any] = []
-    renewal.takers.append(taken.append)
+    renewal.listeners.append(taken.append)
     file.write_bytes(NEW + b"\n" + OLD + b"\n")
     renewal.reload()
     file.write_bytes(b"short")

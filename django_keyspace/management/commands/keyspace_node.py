@@ -6,23 +6,39 @@ import logging
 import sys
 from argparse import ArgumentParser
 from dataclasses import replace
-from typing import Any
+from pathlib import Path
+from typing import Any, Final
 
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
-from django_keyspace.node.__main__ import run
+from django_keyspace.node.app import run
 from django_keyspace.node.cli import add_arguments, command_of, config_from, log_format_of
+from django_keyspace.node.config import parse_listen
 from django_keyspace.node.config_check import check
 from django_keyspace.node.exit_codes import EXIT_CONFIGURATION, exit_code, last_words
 from django_keyspace.node.log_format import log_line, set_up_logging
+from django_keyspace.protocol.security import is_loopback
+
+DEVELOPMENT_FOLDER: Final = "keyspace-node"
+_DEPLOYMENT_FLAGS: Final = ("id", "data", "config", "peer", "join", "log")
+_CACHES_ENTRY: Final = """
+This is a development node. Ctrl-C stops it. To use it, put this into your settings:
+
+CACHES = {
+    "default": {
+        "BACKEND": "django_keyspace.backend.KeyspaceCache",
+        "LOCATION": "%s",
+    }
+}
+"""
 
 
 class Command(BaseCommand):
     """Serves until SIGTERM or SIGINT. Flags that are not given come from ``settings.KEYSPACE["NODE"]``."""
 
-    help = "Run a keyspace node: a process that serves one store to clients."
+    help = "Run a keyspace node: a process that serves one store. Without arguments, a development node on loopback."
     # The node needs nothing of the site but its settings.
     requires_system_checks = []
     stealth_options = ()
@@ -41,16 +57,35 @@ class Command(BaseCommand):
         if not logging.getLogger("django_keyspace.node").hasHandlers():
             set_up_logging(log_format)
         try:
+            is_development = _is_development(options, site)
+            if is_development:
+                options |= {
+                    "id": "dev",
+                    "data": str(Path(getattr(settings, "BASE_DIR", ""), DEVELOPMENT_FOLDER).absolute()),
+                }
             config = config_from(options, site)
             if options["check"]:
                 self.stdout.write("\n".join(check(config)))
                 return
-            run(replace(config, command=command_of(options, sys.argv[0], "keyspace_node")))
+            config = replace(config, command=command_of(options, sys.argv[0], "keyspace_node"))
+            run(config, on_ready=self._print_settings if is_development and log_format == "text" else None)
         except KeyspaceError as error:
             if log_format == "json":
                 self.stderr.write(log_line(logging.CRITICAL, last_words(error), log_format))
                 sys.exit(exit_code(error))
             raise CommandError(last_words(error), returncode=exit_code(error)) from error
+
+    def _print_settings(self, location: str) -> None:
+        self.stdout.write(_CACHES_ENTRY % location)
+        self.stdout.flush()
+
+
+def _is_development(options: dict[str, Any], site: dict[str, Any]) -> bool:
+    """Return whether the node may choose its name and folder. A deployment that forgot one of them must get an error."""
+    if any(options.get(flag) is not None or flag.upper() in site for flag in _DEPLOYMENT_FLAGS):
+        return False
+    listen = options.get("listen") or site.get("LISTEN")
+    return not listen or is_loopback(parse_listen(str(listen))[0])
 
 
 def _site_values() -> dict[str, Any]:

@@ -1,20 +1,21 @@
-"""What a node of every kind of cluster gives its server: the store, and what there is to say of the node."""
+"""Base class of cluster members, whether Raft or etcd holds their log."""
 
 from __future__ import annotations
 
+import socket
 from abc import ABC, abstractmethod
 from typing import Any
 
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.replication.log_driver import LogDriver
-from django_keyspace.node.state.staleness_publisher import Seen
+from django_keyspace.node.state.staleness_publisher import Seen, StalenessPublisher
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.store.options import Counters
 
 
 class ServedMember(ABC):
-    """A node of a cluster, beside its server.
+    """A member's store and log. The methods of its lifecycle are listed in the order in which they are called.
 
     Arguments:
         config: what it was told.
@@ -23,16 +24,50 @@ class ServedMember(ABC):
     Attributes:
         machine: its store.
         runtime: its part in the log.
+        beside: publishes the state of the store to local replicas.
         waits_for: why the node takes no part in its cluster yet.
     """
 
     machine: Machine
     runtime: LogDriver
+    beside: StalenessPublisher
 
     def __init__(self, config: NodeConfig, folder: DataFolder) -> None:
         self.config = config
         self._folder = folder
         self.waits_for = ""
+
+    @abstractmethod
+    async def find_cluster(self, listening: socket.socket) -> None:
+        """Wait until the data folder records which cluster the node belongs to."""
+
+    @abstractmethod
+    def open(self) -> None:
+        """Open the store and the log."""
+
+    @abstractmethod
+    async def settle(self, listening: socket.socket) -> None:
+        """Verify that this folder may take part at this address."""
+
+    @abstractmethod
+    def start(self) -> None:
+        """Start replicating."""
+
+    @abstractmethod
+    async def hand_over(self) -> None:
+        """Transfer the leadership, if this node has it."""
+
+    @abstractmethod
+    async def stop(self) -> None:
+        """Close everything cleanly, after the server has stopped."""
+
+    @abstractmethod
+    async def abandon(self) -> None:
+        """Close everything without further writes, after a failure."""
+
+    @abstractmethod
+    def facts(self) -> list[tuple[str, str]]:
+        """Return rows for the summary that the node prints when it is ready."""
 
     @abstractmethod
     def describe(self) -> dict[str, Any]:

@@ -1,0 +1,302 @@
+"""Runs a node process: sockets, signals, the event loop, and the summary printed at startup."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import logging
+import os
+import signal
+import socket
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from django_keyspace import __version__
+from django_keyspace.build_form import BUILD_FORM
+from django_keyspace.exceptions import ConfigurationError, KeyspaceError, StorageError
+from django_keyspace.node.allocator import keep_freed_memory
+from django_keyspace.node.cluster.node import is_clustered
+from django_keyspace.node.config import NodeConfig
+from django_keyspace.node.data_folder import DataFolder
+from django_keyspace.node.etcd.node import require_fitting_folder
+from django_keyspace.node.exit_codes import cannot_listen
+from django_keyspace.node.kyoto.listening import listen_for_kyoto
+from django_keyspace.node.lifecycle import EtcdMember, Node, RaftMember, StandaloneNode
+from django_keyspace.node.log_format import json_line
+from django_keyspace.node.redis.connection import redis_factory
+from django_keyspace.node.server.client_limit import limit_connections
+from django_keyspace.node.server.http import HttpServer
+from django_keyspace.node.server.server import Server, listening_socket
+from django_keyspace.node.server.startup_probes import StartingPages
+from django_keyspace.node.server.status_pages import pages_of, watch_lag
+from django_keyspace.node.single_to_cluster import admit_waiting
+from django_keyspace.protocol.frames import PROTOCOL_VERSION
+from django_keyspace.protocol.security import is_loopback
+from django_keyspace.store import Store, open_store
+
+logger = logging.getLogger("django_keyspace.node")
+
+
+@dataclass(slots=True)
+class Process:
+    """State that survives when a standalone node becomes a member of a cluster.
+
+    Attributes:
+        listening: the socket for clients.
+        probes: answers HTTP probes until the node serves; None without ``--http``.
+        on_ready: called with the node's location when it serves.
+        waiting: queues clients of the Unix socket between the two servers.
+        is_exiting: whether a signal or the parent has asked the process to exit.
+    """
+
+    listening: socket.socket
+    probes: StartingPages | None
+    on_ready: Callable[[str], None] | None = None
+    waiting: socket.socket | None = None
+    is_exiting: bool = False
+
+
+def run(config: NodeConfig, *, attended: bool = False, on_ready: Callable[[str], None] | None = None) -> None:
+    """Serve until SIGTERM or SIGINT, then shut down cleanly.
+
+    Arguments:
+        config: the node's configuration.
+        attended: also shut down when standard input is closed.
+        on_ready: called with the node's location when it serves.
+    Raises:
+        KeyspaceError: the node could not start, or failed.
+    """
+    config = replace(config, connections_max=limit_connections(config.connections_max), attended=attended)
+    with contextlib.ExitStack() as stack:
+        folder = DataFolder(config.data, config.node_id)
+        stack.callback(folder.release)
+        probes = _probes(config, stack)
+        require_fitting_folder(config, folder)
+        is_member = config.log is not None or is_clustered(config, folder)
+        store = None if is_member else open_store(folder.store_path, config.store_options())
+        standalone = stack.enter_context(contextlib.ExitStack())
+        if store is not None:
+            standalone.callback(store.shutdown)
+            store.read("status")  # opens the store, so that its errors show before a client connects
+        with _listener_errors():
+            process = Process(stack.enter_context(listening_socket(config)), probes, on_ready)
+        if store is not None:
+            config = replace(config, port=process.listening.getsockname()[1])
+            is_member = _run_standalone(config, folder, store, process)
+            if is_member:
+                standalone.close()
+                process.probes = _probes(config, stack)
+        if is_member:
+            with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+                runner.run(_serve_member(config, folder, process))
+    logger.info("Node %s has stopped; the store is synced and closed", config.node_id)
+
+
+def _run_standalone(config: NodeConfig, folder: DataFolder, store: Store, process: Process) -> bool:
+    """Serve a store. Returns True if the node has become the first member of a cluster and must continue as such."""
+    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+        node = StandaloneNode(config, folder, runner.get_loop(), store)
+        runner.run(serve(node, process))
+    process.waiting = node.conversion.placeholder
+    return node.conversion.is_done and not process.is_exiting
+
+
+async def _serve_member(config: NodeConfig, folder: DataFolder, process: Process) -> None:
+    loop = asyncio.get_running_loop()
+    node = RaftMember(config, folder, loop) if config.log is None else EtcdMember(config, folder, loop, config.log)
+    if process.probes is not None:
+        process.probes.reason = lambda: node.member.waits_for
+    await serve(node, process)
+
+
+async def serve(node: Node, process: Process) -> None:
+    """Take a node through its lifecycle. Raises :class:`KeyspaceError` if it fails."""
+    _handle_signals(node, process)
+    if not await _finishes_before(node.prepare(process.listening), node.stopping):
+        return
+    async with contextlib.AsyncExitStack() as stack:
+        try:
+            server = node.start()
+            node.credentials.start()
+            stack.callback(node.credentials.stop)
+            await stack.enter_async_context(_serving(node, server, process))
+            await node.stopping.wait()
+            if isinstance(node.failure, KeyspaceError):
+                raise node.failure
+            if node.failure is not None:
+                raise StorageError(
+                    f"{node.failure} See the log, then restart the node. Acknowledged writes are on disk."
+                )
+        except BaseException:
+            await node.abandon()
+            raise
+        if process.is_exiting:
+            logger.info("Node %s is stopping after its pending requests", node.config.node_id)
+            process.listening.close()
+        await node.stop(server)
+
+
+@contextlib.contextmanager
+def _listener_errors() -> Iterator[None]:
+    """Mark failures to listen that a restart may cure."""
+    try:
+        yield
+    except ConfigurationError as error:
+        raise cannot_listen(error) from error
+
+
+def _probes(config: NodeConfig, stack: contextlib.ExitStack) -> StartingPages | None:
+    with _listener_errors():
+        return None if config.http is None else stack.enter_context(contextlib.closing(StartingPages(config)))
+
+
+def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
+    """Return uvloop's factory, or None for asyncio's if uvloop is not installed."""
+    try:
+        import uvloop
+    except ImportError:
+        return None
+    factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
+    return factory
+
+
+@contextlib.asynccontextmanager
+async def _serving(node: Node, server: Server, process: Process) -> AsyncIterator[None]:
+    """Open all listeners and announce the node. The HTTP pages are served until the block ends."""
+    config, folder = server.config, node.folder
+    pages = pages_of(server, node.current_store, node.member)
+    with _listener_errors():
+        # The server closes its copy. The original keeps clients queued while the node becomes a member.
+        address = await server.listen(process.listening.dup())
+        facts = [*node.facts(), *await listen_for_kyoto(server), *await _listen_for_redis(server)]
+    unix = await server.listen_unix(folder.socket_path)
+    if process.waiting is not None:
+        await admit_waiting(process.waiting, server)
+    http = http_address = None
+    if process.probes is not None:
+        http = HttpServer(config, pages)
+        http_address = await http.listen(process.probes.socket.dup())
+        process.probes.close()
+    watching = asyncio.get_running_loop().create_task(watch_lag(server.metrics))
+    folder.announce(address)
+    # Everything allocated so far lives as long as the process, so the collector can skip it.
+    gc.collect()
+    gc.freeze()
+    keep_freed_memory()
+    location = f"{'keyspaces' if config.tls_cert else 'keyspace'}://{address}/0"
+    _print_summary(config, folder, location, folder.socket_path if unix else None, http_address, facts)
+    try:
+        if process.on_ready is not None:
+            process.on_ready(location)
+        yield
+    finally:
+        watching.cancel()
+        if http is not None:
+            await http.stop()
+
+
+async def _listen_for_redis(server: Server) -> list[tuple[str, str]]:
+    config = server.config
+    if config.redis is None:
+        return []
+    if config.tls_cert is None and not is_loopback(config.redis[0]):
+        logger.warning(
+            "Redis clients send the secret in plain text, and %s has no TLS. Use --tls-cert.", config.redis[0]
+        )
+    address = await server.listen_for(redis_factory(server, asyncio.get_running_loop()), config.redis, "--redis")
+    return [("redis", f"{'rediss' if config.tls_cert else 'redis'}://{address}/0")]
+
+
+async def _finishes_before(work: Coroutine[object, object, None], event: asyncio.Event) -> bool:
+    """Run a coroutine. If the event is set first, cancel the coroutine and return False."""
+    task, waiter = asyncio.ensure_future(work), asyncio.ensure_future(event.wait())
+    try:
+        await asyncio.wait((task, waiter), return_when=asyncio.FIRST_COMPLETED)
+        if task.done():
+            task.result()
+        return task.done()
+    finally:
+        for future in (task, waiter):
+            future.cancel()
+        await asyncio.gather(task, waiter, return_exceptions=True)
+
+
+def _handle_signals(node: Node, process: Process) -> None:
+    loop = asyncio.get_running_loop()
+
+    def stop() -> None:
+        process.is_exiting = True
+        node.stopping.set()
+
+    if hasattr(signal, "SIGHUP"):
+        loop.add_signal_handler(signal.SIGHUP, node.credentials.reload)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        try:
+            loop.add_signal_handler(number, stop)
+        except NotImplementedError:  # Windows
+            signal.signal(number, lambda *_: loop.call_soon_threadsafe(stop))
+    if node.config.attended:
+        _stop_with_parent(loop, stop)
+
+
+def _stop_with_parent(loop: asyncio.AbstractEventLoop, stop: Callable[[], None]) -> None:
+    """Stop when standard input is closed, which means that the parent process has exited."""
+
+    def read() -> None:
+        try:
+            if os.read(0, 4096):
+                return
+        except BlockingIOError:
+            return
+        except OSError:
+            pass  # as good as closed
+        loop.remove_reader(0)
+        stop()
+
+    os.set_blocking(0, False)
+    try:
+        loop.add_reader(0, read)
+    except OSError:  # a file or /dev/null, so there is no parent to wait for
+        stop()
+
+
+def _print_summary(
+    config: NodeConfig,
+    folder: DataFolder,
+    location: str,
+    unix: str | None,
+    http: str | None,
+    more: Sequence[tuple[str, str]],
+) -> None:
+    """Print what runs here. The address comes last, because launchers wait for that line."""
+    loop = type(asyncio.get_running_loop()).__module__.partition(".")[0]
+    certificates = ", clients show certificates" if config.tls_ca else ""
+    facts = [
+        ("release", f"{__version__} ({BUILD_FORM}), protocol {PROTOCOL_VERSION}, {loop}"),
+        ("data folder", str(folder.path)),
+        *more,
+        ("store", f"{config.databases} databases, at most {config.max_bytes:,} bytes"),
+        ("secret", "clients must know it" if config.secret else "none"),
+        ("tls", f"TLS 1.3{certificates}" if config.tls_cert else "none"),
+        ("unix socket", unix or "none"),
+        ("http", f"http://{http}/status" if http else "none"),
+        ("process", str(os.getpid())),
+        ("address", location),
+    ]
+    title = f"Node {config.node_id} is ready"
+    lines = [title, *(f"  {name:<12} {value}" for name, value in facts)]
+    if config.log_format == "json" and _is_logged():
+        lines = [json_line(title, **dict(facts))]
+    # The node serves even if its launcher has closed the pipe.
+    with contextlib.suppress(OSError):
+        print("\n".join(lines), flush=True)
+
+
+def _is_logged() -> bool:
+    """Return whether standard output and the log go to the same file."""
+    try:
+        output, log = os.fstat(1), os.fstat(2)
+    except OSError:
+        return False
+    return (output.st_dev, output.st_ino) == (log.st_dev, log.st_ino)

@@ -1,0 +1,215 @@
+"""The lifecycle that ``app.serve`` drives, for a standalone node and for a member of either kind of cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import replace
+
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.node.cluster.link import PeerLink
+from django_keyspace.node.cluster.node import ClusterNode
+from django_keyspace.node.commit_log import LocalLog, ReplicatedLog
+from django_keyspace.node.config import NodeConfig
+from django_keyspace.node.credential_reload import CredentialReloader
+from django_keyspace.node.data_folder import DataFolder
+from django_keyspace.node.etcd.address import EtcdAddress
+from django_keyspace.node.etcd.node import EtcdNode
+from django_keyspace.node.io.scheduler import LoopScheduler
+from django_keyspace.node.replication.served_member import ServedMember
+from django_keyspace.node.server.leader_forwarding import Forwarder
+from django_keyspace.node.server.metrics import Metrics
+from django_keyspace.node.server.scripts import ScriptService, load_sources
+from django_keyspace.node.server.server import Server, tls_of
+from django_keyspace.node.server.shared_uses import SharedUses
+from django_keyspace.node.single_to_cluster import Conversion
+from django_keyspace.node.state.staleness_publisher import FORGET_MS, beside_alone
+from django_keyspace.store import Store
+
+
+class Node(ABC):
+    """A store and its log behind a server. It is prepared, started, and then either stopped or abandoned.
+
+    Attributes:
+        member: the node's part in a cluster; None for a standalone node.
+        stopping: set when the node has to stop.
+        failure: why the node cannot continue; None for a clean shutdown.
+    """
+
+    member: ServedMember | None = None
+
+    def __init__(self, config: NodeConfig, folder: DataFolder, loop: asyncio.AbstractEventLoop) -> None:
+        self.config, self.folder, self._loop = config, folder, loop
+        self._tls = tls_of(config)
+        self.credentials = CredentialReloader(config, self._tls)
+        self.stopping = asyncio.Event()
+        self.failure: str | KeyspaceError | None = None
+
+    @abstractmethod
+    async def prepare(self, listening: socket.socket) -> None:
+        """Get ready to serve. This may wait for other nodes, and cleans up if it fails or is cancelled."""
+
+    @abstractmethod
+    def start(self) -> Server:
+        """Start the background work, and return a server that does not listen yet."""
+
+    @abstractmethod
+    def current_store(self) -> Store:
+        """Return the store. A member replaces its store when it installs a snapshot."""
+
+    @abstractmethod
+    def facts(self) -> list[tuple[str, str]]:
+        """Return rows for the summary that the node prints when it is ready."""
+
+    @abstractmethod
+    async def stop(self, server: Server) -> None:
+        """Finish pending requests and shut down cleanly."""
+
+    @abstractmethod
+    async def abandon(self) -> None:
+        """Shut down at once, after a failure."""
+
+    def _fail(self, reason: str | KeyspaceError) -> None:
+        self.failure = self.failure or reason
+        self.stopping.set()
+
+    def _server(self, log: ReplicatedLog, metrics: Metrics, links: Callable[[], PeerLink] | None = None) -> Server:
+        store, member = self.current_store(), self.member
+        sources = load_sources(store, self.config.scripts)
+        scripts = ScriptService(store, log, self._loop, sources, current=self.current_store)
+        cluster = member.runtime.cluster if member else None
+        config = replace(self.config, secret=self.credentials.secret)
+        server = Server(
+            config, member or store, log, store.limits, metrics, scripts, cluster=cluster, links=links, tls=self._tls
+        )
+        self.credentials.listeners.append(lambda secret: setattr(server, "secret", secret))
+        server.control.warnings = self.credentials.warnings
+        return server
+
+
+class StandaloneNode(Node):
+    """A node that is not part of a cluster.
+
+    Attributes:
+        conversion: makes the node the first member of a cluster on request, and then stops it.
+    """
+
+    def __init__(self, config: NodeConfig, folder: DataFolder, loop: asyncio.AbstractEventLoop, store: Store) -> None:
+        super().__init__(config, folder, loop)
+        self._store, self._metrics, self._scheduler = store, Metrics(), LoopScheduler(loop)
+        self._log = LocalLog(
+            store, loop, may_write_here=config.durability != "commit", on_group=self._metrics.group_written
+        )
+        self._publisher = beside_alone(config, folder.path, folder.store_path, store, self._scheduler)
+        self.conversion = Conversion(config, folder, store, self._log, self._scheduler, self.stopping.set)
+
+    async def prepare(self, listening: socket.socket) -> None:
+        try:
+            if self._publisher.begin():
+                await asyncio.sleep(FORGET_MS / 1000)
+        except BaseException:
+            await self.abandon()
+            raise
+
+    def start(self) -> Server:
+        server = self._server(self._log, self._metrics)
+        server.control.beside = self._publisher
+        server.control.handlers["found_cluster"] = self.conversion.begin
+        self._publisher.start()
+        return server
+
+    def current_store(self) -> Store:
+        return self._store
+
+    def facts(self) -> list[tuple[str, str]]:
+        return [("durability", self.config.durability)]
+
+    async def stop(self, server: Server) -> None:
+        await (self.conversion.end_server(server) if self.conversion.is_done else server.stop())
+        await self.abandon()
+
+    async def abandon(self) -> None:
+        self._publisher.stop()
+        self._scheduler.stop()
+
+
+class MemberNode(Node):
+    """A member of a cluster. Subclasses choose the log."""
+
+    member: ServedMember
+    _links: Callable[[], PeerLink] | None = None
+
+    async def prepare(self, listening: socket.socket) -> None:
+        await self.member.find_cluster(listening)
+        self.member.open()
+        try:
+            await self.member.settle(listening)
+        except BaseException:
+            await self.member.stop()
+            raise
+
+    def start(self) -> Server:
+        metrics, runtime = Metrics(), self.member.runtime
+        runtime.on_group = metrics.group_written
+        server = self._server(runtime, metrics, self._links)
+        server.forwarder = self._forwarder()
+        server.control.beside = self.member.beside
+        self._uses = SharedUses(runtime, self.current_store, server.forwarder)
+        server.control.handlers["node_uses"] = self._uses.learn
+        self.member.start()
+        self._uses.start()
+        return server
+
+    def current_store(self) -> Store:
+        return self.member.machine.store
+
+    def facts(self) -> list[tuple[str, str]]:
+        return self.member.facts()
+
+    async def stop(self, server: Server) -> None:
+        self._uses.stop()
+        await self.member.hand_over()
+        await server.stop()
+        await self.member.stop()
+
+    async def abandon(self) -> None:
+        await self.member.abandon()
+
+    def _forwarder(self) -> Forwarder:
+        tls = self._tls
+        return Forwarder(self.config.node_id, lambda: self.credentials.secret, lambda: tls.dialling if tls else None)
+
+
+class RaftMember(MemberNode):
+    """A member of a cluster that runs the bundled Raft."""
+
+    member: ClusterNode
+
+    def __init__(self, config: NodeConfig, folder: DataFolder, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(config, folder, loop)
+        self.member = ClusterNode(config, folder, self._tls, loop, self._fail)
+        self._links = self.member.peer_link
+        self.credentials.listeners.append(self.member.renew)
+
+    def start(self) -> Server:
+        server = super().start()
+        server.control.links = self.member.peers
+        server.control.second_places = self.member.peers.doubles.recent
+        return server
+
+
+class EtcdMember(MemberNode):
+    """A member of a cluster whose log is in etcd."""
+
+    def __init__(
+        self, config: NodeConfig, folder: DataFolder, loop: asyncio.AbstractEventLoop, log: EtcdAddress
+    ) -> None:
+        super().__init__(config, folder, loop)
+        self._copier = self._forwarder()
+        self.member = EtcdNode(config, log, folder, self._tls, loop, self._fail, self._copier.forward)
+
+    async def stop(self, server: Server) -> None:
+        self._copier.close()
+        await super().stop(server)
