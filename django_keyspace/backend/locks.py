@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from django_keyspace.backend.twins import twins
 from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, PAUSE, Waiting, pauses_s, seconds
 from django_keyspace.exceptions import KeyspaceError, LockLost, LockNotAcquired
-from django_keyspace.operations import DEADLINE_MS_MAX, Value
+from django_keyspace.operations import DEADLINE_MS_MAX, MODELS_BASE, Call, Value
 from django_keyspace.operations.steps import Steps
 from django_keyspace.status_codes import Status
 from django_keyspace.store.record import Flag, Tag, payload_of, revision_of
@@ -32,6 +32,8 @@ Seconds = float | timedelta
 
 LOCK_STEM: Final = "lock:"
 """A lock's key is its name after this, with the alias's prefix and the version."""
+TOKEN_COUNTER: Final = (MODELS_BASE, b"tfencing tokens")
+"""Database and key of a counter that a copy or restore leaves, so that tokens continue above those of the previous store."""
 WAIT_S_DEFAULT: Final = 10.0
 _LEAST_S: Final = 0.001
 _LEASE: Final = int(Flag.LEASE)
@@ -55,19 +57,24 @@ class Lease(Waiting):
         """The store's key of the lease."""
         raise NotImplementedError
 
-    def _claim(self, owner: bytes) -> Steps[int]:
-        """Take the key if it is free. Returns the revision of the new record, or 0 if it is taken."""
+    def _claim(self, owner: bytes, *, fencing: bool = False) -> Steps[int]:
+        """Take the key if it is free. Returns the new record's revision or, with ``fencing``, its token; otherwise 0."""
         database, full = self._cache._database, self._full
         value: Value = (int(Tag.TEXT), self._cache._runtime.codec.flags | _LEASE, owner)
-        take = ("set", database, full, value, self._timeout_ms, "always")
+        calls: list[Call] = [("set", database, full, value, self._timeout_ms, "always"), ("get", database, full)]
+        if fencing:
+            calls.append(("batch", [("incr", *TOKEN_COUNTER, 1, None, None, 0)]))  # a batch tolerates a missing counter
         try:
-            done, results = yield "atomic", [(database, ("absent", full))], [take, ("get", database, full)]
+            done, results = yield "atomic", [(database, ("absent", full))], calls
         except KeyspaceError:
             raise
         except BaseException:  # cancelled or interrupted while the operation was under way: it may have been done
             yield from self._drop_quietly(owner)
             raise
-        return int(revision_of(results[1])[0]) if done else 0
+        if not done:
+            return 0
+        status, counted = results[2][0] if fencing else ("", 0)
+        return max(int(revision_of(results[1])[0]), counted if status == "ok" else 0)
 
     def _drop(self, owner: bytes) -> Steps[bool]:
         """Delete the key if the owner still has it."""
@@ -141,7 +148,7 @@ class BaseLock(Lease):
         lengths_s = pauses_s() if sleep_s is None else repeat(sleep_s)
         is_free = True
         while True:
-            if is_free and (token := (yield from self._claim(owner))):
+            if is_free and (token := (yield from self._claim(owner, fencing=True))):
                 self._held.owner, self._held.token = owner, token
                 self._cache._note(Status.SUCCESS)
                 return True
