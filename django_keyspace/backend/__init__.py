@@ -1,7 +1,8 @@
-"""The Django face: ``BACKEND = "django_keyspace.backend.KeyspaceCache"``."""
+"""The cache backends for ``BACKEND``: ``KeyspaceCache``, and ``DjangoRedisCache`` for code written for django-redis."""
 
 from __future__ import annotations
 
 from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.backend.django_redis import DjangoRedisCache
 
-__all__ = ["KeyspaceCache"]
+__all__ = ["DjangoRedisCache", "KeyspaceCache"]

@@ -9,7 +9,7 @@ from typing import Final
 _MEMBER: Final = rb"\\(.)|([^\]])-(.)|([^\]])"
 """One member of a class: an escaped byte, a range, or a byte. As in Redis, a range may end in ``]``."""
 _MEMBERS: Final = re.compile(_MEMBER, re.DOTALL)
-_TOKENS: Final = re.compile(rb"\*+|\[\^?(?:%b)*+\]?|\\.|." % _MEMBER, re.DOTALL)
+_TOKENS: Final = re.compile(rb"\*+|\[\^?(?:%b)*\]?|\\.|." % _MEMBER, re.DOTALL)
 
 
 class Pattern:

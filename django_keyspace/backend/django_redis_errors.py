@@ -1,0 +1,62 @@
+"""Makes this package's errors catchable as redis-py's, where that library is installed."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib
+from collections.abc import Iterator
+from typing import Final
+
+from django_keyspace.exceptions import AuthenticationFailed, KeyspaceError, StorageError, TransportError, UnknownOutcome
+
+_OUTAGE_NAMES: Final = (
+    (AuthenticationFailed, "AuthenticationError"),
+    (TimeoutError, "TimeoutError"),
+    (TransportError, "ConnectionError"),
+    (UnknownOutcome, "ConnectionError"),
+    (StorageError, "ResponseError"),
+)
+
+
+def as_redis_error(error: KeyspaceError, name: str | None = None, **attributes: object) -> KeyspaceError:
+    """Return a copy of an error that is also an instance of ``redis.exceptions.<name>``.
+
+    Without a name, outages get the class that redis-py would raise, and other errors are returned unchanged.
+    """
+    name = name or next((name for kind, name in _OUTAGE_NAMES if isinstance(error, kind)), None)
+    if name is None or hasattr(error, "_redis_name"):
+        return error
+    combined = _instance(type(error), name, str(error))
+    vars(combined).update(vars(error), **attributes)
+    combined.__cause__ = error.__cause__
+    return combined
+
+
+@contextlib.contextmanager
+def redis_errors() -> Iterator[None]:
+    """Convert the outages that a block raises."""
+    try:
+        yield
+    except KeyspaceError as error:
+        raise as_redis_error(error) from error.__cause__
+
+
+def _instance(ours: type[KeyspaceError], name: str, message: str) -> KeyspaceError:
+    return _combined_class(ours, name)(message)
+
+
+@functools.cache
+def _combined_class(ours: type[KeyspaceError], name: str) -> type[KeyspaceError]:
+    try:
+        theirs = getattr(importlib.import_module("redis.exceptions"), name)
+    except ImportError:
+        theirs = ValueError if name.startswith("Lock") else Exception
+    namespace = {
+        "__module__": ours.__module__,
+        "__repr__": Exception.__repr__,
+        # Task queues pickle exceptions, and this class cannot be imported by name.
+        "__reduce__": lambda self: (_instance, (ours, name, str(self)), vars(self)),
+        "_redis_name": name,
+    }
+    return type(ours.__name__, (ours, theirs), namespace)

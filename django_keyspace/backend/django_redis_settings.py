@@ -1,0 +1,66 @@
+"""Turns the settings of a django-redis alias into native ``OPTIONS``."""
+
+from __future__ import annotations
+
+import difflib
+import functools
+import logging
+from collections.abc import Mapping
+from typing import Any, Final
+
+from django.conf import settings
+
+from django_keyspace.conf import OPTIONS
+from django_keyspace.foreign_options import restore_case, translate
+from django_keyspace.locations import find_place
+
+logger = logging.getLogger("django_keyspace.conf")
+
+_NATIVE: Final = frozenset(filter(str.islower, OPTIONS))
+"""All options but MAX_ENTRIES and CULL_FREQUENCY. django-redis ignores those, so a leftover must not start to delete keys."""
+_REMEMBERED_MAX: Final = 256
+_remembered: dict[tuple[object, ...], tuple[object, dict[str, object]]] = {}
+
+
+def translate_options(location: object, params: Mapping[str, Any]) -> dict[str, object]:
+    """Return the native options of an alias, and log once which options are ignored. Native options win over translated ones.
+
+    Raises:
+        ConfigurationError: the location is invalid, or an option cannot be translated.
+    """
+    given, reverse = params.get("OPTIONS"), params.get("REVERSE_KEY_FUNCTION")
+    ignores_outages = bool(getattr(settings, "DJANGO_REDIS_IGNORE_EXCEPTIONS", False))
+    # Fast path: Django creates a cache object for each task, and get_runtime recognizes options by identity.
+    identity = (str(location), id(given), reverse, ignores_outages)
+    if (remembered := _remembered.get(identity)) is not None:
+        return remembered[1]
+    options = restore_case(given or {}, OPTIONS)
+    is_remote = find_place(location).is_remote
+    native = {name: value for name, value in options.items() if _is_native(name)}
+    translated: dict[str, object] = {
+        "on_error": "miss" if ignores_outages else "raise",
+        "reverse_key_function": reverse,
+    }
+    ignored = []
+    for name in options.keys() - native.keys():
+        equivalent = translate(name, options, is_remote)
+        translated |= equivalent
+        if not equivalent and options[name]:
+            ignored.append(str(name))
+    if ignored:
+        _log_once(", ".join(sorted(ignored)))
+    translated |= native
+    if len(_remembered) >= _REMEMBERED_MAX:
+        _remembered.clear()
+    _remembered[identity] = (given, translated)  # holding on to the options keeps their id unique
+    return translated
+
+
+def _is_native(name: str) -> bool:
+    """Return whether a name is a native option or a misspelling of one, which must be refused rather than ignored."""
+    return name in _NATIVE or bool(difflib.get_close_matches(str(name), _NATIVE, cutoff=0.85))
+
+
+@functools.cache
+def _log_once(names: str) -> None:
+    logger.warning("DjangoRedisCache ignores these OPTIONS, so you can remove them: %s.", names)

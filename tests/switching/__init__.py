@@ -1,0 +1,1 @@
+"""What a site needs when it comes from django-redis."""
