@@ -48,6 +48,7 @@ OPTIONS: Final[dict[str, str]] = {
     "compressor": "'auto' (default), 'zlib' or None.",
     "compress_min_bytes": "payloads from this size on are compressed, default 1,024.",
     "compress_level": "zlib's level, 1 to 9, default 1.",
+    "read_cache_bytes": "memory of a process for verified and decompressed records, default 16,000,000; 0 turns it off.",
     "evictable": "whether records may be evicted and cleared as a cache's, default True.",
     "on_error": "'raise' (default), or 'miss': an unreachable store reads as empty.",
     "consistency": "'safe' (default), 'lease', 'session' or 'dirty': what a cluster's reads promise.",
@@ -56,6 +57,7 @@ OPTIONS: Final[dict[str, str]] = {
     "replica": "data folder of a node on this host, or 'auto': reads come from its store. Default: 'auto' with a Unix socket.",
     "secret": "what a node's clients must know; default: KEYSPACE_SECRET or KEYSPACE_SECRET_FILE of the environment. Nodes only.",
     "tls": "a mapping with ca, cert, key (files, PEM) and verify_hostname, for keyspaces:// locations.",
+    "model_prefix": "separates this alias's key-value objects from other sites' in the database; models ignore KEY_PREFIX.",
     "scan_warning_keys": "a models' query that scans more objects than this warns, default 10,000; 0 never warns.",
     "reverse_key_function": "callable or dotted path: the user's key from a full key; for listings with a KEY_FUNCTION.",
     "MAX_ENTRIES": "records in the database from which old ones are culled; without it only max_bytes counts.",
@@ -101,6 +103,8 @@ class Config:
     max_entries: int | None = None
     cull_frequency: int = 3
     is_relative: bool = field(default=False, compare=False)
+    read_cache_bytes: int = 16_000_000
+    model_prefix: str | None = None
 
     @property
     def security(self) -> Security:
@@ -123,6 +127,7 @@ _RANGES: Final[dict[str, tuple[int, int]]] = {
     "max_staleness_ms": (0, 2**62),
     "compress_min_bytes": (0, 2**31),
     "compress_level": (1, 9),
+    "read_cache_bytes": (0, 2**62),
     "database": (0, 1023),
     "scan_warning_keys": (0, 2**62),
     "MAX_ENTRIES": (1, 2**62),
@@ -133,7 +138,7 @@ _RANGES: Final[dict[str, tuple[int, int]]] = {
 TIMEOUT_S_DEFAULT: Final = 300
 _WHOLE: Final = re.compile(r"\s*[+-]?\d+\s*")
 _logged: set[str] = set()
-_SIZES: Final = ("max_bytes", "map_bytes", "value_bytes_max", "compress_min_bytes")
+_SIZES: Final = ("max_bytes", "map_bytes", "value_bytes_max", "compress_min_bytes", "read_cache_bytes")
 _MAY_BE_NONE: Final = ("max_staleness_ms", "leader_timeout_ms")
 
 
@@ -219,6 +224,7 @@ def make_config(location: Any, options: Mapping[str, Any]) -> Config:
         reverse_key_function=_callable(options.get("reverse_key_function")),
         max_entries=options.get("MAX_ENTRIES"),
         cull_frequency=options.get("CULL_FREQUENCY", 3),
+        model_prefix=_model_prefix(options.get("model_prefix")),
         **plain,
     )
 
@@ -231,6 +237,7 @@ _PLAIN_OPTIONS: Final = (
     "compressor",
     "compress_min_bytes",
     "compress_level",
+    "read_cache_bytes",
     "evictable",
     "on_error",
     "scan_warning_keys",
@@ -294,6 +301,14 @@ def _replica(place: Any, address: str) -> str | None:
     raise ConfigurationError(
         "Option replica must be the absolute path of the data folder of a node on this host, 'auto' (or True), or False, not "
         f"{shown(place, 80)}."
+    )
+
+
+def _model_prefix(prefix: object) -> str | None:
+    if prefix is None or (isinstance(prefix, str) and prefix.isprintable() and len(prefix.encode()) <= 100):
+        return prefix
+    raise ConfigurationError(
+        f"Option model_prefix must be printable text of at most 100 bytes, not {shown(prefix, 80)}."
     )
 
 

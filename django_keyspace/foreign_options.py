@@ -23,6 +23,7 @@ _SERIALIZERS: Final = {
     "django_redis.serializers.json.JSONSerializer": "django-json",
     "django_redis.serializers.msgpack.MSGPackSerializer": "msgpack",
 }
+_TEXTS: Final = ("DURABILITY", "MODEL_PREFIX")
 _URL_WORDS: Final = {"true": True, "false": False, "none": None}
 
 
@@ -38,7 +39,7 @@ def restore_case(options: Mapping[str, object], known: Collection[str]) -> dict[
         if name in lower and not (name in _CLASSES and "." in str(value)):  # django-redis takes dotted paths there
             if lower[name] in options:
                 raise ConfigurationError(f"OPTIONS has both {name!r} and {lower[name]!r}. Remove one of them.")
-            name, value = lower[name], _from_url(value)
+            name, value = lower[name], value if name in _TEXTS else _from_url(value)
         restored[name] = value
     return restored
 

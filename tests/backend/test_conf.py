@@ -87,6 +87,7 @@ def test_an_option_like_nothing_known_lists_all() -> None:
 
 
 BAD = [
+    ("model_prefix", 5), ("read_cache_bytes", -1),
     ("serializer", "yaml"), ("serializer", 1), ("serializer", None), ("compressor", "lzo"), ("compressor", True),
     ("on_error", "ignore"), ("on_error", True), ("signed", "yes"), ("signed", None), ("evictable", "no"),
     ("timeout_ms", 0), ("timeout_ms", 1.5), ("timeout_ms", "5000"), ("timeout_ms", True), ("compress_min_bytes", -1),
