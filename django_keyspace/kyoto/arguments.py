@@ -6,14 +6,13 @@ Whatever is wrong is refused here, before anything is sent: "Nothing was changed
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, Final
 
 from django_keyspace.exceptions import InvalidArgument, InvalidKey, NumberOverflow
 from django_keyspace.kyoto.errors import in_kt_words
 from django_keyspace.operations import (
-    BATCH_OPERATIONS_MAX,
     DEADLINE_MS_MAX,
     INT64_MAX,
     INT64_MIN,
@@ -21,10 +20,9 @@ from django_keyspace.operations import (
     Expire,
     key_too_long,
 )
+from django_keyspace.store.kyoto.expiry import expire_of
 from django_keyspace.units import checked_integer
 
-NEVER_S: Final = 2**40 - 1
-"""The deadline of a record that has none, as ``get_bulk_details`` reports it."""
 TRY: Final = "try"
 SET: Final = "set"
 
@@ -84,9 +82,14 @@ def encode_prefix(name: str, prefix: Any) -> bytes:
     return b"" if prefix in ("", b"") else encode_key(prefix)
 
 
-def chunks(items: list[Any], size: int = BATCH_OPERATIONS_MAX) -> Iterable[list[Any]]:
-    """The items in lists that one operation takes."""
-    return (items,) if len(items) <= size else (items[i : i + size] for i in range(0, len(items), size))
+def encode_argument(word: object) -> bytes:
+    """Encode an argument of ``misc`` like a key, but of any length, since it may be a value."""
+    if isinstance(word, bytes | bytearray | memoryview):
+        return bytes(word)
+    with suppress(UnicodeEncodeError):
+        if isinstance(word, str):
+            return word.encode()
+    return encode_key(word)
 
 
 def check_database(database: Any, databases: int) -> int:
@@ -139,7 +142,7 @@ def expire_of_call(expire_time: Any) -> Expire:
     if isinstance(expire_time, float) and expire_time - expire_time == 0:
         expire_time = int(expire_time)
     if type(expire_time) is int and not expire_time:
-        return 1000 - time.time_ns() // 1_000_000 % 1000
+        return expire_of(0)
     return expire_of_set(expire_time)
 
 

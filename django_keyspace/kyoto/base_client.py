@@ -9,12 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Self
 
-from django_keyspace.exceptions import InvalidArgument, KeyspaceError, ValueTooLarge, WrongType
+from django_keyspace.exceptions import InvalidArgument, KeyspaceError, WrongType
 from django_keyspace.kyoto.arguments import (
     EmptyKey,
     check_database,
     check_limit,
-    chunks,
     encode_key,
     encode_keys,
     encode_prefix,
@@ -22,9 +21,11 @@ from django_keyspace.kyoto.arguments import (
 from django_keyspace.kyoto.errors import in_kt_words
 from django_keyspace.kyoto.locations import find_place
 from django_keyspace.kyoto.serializers import TEXTUAL_TAGS, Secret, make_serializer, not_text, stored_form
-from django_keyspace.operations import Call, Expire, Value
-from django_keyspace.operations.range_scans import RangeCount, RangeScan
-from django_keyspace.operations.steps import Steppable, Steps
+from django_keyspace.operations import KEEP, Call, Expire, Value
+from django_keyspace.operations.range_scans import RangeScan
+from django_keyspace.operations.searches import count_keys, match_regex, match_similar
+from django_keyspace.operations.steps import R, Steppable, Steps
+from django_keyspace.store.kyoto.records import chunks, get_records, modify
 from django_keyspace.store.record import Tag, unchanged, unpack_header
 
 GET_KEYS_MAX = 10_000
@@ -145,7 +146,7 @@ class Client(Steppable):
     def _execute(self, call: Call) -> Any:
         return self._engine.execute(*call)
 
-    def _steps(self, steps: Steps[Any]) -> Any:
+    def _steps(self, steps: Steps[R]) -> R:
         """Carry out steps of several operations."""
         try:
             return self._run(steps)
@@ -226,37 +227,21 @@ class Client(Steppable):
                 return value
         return None
 
-    def _append(
-        self,
-        database: int,
-        key: Any,
-        encoded: Value,
-        expire: Expire | tuple[str, Expire],
-        width: int | None = None,
-    ) -> bool:
-        """Append to the stored form, or make the record. ``expire`` as the operation ``append`` has it.
+    def _append(self, database: int, key: Any, value: Value, expire: Expire = KEEP, width: int | None = None) -> bool:
+        self._steps(self._append_steps(database, encode_key(key), value, expire, width))
+        return True
 
-        Arguments:
-            width: how many bytes at the end are kept of what was there and the addition; None: all.
-        """
-        full = encode_key(key)
-        try:
-            if width is None:
-                self._write("append", database, full, encoded, expire)
-                return True
-        except WrongType:
-            pass  # text and bytes, or a number: both have a plain form
-        except KeyspaceError as error:
-            raise in_kt_words(error) from error.__cause__
-        while True:
-            record = self._ask("get", database, full)
-            joined = encoded if record is None else self._joined(record, encoded, width)
-            if isinstance(expire, tuple) and expire[0] == "set":
-                deadline: Any = expire[1]
-            else:
-                deadline = "keep" if record is not None else expire
-            if self._tell("cas", database, unchanged(full, record), joined, deadline)[0]:
-                return True
+    def _append_steps(
+        self, database: int, key: bytes, value: Value, expire: Expire, width: int | None = None
+    ) -> Steps[None]:
+        """Append to a value and keep its last ``width`` bytes, or create the record."""
+        if width is None:
+            try:
+                yield "append", database, key, value, None if expire == KEEP else ("set", expire)
+                return
+            except WrongType:
+                pass  # text, bytes and numbers can still be joined
+        yield from modify(database, key, lambda old: self._joined(old, value, width) if old else value, expire)
 
     def _joined(self, record: bytes, addition: Value, width: int | None = None) -> Value:
         tag, payload = stored_form(record, self._serializer.limit_bytes)
@@ -286,22 +271,10 @@ class Client(Steppable):
 
     def _get_records(self, database: int, keys: list[bytes]) -> list[bytes | None]:
         """The records under keys, in their order."""
-        if len(keys) <= GET_KEYS_MAX:
-            return self._get_some(database, keys) if keys else []
-        return [record for some in chunks(keys, GET_KEYS_MAX) for record in self._get_some(database, some)]
-
-    def _get_some(self, database: int, keys: list[bytes]) -> list[bytes | None]:
-        """One read of records. An answer too large for a frame is asked for in halves."""
-        try:
-            records: list[bytes | None] = self._read("get_many", database, keys)
-            return records
-        except ValueTooLarge as error:
-            if len(keys) == 1:
-                raise in_kt_words(error) from error.__cause__
-        except KeyspaceError as error:
-            raise in_kt_words(error) from error.__cause__
-        middle = len(keys) // 2
-        return self._get_some(database, keys[:middle]) + self._get_some(database, keys[middle:])
+        records: list[bytes | None] = []
+        for some in chunks(keys, GET_KEYS_MAX):
+            records += self._steps(get_records(database, some))
+        return records
 
     def _get_bulk(self, database: int, keys: Iterable[Any], decode_values: bool = True) -> dict[Any, Any]:
         if not isinstance(keys, list):
@@ -333,17 +306,14 @@ class Client(Steppable):
 
     def _remove_bulk(self, database: int, keys: Iterable[Any]) -> int:
         full = encode_keys([key for key in keys if key not in ("", b"")])
-        return sum(self._tell("delete_many", database, some) for some in chunks(full) if some)
+        return sum(self._tell("delete_many", database, some) for some in chunks(full))
 
     def _clear(self, database: int) -> bool:
         self._tell("clear", database, True)
         return True
 
     def _count(self, database: int, prefix: bytes = b"") -> int:
-        total = RangeCount(database, prefix)
-        for call in total:
-            total.take(self._ask(*call))
-        return total.number
+        return self._steps(count_keys(database, prefix))
 
     # ------------------------------------------------------------------------------------------- listing
 
@@ -367,18 +337,14 @@ class Client(Steppable):
         return self._user_keys([key for page in pages for key in page])
 
     def _match_regex(self, database: int, regex: Any, max_keys: Any) -> list[Any]:
-        from django_keyspace.backend.key_search import regex_steps
-
         limit = check_limit("max_keys", max_keys)
-        return self._user_keys(self._steps(regex_steps(database, b"", _pattern("regex", regex), limit)))
+        return self._user_keys(self._steps(match_regex(database, b"", _pattern("regex", regex), limit)))
 
     def _match_similar(self, database: int, origin: Any, distance: Any, max_keys: Any) -> list[Any]:
-        from django_keyspace.backend.key_search import similar_steps
-
         limit = check_limit("max_keys", max_keys)
         distance = 1 if distance is None else check_limit("distance", distance)
-        steps = similar_steps(database, b"", _pattern("origin", origin), 1 if distance is None else distance, limit)
-        return self._user_keys(self._steps(steps))
+        steps = match_similar(database, b"", _pattern("origin", origin), 1 if distance is None else distance, limit)
+        return self._user_keys([key for _, key in self._steps(steps)])
 
     def _keys(self, database: int) -> list[Any]:
         return self._user_keys([key for page in self._pages(database) for key in page])

@@ -6,12 +6,12 @@ deleted, by this cursor or by others, it goes on to the next one on its way.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Self
 
 from django_keyspace.kyoto.arguments import encode_key, expire_of_call
-from django_keyspace.operations import AFTER
-from django_keyspace.store.record import unchanged
+from django_keyspace.operations.steps import R
+from django_keyspace.store.kyoto.cursor import CursorState
 
 if TYPE_CHECKING:
     from django_keyspace.kyoto.base_client import Client
@@ -27,9 +27,8 @@ class Cursor:
 
     def __init__(self, client: Client, database: int) -> None:
         self._client = client
-        self._database = database
-        self._key: bytes | None = None
-        self._forward = True
+        self._run = client._steps
+        self._state = CursorState(database)
 
     def __enter__(self) -> Self:
         return self
@@ -39,7 +38,7 @@ class Cursor:
 
     def __iter__(self) -> Iterator[tuple[Any, Any]]:
         """``(key, value)`` from where the cursor stands, or from the first row. It stands on the row that was answered last."""
-        if self._key is None and not self.jump():
+        if self._state.key is None and not self.jump():
             return
         while True:
             row = self.get()
@@ -55,97 +54,65 @@ class Cursor:
             raise StopIteration
         return row
 
-    def _move(self, start: bytes, skip: bool | str, forward: bool) -> bool:
-        (page, _) = self._client._ask("list", self._database, b"", start, skip, forward, 1, False)
-        self._key, self._forward = (page[0] if page else None), forward
-        return self._key is not None
-
-    def _go_on(self) -> bool:
-        """Leave a row that is gone: go to the next one, or to the one before if that is the way the cursor went."""
-        return self._key is not None and self._move(self._key, AFTER, self._forward)
-
     def jump(self, key: Any = None) -> bool:
-        """Go to the first row, or to the first one that is not before ``key``. Whether there is one."""
-        return self._move(b"" if key is None else encode_key(key), False, True)
+        """Move to the first row, or the first one at or after ``key``. Returns False if there is none."""
+        return self._run(self._state.jump(b"" if key is None else encode_key(key), forward=True))
 
     def jump_back(self, key: Any = None) -> bool:
-        """Go to the last row, or to the last one that is not after ``key``. Whether there is one."""
-        return self._move(b"" if key is None else encode_key(key), False, False)
+        """Move to the last row, or the last one at or before ``key``. Returns False if there is none."""
+        return self._run(self._state.jump(b"" if key is None else encode_key(key), forward=False))
 
     def step(self) -> bool:
-        """Go to the next row. Whether there is one; otherwise the cursor stands nowhere."""
-        return self._key is not None and self._move(self._key, AFTER, True)
+        """Move to the next row. If there is none, the cursor becomes invalid and this returns False."""
+        return self._run(self._state.step(forward=True))
 
     def step_back(self) -> bool:
-        """Go to the row before. Whether there is one; otherwise the cursor stands nowhere."""
-        return self._key is not None and self._move(self._key, AFTER, False)
+        """Like :meth:`step`, but move to the previous row."""
+        return self._run(self._state.step(forward=False))
 
     def is_valid(self) -> bool:
         """Return True if the cursor is on a row."""
-        return self._record() is not None
+        return self._run(self._state.row()) is not None
 
-    def _record(self) -> bytes | None:
-        """The record where the cursor stands, after it has left rows that are gone."""
-        while self._key is not None:
-            record: bytes | None = self._client._ask("get", self._database, self._key)
-            if record is not None:
-                return record
-            self._go_on()
-        return None
+    def _read(self, decode: Callable[[bytes, bytes], R], step: bool) -> R | None:
+        row = self._run(self._state.row())
+        decoded = None if row is None else decode(*row)
+        if step:
+            self.step()
+        return decoded
+
+    def _pair(self, key: bytes, record: bytes) -> tuple[Any, Any]:
+        return self._client._user_key(key), self._client._decode(record)
 
     def key(self, step: bool = False) -> Any:
-        """The row's key, or None. With ``step``, go to the next row afterwards."""
-        row = self._key if self.is_valid() else None
-        if step:
-            self.step()
-        return None if row is None else self._client._user_key(row)
+        """Return the row's key, or None. With ``step``, then move to the next row."""
+        key = self._read(lambda key, _: key, step)
+        return None if key is None else self._client._user_key(key)
 
     def value(self, step: bool = False) -> Any:
-        """The row's value, or None. ``step``: see :meth:`key`."""
-        record = self._record()
-        value = None if record is None else self._client._decode(record)
-        if step:
-            self.step()
-        return value
+        """Return the row's value, or None. With ``step``, then move to the next row."""
+        return self._read(lambda _, record: self._client._decode(record), step)
 
     def get(self, step: bool = False) -> tuple[Any, Any] | None:
-        """The row as ``(key, value)``, or None. ``step``: see :meth:`key`."""
-        record = self._record()
-        if record is None or self._key is None:
-            return None
-        row = self._client._user_key(self._key), self._client._decode(record)
-        if step:
-            self.step()
-        return row
+        """Return ``(key, value)``, or None. With ``step``, then move to the next row."""
+        return self._read(self._pair, step)
 
     def set_value(self, value: Any, step: bool = False, expire_time: int | None = None) -> bool:
-        """Store another value in the row. False if it is not there any more. ``step``: see :meth:`key`."""
-        if self._key is None:
-            return False
-        encoded, expire = self._client._encode(value), expire_of_call(expire_time)
-        stored = bool(self._client._tell("set", self._database, self._key, encoded, expire, "present"))
+        """Replace the row's value. Returns False if the row is gone. With ``step``, then move to the next row."""
+        stored = self._run(self._state.set_value(self._client._encode(value), expire_of_call(expire_time)))
         if step:
             self.step()
         return stored
 
     def remove(self) -> bool:
-        """Delete the row and go on. False if it was not there any more: no other one is deleted in its place."""
-        if self._key is None:
-            return False
-        removed = bool(self._client._tell("delete", self._database, self._key))
-        self._go_on()
-        return removed
+        """Delete the row, and move on. Returns False, and deletes nothing, if the row was gone already."""
+        return self._run(self._state.remove())
 
     def seize(self) -> tuple[Any, Any] | None:
-        """Delete the row, answer it as ``(key, value)``, and go on. None if there is none."""
-        while (record := self._record()) is not None and self._key is not None:
-            row = self._client._user_key(self._key), self._client._decode(record)
-            if self._client._tell("cas", self._database, unchanged(self._key, record), None, None)[0]:
-                self._go_on()
-                return row
-        return None
+        """Delete the row, and move on. Returns ``(key, value)``, or None if there is no row."""
+        return self._run(self._state.seize(self._pair))
 
     def close(self) -> bool:
-        """Stand nowhere. There is nothing else to let go of. Whether the cursor stood somewhere."""
-        stood, self._key = self._key is not None, None
-        return stood
+        """Invalidate the cursor. Returns True if it had a position."""
+        key, self._state.key = self._state.key, None
+        return key is not None

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from django_keyspace.exceptions import CannotSerialize, InvalidArgument, KeyspaceError, WrongType
 from django_keyspace.kyoto.errors import ScriptError, in_kt_words
 from django_keyspace.kyoto.serializers import KT_JSON, KT_MSGPACK, KT_PICKLE, Serializer
+from django_keyspace.store.kyoto.records import lua_text
 
 if TYPE_CHECKING:
     from django_keyspace.kyoto.base_client import Client
@@ -71,21 +72,8 @@ def plain_argument(serializer: Serializer, value: Any, encode_value: bool) -> by
     return _dumped(serializer, value) if encode_value else _raw(value)
 
 
-def plain(answer: Any) -> bytes:
-    """Convert a script's value to text as Lua's ``tostring`` does."""
-    if isinstance(answer, bytes):
-        return answer
-    if isinstance(answer, bool):
-        return b"true" if answer else b"false"
-    if isinstance(answer, float):
-        return b"%.14g" % answer
-    if isinstance(answer, int):
-        return b"%d" % answer
-    raise _not_an_answer(f"has a {type(answer).__name__} where there has to be text or a number")
-
-
 def _not_an_answer(what: str) -> WrongType:
-    return WrongType(f"What the function returned {what}. What it has written stays written.")
+    return WrongType(f"The function's result {what}. Its writes were committed.")
 
 
 def _called(client: Client, database: int, name: str, arguments: Any, library: str) -> Any:
@@ -111,7 +99,7 @@ def run_kyoto(
             answer = {b"%d" % number: item for number, item in enumerate(answer, 1)}
         if not isinstance(answer, dict | None):
             raise _not_an_answer(f"is a {type(answer).__name__}, and not a table")
-        results = {key.decode(errors="surrogateescape"): plain(value) for key, value in _named(answer).items()}
+        results = {key.decode(errors="surrogateescape"): lua_text(value) for key, value in _named(answer).items()}
     except KeyspaceError as error:
         raise in_kt_words(error) from error.__cause__
     if not decode_values:
@@ -121,7 +109,7 @@ def run_kyoto(
 
 
 def _named(answer: dict[Any, Any] | None) -> dict[bytes, Any]:
-    return {plain(key.encode() if isinstance(key, str) else key): value for key, value in (answer or {}).items()}
+    return {lua_text(key.encode() if isinstance(key, str) else key): value for key, value in (answer or {}).items()}
 
 
 def run_tokyo(client: Client, database: int, name: str, key: Any, value: bytes) -> bytes:
@@ -130,7 +118,7 @@ def run_tokyo(client: Client, database: int, name: str, key: Any, value: bytes) 
         answer = _called(client, database, name, [key, value], "tokyo")
         if answer is None:
             raise _not_an_answer("is nothing")
-        return plain(answer)
+        return lua_text(answer)
     except KeyspaceError as error:
         raise in_kt_words(error, ScriptError) from error.__cause__
 

@@ -16,23 +16,25 @@ from django_keyspace.kyoto.arguments import (
     integer,
     real,
 )
+from django_keyspace.kyoto.base_client import Client
 from django_keyspace.kyoto.cursor import Cursor
 from django_keyspace.kyoto.errors import in_kt_words
 from django_keyspace.kyoto.locations import HOST_DEFAULT, PORT_DEFAULT
 from django_keyspace.kyoto.scripts import Lua, run_kyoto
 from django_keyspace.kyoto.serializers import KT_BINARY, Secret
-from django_keyspace.kyoto.tycoon_bulk import RowMethods
 from django_keyspace.operations import Expire, Value
 from django_keyspace.protocol import kyoto_report
+from django_keyspace.store.kyoto import records
+from django_keyspace.store.kyoto.expiry import expires_s
 from django_keyspace.store.record import Tag, unchanged, unpack_header
 
-_INTEGER, _FLOAT, _PICKLE = int(Tag.INTEGER), int(Tag.FLOAT), int(Tag.PICKLE)
+_PICKLE = int(Tag.PICKLE)
 
 KeyOrKeyDb = Any
 """A key, or ``(key, db)``."""
 
 
-class KyotoTycoon(RowMethods):
+class KyotoTycoon(Client):
     """A client with the methods of kt's ``KyotoTycoon``, for a node of this package or a store in this process.
 
     Arguments:
@@ -125,7 +127,7 @@ class KyotoTycoon(RowMethods):
     ) -> bool:
         """Append to the value under a key, or store it if there is none. True. Arguments as those of :meth:`add`."""
         encoded = self._value(value, encode_value)
-        return self._append(self._database(db), key, encoded, ("set", expire_of_call(expire_time)))
+        return self._append(self._database(db), key, encoded, expire_of_call(expire_time))
 
     def exists(self, key: Any, db: int | None = None) -> bool:
         """Return True if the key is present."""
@@ -200,30 +202,17 @@ class KyotoTycoon(RowMethods):
         Raises:
             ProtocolError: there is something else than an integer, or the sum leaves 64 bits. Nothing was changed.
         """
-        number, database, full, expire = (
-            integer("n", n),
-            self._database(db),
-            encode_key(key),
-            expire_of_call(expire_time),
-        )
-        if orig == SET:
-            self._tell("set", database, full, (_INTEGER, 0, b"%d" % number), expire, "always")
-            return number
-        default = None if orig == TRY else 0 if orig is None else integer("orig", orig)
-        total: int = self._tell("incr", database, full, number, default, ("set", expire), 0)
-        return total
+        number, database, full = integer("n", n), self._database(db), encode_key(key)
+        origin: int | str = orig if orig in (SET, TRY) else integer("orig", 0 if orig is None else orig)
+        return self._steps(records.increment(database, full, number, origin, expire_of_call(expire_time)))
 
     def incr_double(
         self, key: Any, n: Any = 1.0, orig: Any = None, db: int | None = None, expire_time: int | None = None
     ) -> float:
         """Add to a number. The new one, a float. Arguments and errors as those of :meth:`incr`."""
-        number, database, full, expire = real("n", n), self._database(db), encode_key(key), expire_of_call(expire_time)
-        if orig == SET:
-            self._tell("set", database, full, (_FLOAT, 0, repr(number).encode()), expire, "always")
-            return number
-        default = None if orig == TRY else 0.0 if orig is None else real("orig", orig)
-        total: float = self._tell("incr_float", database, full, number, default, ("set", expire), 0)
-        return total
+        number, database, full = real("n", n), self._database(db), encode_key(key)
+        origin: float | str = orig if orig in (SET, TRY) else real("orig", 0 if orig is None else orig)
+        return self._steps(records.increment(database, full, number, origin, expire_of_call(expire_time)))
 
     def touch(self, key: Any, expire_time: int | None = None, db: int | None = None) -> bool:
         """Give a record another deadline; None or 0: none. Whether the key was there."""
@@ -275,6 +264,58 @@ class KyotoTycoon(RowMethods):
     def remove_bulk(self, keys: Iterable[Any], db: int | None = None, no_reply: bool = False) -> int | None:
         """Delete many keys. The number of those that were there."""
         number = self._remove_bulk(self._database(db), keys)
+        return None if no_reply else number
+
+    def get_bulk_details(
+        self, keys: Iterable[Any], db: int | None = None, decode_values: bool = True
+    ) -> list[tuple[int, Any, Any, int]]:
+        """``(db, key, value, expire_time)`` of each key that is there, in the order of the keys.
+
+        ``expire_time`` is in seconds since the epoch; 1099511627775 for a record without a deadline.
+        """
+        database = self._database(db)
+        return self.get_bulk_raw_details([(database, key) for key in keys], decode_values)
+
+    def get_bulk_raw(self, db_key_list: Iterable[tuple[int, Any]], decode_values: bool = True) -> dict[Any, Any]:
+        """The values under many ``(db, key)``, as a dict by key; of a key in two databases, the last one's."""
+        return {key: value for _, key, value, _ in self.get_bulk_raw_details(db_key_list, decode_values)}
+
+    def get_bulk_raw_details(
+        self, db_key_list: Iterable[tuple[int, Any]], decode_values: bool = True
+    ) -> list[tuple[int, Any, Any, int]]:
+        """``(db, key, value, expire_time)`` of each ``(db, key)`` that is there, in their order."""
+        decode = self._decode if decode_values else self._stored
+        pairs = _tuples(db_key_list, 2, "(db, key)")
+        wanted = [(self._database(db), encode_key(key)) for db, key in pairs if key not in ("", b"")]
+        by_database: dict[int, list[bytes]] = {}
+        for database, key in wanted:
+            by_database.setdefault(database, []).append(key)
+        found: dict[tuple[int, bytes], bytes] = {}
+        for database, keys in by_database.items():
+            for key, record in zip(keys, self._get_records(database, keys), strict=True):
+                if record is not None:
+                    found[database, key] = record
+        return [
+            (database, self._user_key(key), decode(found[database, key]), expires_s(found[database, key]))
+            for database, key in wanted
+            if (database, key) in found
+        ]
+
+    def set_bulk_raw(
+        self, data: Iterable[tuple[int, Any, Any, int | None]], no_reply: bool = False, encode_values: bool = True
+    ) -> int | None:
+        """Store ``(db, key, value, expire_time)``: all, or none of them. The number of them."""
+        rows = [
+            (self._database(db), encode_key(key), self._value(value, encode_values), expire_of_set(expire_time))
+            for db, key, value, expire_time in _tuples(data, 4, "(db, key, value, expire_time)")
+        ]
+        self._steps(records.set_many(rows))
+        return None if no_reply else len(rows)
+
+    def remove_bulk_raw(self, db_key_list: Iterable[tuple[int, Any]], no_reply: bool = False) -> int | None:
+        """Delete many ``(db, key)``: all, or none of them. The number of those that were there."""
+        addresses = [(self._database(db), encode_key(key)) for db, key in _tuples(db_key_list, 2, "(db, key)")]
+        number = self._steps(records.delete_many(addresses))
         return None if no_reply else number
 
     def clear(self, db: int | None = None) -> bool:
@@ -432,6 +473,15 @@ class KyotoTycoon(RowMethods):
     def path(self) -> str:
         """The store's folder, where it lies."""
         return str(self._ask("status")["path"])
+
+
+def _tuples(items: Iterable[Any], elements: int, wanted: str) -> list[tuple[Any, ...]]:
+    """The items, which have to be tuples of so many elements."""
+    found = list(items)
+    for item in found:
+        if not isinstance(item, list | tuple) or len(item) != elements:
+            raise InvalidArgument(f"Each item must be {wanted}, not {item!r:.80}. Nothing was changed.")
+    return found
 
 
 def _key_and_db(key: Any) -> tuple[Any, int | None]:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from math import inf
 from typing import Any, Final
 
-from django_keyspace.exceptions import InvalidArgument, KeyspaceError, NotANumber, NumberOverflow
-from django_keyspace.kyoto import tyrant_misc
+from django_keyspace.exceptions import InvalidArgument, NotANumber, NumberOverflow, WrongType
 from django_keyspace.kyoto.arguments import (
     check_limit,
     check_positive,
+    encode_argument,
     encode_key,
     encode_prefix,
     integer,
@@ -19,7 +20,15 @@ from django_keyspace.kyoto.base_client import Client
 from django_keyspace.kyoto.locations import HOST_DEFAULT, PORT_DEFAULT
 from django_keyspace.kyoto.scripts import Lua, as_integer, plain_argument, run_tokyo
 from django_keyspace.kyoto.serializers import KT_BINARY, Secret, stored_form
+from django_keyspace.operations import KEEP, Expire, Value
+from django_keyspace.operations.range_scans import RangeScan
+from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol import kyoto_report
+from django_keyspace.store.kyoto import records
+from django_keyspace.store.kyoto.misc import MiscCommands, pairs_of
+from django_keyspace.store.kyoto.records import Encoding, Refused
+from django_keyspace.store.plain_values import text_tag_of
+from django_keyspace.store.record import Tag
 from django_keyspace.units import checked_integer
 
 MATCHES_DEFAULT: Final = 1024
@@ -35,6 +44,28 @@ class Pairs(dict[Any, Any]):
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self.items())
+
+
+class _ClientEncoding(Encoding):
+    """Stores the bytes that ``misc`` gets as the client's serializer would: ``42`` stays text."""
+
+    reply_bytes_max = inf
+
+    def __init__(self, client: Client) -> None:
+        super().__init__(client._serializer.limit_bytes)
+        self._client = client
+
+    def encode(self, data: bytes) -> Value:
+        serializer = self._client._serializer
+        if serializer.tag in (Tag.JSON, Tag.MSGPACK):
+            return serializer.encode_stored(data)
+        return text_tag_of(data), 0, serializer.checked(data)
+
+    def decode(self, record: bytes) -> bytes:
+        return stored_form(record, self.value_bytes_max)[1]
+
+    def append(self, database: int, key: bytes, data: bytes, expire: Expire = KEEP) -> Steps[None]:
+        return self._client._append_steps(database, key, self.encode(data), expire)
 
 
 class TokyoTyrant(Client):
@@ -58,6 +89,7 @@ class TokyoTyrant(Client):
     ) -> None:
         super().__init__(host, port, serializer, decode_keys, timeout, default_db, pickle_secret, options)
         self._error: tuple[int, str] | None = None
+        self._misc = MiscCommands(self._default_db, _ClientEncoding(self))
         self.lua = Lua(self)
 
     def close(self, allow_reuse: bool = True) -> bool:
@@ -107,7 +139,7 @@ class TokyoTyrant(Client):
 
     def append(self, key: Any, value: Any, encode_value: bool = True) -> bool:
         """Append to the value under a key, or store it if there is none. True. Arguments as those of :meth:`add`."""
-        return self._noted(self._append(self._default_db, key, self._value(value, encode_value), None))
+        return self._noted(self._append(self._default_db, key, self._value(value, encode_value)))
 
     def addshl(self, key: Any, value: Any, width: int, encode_value: bool = True) -> bool:
         """Append to the value under a key and keep its last ``width`` bytes, or store the whole value if there is none. True.
@@ -115,7 +147,7 @@ class TokyoTyrant(Client):
         Other arguments as those of :meth:`add`.
         """
         width = check_positive("width", width, least=0)
-        return self._noted(self._append(self._default_db, key, self._value(value, encode_value), None, width))
+        return self._noted(self._append(self._default_db, key, self._value(value, encode_value), KEEP, width))
 
     def remove(self, key: Any) -> int:
         """Delete a key. The number of keys that were there: 1 or 0."""
@@ -304,13 +336,8 @@ class TokyoTyrant(Client):
         limit = check_limit("max_keys", max_keys) or None
         first = encode_prefix("start", start)
         end = None if stop is None else encode_prefix("stop", stop)
-        rows: list[tuple[Any, Any]] = []
-        for page in self._pages(self._default_db, start=first, limit=limit, with_values=True):
-            for key, record in page:
-                if end is not None and key >= end:
-                    return rows
-                rows.append((self._user_key(key), decode(record)))
-        return rows
+        scan = RangeScan(self._default_db, start=first, limit=limit, with_values=True)
+        return [(self._user_key(key), decode(record)) for key, record in self._steps(records.collect(scan, end, inf))]
 
     def get_range(self, start: Any, stop: Any = None, max_keys: int = 0, decode_values: bool = True) -> dict[Any, Any]:
         """The records from ``start`` on, up to and without ``stop``, in the order of their keys.
@@ -436,16 +463,22 @@ class TokyoTyrant(Client):
         Returns:
             A list of bytes; None if the command failed, or if there is none of this name.
         """
-        arguments = [encode_prefix("keys", key) for key in (*(keys or ()), *(args or ()))]
+        arguments = [encode_argument(word) for word in (*(keys or ()), *(args or ()))]
         for key, value in (data or {}).items():
             arguments += [encode_key(key), self._serializer.checked(self._serializer.dumped(value))]
+        self._error = REFUSED
+        # On the wire, putcat takes one pair. Here it takes any number, like ``data``.
+        runs = pairs_of(arguments) if cmd == "putcat" and arguments else [arguments]
         try:
-            answer = tyrant_misc.run(self, cmd, arguments)
-        except KeyspaceError:
-            self._error = REFUSED
-            raise
-        self._noted(answer is not None, REFUSED)
-        return tyrant_misc.decoded(self._serializer, cmd, answer) if decode_values and answer else answer
+            for words in runs:
+                answer = self._steps(self._misc.run(cmd, list(words)))
+        except (Refused, WrongType):
+            return None
+        self._error = SUCCESS
+        if decode_values and cmd != "error":
+            values = slice(1, None, 2) if cmd in ("getlist", "range", "regex", "iternext") else slice(None)
+            answer[values] = map(self._serializer.loaded, answer[values])
+        return answer
 
     def status(self) -> dict[str, Any]:
         """Figures of the database: numbers and text by name."""

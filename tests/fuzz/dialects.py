@@ -28,14 +28,14 @@ def _hold(data: bytes, store: Store, whole: Dialect, cut: Dialect, begins: tuple
 
 
 def _answer(request: Request, store: Store) -> bytes:
-    results = None
+    result = None
     while True:
         try:
-            calls = next(request.steps) if results is None else request.steps.send(results)
+            call = request.steps.throw(result) if isinstance(result, KeyspaceError) else request.steps.send(result)
         except StopIteration as end:
             found: bytes = end.value
             return found
-        results = [_result(call, store) for call in calls]
+        result = _result(call, store)
 
 
 def _result(call: Call, store: Store) -> Any:

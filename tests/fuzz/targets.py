@@ -22,15 +22,15 @@ from django_keyspace.node.kyoto.tycoon import tycoon
 from django_keyspace.node.kyoto.tyrant import tyrant
 from django_keyspace.node.redis.connection import redis_factory
 from django_keyspace.node.server import connection as connection_module
-from django_keyspace.node.server.connection import (
+from django_keyspace.node.server.base_connection import (
     BYTES_IN_FLIGHT_MAX,
+    IN_FLIGHT_MAX,
     OUTPUT_BYTES_HIGH,
-    WRITES_IN_FLIGHT_MAX,
-    ClientConnection,
 )
+from django_keyspace.node.server.connection import ClientConnection
 from django_keyspace.node.server.metrics import Metrics
-from django_keyspace.node.server.output_memory import Outputs
-from django_keyspace.node.server.unauthenticated import Strangers
+from django_keyspace.node.server.output_memory import OutputBudget
+from django_keyspace.node.server.unauthenticated import UnauthenticatedConnections
 from django_keyspace.operations import Limits
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import (
@@ -156,6 +156,9 @@ class Transport(asyncio.Transport):
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         expect(high == OUTPUT_BYTES_HIGH, "The transport has another limit.")
 
+    def get_write_buffer_size(self) -> int:
+        return self.buffered
+
     def can_write_eof(self) -> bool:
         return True
 
@@ -231,7 +234,7 @@ class Service:
         self.connections: set[ClientConnection] = set()
         self.connections_max, self.draining = 10, False
         self.unflushed: set[ClientConnection] = set()
-        self.strangers, self.outputs = Strangers(), Outputs(monotonic)
+        self.unauthenticated, self.outputs = UnauthenticatedConnections(), OutputBudget(monotonic)
 
     def members(self) -> dict[str, Any]:
         return {"cluster": None, "leader": "n1", "nodes": []}
@@ -319,7 +322,7 @@ def _greet(connection: ClientConnection, transport: Transport, flags: int) -> No
 
 
 def _check_limits(connection: ClientConnection, fed: int) -> None:
-    expect(connection._in_flight <= WRITES_IN_FLIGHT_MAX, "Too many writes are under way.")
+    expect(connection._in_flight <= IN_FLIGHT_MAX, "Too many writes are under way.")
     expect(connection._in_flight_bytes <= BYTES_IN_FLIGHT_MAX + FRAME_BYTES_MAX, "Writes under way are too large.")
     expect(connection._output_bytes <= OUTPUT_BYTES_HIGH + ANSWER_BYTES_MAX, "Answers pile up.")
     expect(sum(map(len, connection._backlog)) <= fed, "More requests wait than have come.")
@@ -434,7 +437,7 @@ def fuzz_kyoto(data: bytes) -> None:
 
     hold_tycoon(data, _store()[0])
     _hold_listener(
-        data, partial(dialect_factory, tycoon), lambda connection: connection._backlog or connection._is_busy
+        data, partial(dialect_factory, tycoon), lambda connection: connection._backlog or connection._in_flight
     )
 
 
@@ -444,7 +447,7 @@ def fuzz_tyrant(data: bytes) -> None:
 
     hold_tyrant(data, _store()[0])
     _hold_listener(
-        data, partial(dialect_factory, tyrant), lambda connection: connection._backlog or connection._is_busy
+        data, partial(dialect_factory, tyrant), lambda connection: connection._backlog or connection._in_flight
     )
 
 

@@ -111,7 +111,7 @@ def test_pickles_need_the_secret_that_signed_them(tycoon: Make, caplog: pytest.L
         assert tycoon(serializer=KT_PICKLE, pickle_secret=secret)["k"] == {1}
     with caplog.at_level(logging.WARNING, "django.security"), pytest.raises(WrongType, match="signature is wrong"):
         tycoon(serializer=KT_PICKLE, pickle_secret="new").get("k")
-    assert "wrong signature" in caplog.text
+    assert "unknown signature" in caplog.text
     rotated = tycoon(serializer=KT_PICKLE, pickle_secret=["new", "old"])
     rotated.set("k", {2})  # the first one signs
     assert tycoon(serializer=KT_PICKLE, pickle_secret="new")["k"] == {2}
@@ -212,7 +212,7 @@ def test_damaged_records_are_errors(store_folder: Path) -> None:
 @pytest.mark.parametrize(("at_ms", "left_ms"), [(5_000, 1000), (5_001, 999), (5_999, 1)])
 def test_no_seconds_are_the_rest_of_this_one(at_ms: int, left_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """In all calls but those of ``set`` and its like, where they are none at all."""
-    monkeypatch.setattr(arguments.time, "time_ns", lambda: at_ms * 1_000_000 + 7)
+    monkeypatch.setattr("django_keyspace.store.kyoto.expiry.time_ns", lambda: at_ms * 1_000_000 + 7)
     assert arguments.expire_of_call(0) == arguments.expire_of_call(0.9) == left_ms
     assert arguments.expire_of_set(0) is None and arguments.expire_of_call(None) is None
 

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from django_keyspace import kyoto
-from django_keyspace.kyoto import cursor, queue, tyrant_misc
+from django_keyspace.kyoto import cursor, queue
 from django_keyspace.kyoto.embedded_server import EmbeddedServer
+from django_keyspace.store.kyoto.misc import COMMANDS
 from tests.contract.engines import Place
 from tests.kyoto.test_signatures import CONSTRUCTORS, DOCUMENTED, KYOTO, TOKYO
 from tests.test_docs import blocks, codes, read, run_block, table_rows
@@ -115,4 +116,4 @@ def test_serializers_errors_and_commands_are_those_of_the_code() -> None:
         if isinstance(getattr(kyoto, name), type) and issubclass(getattr(kyoto, name), Exception)
     }
     commands = {code for row in table_rows(text, "Command") for code in codes(row[0])}
-    assert commands == tyrant_misc.COMMANDS
+    assert commands == set(COMMANDS)

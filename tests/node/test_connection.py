@@ -21,6 +21,7 @@ from django_keyspace.exceptions import (
     UnknownOutcome,
 )
 from django_keyspace.node.config import NodeConfig
+from django_keyspace.node.server import base_connection
 from django_keyspace.node.server import connection as connection_module
 from django_keyspace.node.server.server import Server
 from django_keyspace.operations import Limits
@@ -319,7 +320,7 @@ async def test_more_clients_than_the_node_takes(setting: Setting) -> None:
 
 
 async def test_nobody_who_says_nothing_stays(setting: Setting, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection_module, "HELLO_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(connection_module, "HANDSHAKE_TIMEOUT_S", 0.05)
     host, _, port = setting.address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     writer.write(b"\x00")  # the beginning of a hello that never comes
@@ -356,7 +357,7 @@ async def test_stop_cuts_what_does_not_end(setting: Setting, monkeypatch: pytest
 async def test_one_connection_has_a_limited_number_of_writes_under_way(
     setting: Setting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection_module, "WRITES_IN_FLIGHT_MAX", 10)
+    monkeypatch.setattr(base_connection, "IN_FLIGHT_MAX", 10)
     host, _, port = setting.address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     encode, frames, decode = Encoder(10**6).encode, FrameReader(10**6), Decoder().decode

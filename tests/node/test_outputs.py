@@ -9,8 +9,8 @@ import pytest
 
 from django_keyspace.exceptions import Overloaded
 from django_keyspace.node.server import output_memory
-from django_keyspace.node.server.output_memory import PATIENCE_S, Outputs
-from django_keyspace.node.server.unauthenticated import Strangers
+from django_keyspace.node.server.output_memory import STALLED_S, OutputBudget
+from django_keyspace.node.server.unauthenticated import UnauthenticatedConnections
 from django_keyspace.protocol.frames import Encoder
 from django_keyspace.protocol.large_frames import LONG_BYTES
 from django_keyspace.testing import running_node
@@ -37,7 +37,7 @@ class Connection:
 def test_answers_that_are_not_taken_have_a_common_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(output_memory, "BYTES_MAX", 100)
     now_s = 0.0
-    limit = Outputs(lambda: now_s)
+    limit = OutputBudget(lambda: now_s)
     limit.require_room(10**9)  # one may be larger than the limit
     stuck, slow = Connection(50), Connection(40)
     limit.wait(stuck)  # type: ignore[arg-type]
@@ -45,7 +45,7 @@ def test_answers_that_are_not_taken_have_a_common_limit(monkeypatch: pytest.Monk
     limit.require_room(10)
     with pytest.raises(Overloaded, match="have not taken yet"):
         limit.require_room(11)
-    now_s, slow.held_bytes = PATIENCE_S, 30
+    now_s, slow.held_bytes = STALLED_S, 30
     limit.require_room(60)
     assert stuck.is_aborted and not slow.is_aborted, "who takes something may stay"
     limit.end(slow)  # type: ignore[arg-type]
@@ -55,32 +55,32 @@ def test_answers_that_are_not_taken_have_a_common_limit(monkeypatch: pytest.Monk
 def test_a_large_answer_has_the_bytes_of_any_other() -> None:
     value = os.urandom(2 * LONG_BYTES)
     for result in (value, (value, 3, 5, "n1")):
-        parts = Outputs(lambda: 0.0).large_answer(7, "ok", result)
+        parts = OutputBudget(lambda: 0.0).large_answer(7, "ok", result)
         assert b"".join(parts) == Encoder(2**23).encode((7, "ok", result))
         assert any(part is value for part in parts), "it was copied"
-    assert Outputs(lambda: 0.0).large_answer(7, "ok", (b"small", 3)) == []
+    assert OutputBudget(lambda: 0.0).large_answer(7, "ok", (b"small", 3)) == []
 
 
 def test_the_oldest_stranger_makes_room_for_the_next() -> None:
-    strangers = Strangers()
+    unauthenticated = UnauthenticatedConnections()
     connections = [Connection() for _ in range(4)]
     for number, connection in enumerate(connections[:3], 1):
-        assert strangers.came(connection, number, 3)  # type: ignore[arg-type]
-    strangers.left(connections[0])  # type: ignore[arg-type]
-    assert strangers.came(connections[3], 4, 3)  # type: ignore[arg-type]
+        assert unauthenticated.add(connection, number, 3)  # type: ignore[arg-type]
+    unauthenticated.discard(connections[0])  # type: ignore[arg-type]
+    assert unauthenticated.add(connections[3], 4, 3)  # type: ignore[arg-type]
     assert [one.is_aborted for one in connections] == [False, True, False, False]
-    full = Strangers()
-    assert not full.came(connections[0], 4, 3), "all others are known"  # type: ignore[arg-type]
+    full = UnauthenticatedConnections()
+    assert not full.add(connections[0], 4, 3), "all others are known"  # type: ignore[arg-type]
 
 
 def test_who_stops_in_a_tls_handshake_makes_room_as_well() -> None:
-    strangers = Strangers()
+    unauthenticated = UnauthenticatedConnections()
     silent = [Connection() for _ in range(4)]
-    assert [strangers.begins_handshake(one, 0, 2) for one in silent] == [True] * 4  # type: ignore[arg-type]
+    assert [unauthenticated.add_handshake(one, 0, 2) for one in silent] == [True] * 4  # type: ignore[arg-type]
     assert [one.is_aborted for one in silent] == [True, True, False, False]
-    strangers.ends_handshake(silent[2])  # type: ignore[arg-type]
-    assert strangers.came(silent[2], 1, 2) and not silent[3].is_aborted  # type: ignore[arg-type]
-    assert not Strangers().begins_handshake(silent[0], 2, 2), "all others are known"  # type: ignore[arg-type]
+    unauthenticated.discard_handshake(silent[2])  # type: ignore[arg-type]
+    assert unauthenticated.add(silent[2], 1, 2) and not silent[3].is_aborted  # type: ignore[arg-type]
+    assert not UnauthenticatedConnections().add_handshake(silent[0], 2, 2), "all others are known"  # type: ignore[arg-type]
 
 
 def test_clients_find_a_node_whose_connections_strangers_hold() -> None:

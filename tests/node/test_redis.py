@@ -6,6 +6,7 @@ import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -146,6 +147,50 @@ def test_a_long_pipeline_keeps_its_order(client: Any) -> None:
     assert found[-1] == b"2999"
 
 
+def test_cursors_fit_a_double_and_work_in_scripts(client: Any) -> None:
+    client.mset({f"key:{number:02}": 1 for number in range(40)})
+    cursor, found = client.scan(0, count=1)
+    while cursor:
+        assert cursor < 2**53
+        cursor, page = client.eval("return redis.call('SCAN', tonumber(ARGV[1]), 'COUNT', 1)", 0, cursor)
+        cursor = int(cursor)
+        found += page
+    assert found == [b"key:%02d" % number for number in range(40)]
+
+
+def test_concurrent_commands_that_read_first_lose_nothing(client: Any) -> None:
+    def count(_: int) -> list[int]:
+        client.incrbyfloat("sum", 0.5)
+        return client.pipeline().incr("hits").expire("hits", 900, nx=True).execute()
+
+    with ThreadPoolExecutor(6) as pool:
+        replies = sorted(pool.map(count, range(120)))
+    assert replies == [[number, number == 1] for number in range(1, 121)]
+    assert client.ttl("hits") > 0 and client.get("sum") == b"60"
+
+
+@pytest.mark.parametrize("reads_first", [False, True])
+def test_a_transaction_beyond_the_limits_has_no_effect(client: Any, reads_first: bool) -> None:
+    pipeline = client.pipeline().set("a", 1).expire("a", 90, nx=reads_first).set("k" * 2_000, 1)
+    with pytest.raises(redis.exceptions.ExecAbortError, match="1,024"):
+        pipeline.execute()
+    assert client.dbsize() == 0
+
+
+def test_pcall_does_not_hide_an_unsupported_command(client: Any) -> None:
+    with pytest.raises(redis.ResponseError, match="Unknown Redis command"):
+        client.eval("redis.call('SET', 'a', 1) return redis.pcall('HGET', 'a', 'b') and 'found'", 0)
+    assert client.dbsize() == 0
+
+
+def test_a_client_above_the_limit_changes_nothing() -> None:
+    with running_node(redis="127.0.0.1:0", connections_max=1) as node:
+        with redis.Redis.from_url(node.facts["redis"]) as first:
+            assert first.ping()
+            assert say(node, b"SET a 1\r\n") == b"-ERR max number of clients reached\r\n"
+            assert first.get("a") is None
+
+
 def test_values_are_those_of_djangos_cache(redis_node: RunningNode, client: Any) -> None:
     cache = KeyspaceCache(redis_node.location, {})
     client.mset({":1:text": "ä", ":1:number": 5, ":1:bytes": b"\xff"})
@@ -217,6 +262,8 @@ def test_the_password_is_the_secret() -> None:
             with redis.Redis.from_url(url, password=SECRET, protocol=protocol) as client:
                 assert client.set("a", 1)
         assert b"unauthenticated" in say(node, b"*11\r\n")
+        behind_auth = b"AUTH '%b'\r\n*11\r\n$6\r\nEXISTS\r\n" % SECRET.encode() + b"$1\r\na\r\n" * 10
+        assert say(node, behind_auth) == b"+OK\r\n:10\r\n"
 
 
 def test_off_loopback_the_node_needs_a_secret() -> None:

@@ -116,7 +116,7 @@ def test_misc(client: Client) -> None:
         [b"c", b"3"],
         None,
     )
-    assert (client.misc(b"get", b"x"), client.misc(b"error")) == (None, [b"no record found"])
+    assert (client.misc(b"get", b"x"), client.misc(b"error")) == (None, [b"22: no record found"])
     assert (client.misc(b"putkeep", b"a", b"9"), client.misc(b"put", b"a"), client.misc(b"nonsense")) == (
         None,
         None,

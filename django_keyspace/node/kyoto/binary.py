@@ -9,21 +9,22 @@ from collections.abc import Callable
 from itertools import groupby
 from operator import itemgetter
 from struct import pack, unpack
-from typing import Any, Final
+from typing import Final
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.node.kyoto import records
-from django_keyspace.node.kyoto.deadlines import expire_of, expires_s
 from django_keyspace.node.kyoto.feeding import Budget, Reading, Request
-from django_keyspace.node.kyoto.records import Steps
-from django_keyspace.store.plain_values import plain_bytes
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.kyoto import records
+from django_keyspace.store.kyoto.expiry import expire_of, expires_s
+from django_keyspace.store.kyoto.records import Encoding
+from django_keyspace.store.scripting import script_call, script_result
 
 ERROR: Final = b"\xbf"
 PLAY_SCRIPT, SET_BULK, REMOVE_BULK, GET_BULK = b"\xb4", b"\xb8", b"\xb9", b"\xba"
 _NO_REPLY: Final = 1
 
 
-def _guarded(magic: bytes, wants_answer: bool, steps: Steps) -> Steps:
+def _guarded(magic: bytes, wants_answer: bool, steps: Steps[bytes]) -> Steps[bytes]:
     """The answer that steps make, or the byte of an error; nothing if the client wants none."""
     try:
         answer = magic + (yield from steps)
@@ -32,15 +33,15 @@ def _guarded(magic: bytes, wants_answer: bool, steps: Steps) -> Steps:
     return answer if wants_answer else b""
 
 
-def _set_bulk(budget: Budget) -> Reading:
+def _set_bulk(budget: Budget, encoding: Encoding) -> Reading:
     flags, number = unpack("!II", (yield from budget.read(8)))
     rows = []
     for _ in range(budget.check_count(number)):
         database, key_bytes, value_bytes, expires = unpack("!HIIq", (yield from budget.read(18)))
         key = yield from budget.read(key_bytes)
-        rows.append((database, key, (yield from budget.read(value_bytes)), expire_of(expires)))
+        rows.append((database, key, encoding.encode((yield from budget.read(value_bytes))), expire_of(expires)))
 
-    def steps() -> Steps:
+    def steps() -> Steps[bytes]:
         yield from records.set_many(rows)
         return pack("!I", len(rows))
 
@@ -49,37 +50,37 @@ def _set_bulk(budget: Budget) -> Reading:
 
 def _keys(budget: Budget) -> Reading:
     flags, number = unpack("!II", (yield from budget.read(8)))
-    places = []
+    addresses = []
     for _ in range(budget.check_count(number)):
         database, key_bytes = unpack("!HI", (yield from budget.read(6)))
-        places.append((database, (yield from budget.read(key_bytes))))
-    return flags, places
+        addresses.append((database, (yield from budget.read(key_bytes))))
+    return flags, addresses
 
 
-def _remove_bulk(budget: Budget) -> Reading:
-    flags, places = yield from _keys(budget)
+def _remove_bulk(budget: Budget, encoding: Encoding) -> Reading:
+    flags, addresses = yield from _keys(budget)
 
-    def steps() -> Steps:
-        return pack("!I", (yield from records.delete_many([place for place in places if place[1]])))
+    def steps() -> Steps[bytes]:
+        return pack("!I", (yield from records.delete_many(addresses)))
 
     return flags, steps()
 
 
-def _get_bulk(budget: Budget, bytes_max: int) -> Reading:
-    flags, places = yield from _keys(budget)
+def _get_bulk(budget: Budget, encoding: Encoding) -> Reading:
+    flags, addresses = yield from _keys(budget)
 
-    def steps() -> Steps:
+    def steps() -> Steps[bytes]:
         found = []
-        for database, group in groupby(places, itemgetter(0)):
+        for database, group in groupby(addresses, itemgetter(0)):
             for key, record in (yield from records.get_many(database, [key for _, key in group])):
-                data = plain_bytes(record, bytes_max)
+                data = encoding.decode(record)
                 found.append(pack("!HIIq", database, len(key), len(data), expires_s(record)) + key + data)
         return pack("!I", len(found)) + b"".join(found)
 
     return flags, steps()
 
 
-def _play_script(budget: Budget) -> Reading:
+def _play_script(budget: Budget, encoding: Encoding) -> Reading:
     flags, name_bytes, number = unpack("!III", (yield from budget.read(12)))
     name = yield from budget.read(name_bytes)
     arguments = {}
@@ -88,7 +89,7 @@ def _play_script(budget: Budget) -> Reading:
         key = yield from budget.read(key_bytes)
         arguments[key] = yield from budget.read(value_bytes)
 
-    def steps() -> Steps:
+    def steps() -> Steps[bytes]:
         found = yield from run_script(name, arguments)
         rows = [pack("!II", len(key), len(value)) + key + value for key, value in found.items()]
         return pack("!I", len(rows)) + b"".join(rows)
@@ -96,34 +97,32 @@ def _play_script(budget: Budget) -> Reading:
     return flags, steps()
 
 
-def run_script(name: bytes, arguments: dict[bytes, bytes]) -> Steps:
+def run_script(name: bytes, arguments: dict[bytes, bytes]) -> Steps[dict[bytes, bytes]]:
     """Run a Lua function of Kyoto Tycoon's kind: a table in, a table out. An argument ``db`` says on which database."""
     number = arguments.get(b"db", b"")
     database = int(number) if number.isdigit() and len(number) < 6 else 0
     given = {key: value for key, value in arguments.items() if key != b"db"}
-    answer = yield from records.script(database, name, given, "kyoto")
+    answer = script_result((yield script_call(database, name.decode(errors="replace"), given)), text=False)
     if isinstance(answer, list):  # a table with the keys 1 to n
         answer = dict(enumerate(answer, 1))
     pairs = answer.items() if isinstance(answer, dict) else [] if answer is None else [(b"", answer)]
-    return {
-        records.text_of(key.encode() if isinstance(key, str) else key): records.text_of(value) for key, value in pairs
-    }
+    return {records.lua_text(key): records.lua_text(value) for key, value in pairs}
 
 
-_READERS: Final[dict[bytes, Callable[..., Reading]]] = {
+_READERS: Final[dict[bytes, Callable[[Budget, Encoding], Reading]]] = {
     PLAY_SCRIPT: _play_script,
     SET_BULK: _set_bulk,
     REMOVE_BULK: _remove_bulk,
+    GET_BULK: _get_bulk,
 }
-MAGICS: Final = frozenset({*_READERS, GET_BULK})
+MAGICS: Final = frozenset(_READERS)
 """The first bytes of requests."""
 
 
 def read_request(magic: bytes, request_bytes_max: int, value_bytes_max: int) -> Reading:
     """Read what follows the first byte. Returns a :class:`Request`."""
     budget = Budget(request_bytes_max)
-    read: Any = _get_bulk(budget, value_bytes_max) if magic == GET_BULK else _READERS[magic](budget)
-    flags, steps = yield from read
+    flags, steps = yield from _READERS[magic](budget, Encoding(value_bytes_max))
     wants_answer = magic == GET_BULK or not flags & _NO_REPLY
     # Other clients wait for silent writes, but not for a script, which may take long.
     return Request(_guarded(magic, wants_answer, steps), budget.used, not wants_answer and magic != PLAY_SCRIPT)

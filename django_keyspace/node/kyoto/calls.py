@@ -6,25 +6,32 @@ Keys of records and of a script's arguments begin with an underscore, so that th
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from math import isfinite
+from typing import Final, TypeVar
 
-from django_keyspace.exceptions import InvalidArgument
-from django_keyspace.node.kyoto import records
+from django_keyspace.exceptions import InvalidArgument, Overloaded
 from django_keyspace.node.kyoto.binary import run_script
-from django_keyspace.node.kyoto.cursors import Cursor, Cursors
-from django_keyspace.node.kyoto.deadlines import NEVER_S, expire_of, expires_s
 from django_keyspace.node.kyoto.http import Pairs
-from django_keyspace.node.kyoto.records import Refused, Steps, ask
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Expire, Limits, Value
+from django_keyspace.operations.range_scans import RangeScan
+from django_keyspace.operations.searches import count_keys, match_regex, match_similar
+from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol import kyoto_report
-from django_keyspace.store.plain_values import plain_bytes
+from django_keyspace.store.kyoto import records
+from django_keyspace.store.kyoto.cursor import CursorState
+from django_keyspace.store.kyoto.expiry import NEVER_S, expire_of, expires_s
+from django_keyspace.store.kyoto.records import Encoding, Refused
 
-Function = Callable[["Call"], Steps]
+T = TypeVar("T")
+Cursors = dict[bytes, CursorState]
+"""The cursors of a connection, by the ids that the client chose."""
+CURSORS_MAX: Final = 1_000
+Function = Callable[["RpcCall"], Steps[Pairs]]
 _KEYS: Final = b"_"
 _NO_RECORD: Final = "There is no record under this key."
 
 
-class Call:
+class RpcCall:
     """A call's arguments, as they are asked for.
 
     Arguments:
@@ -37,6 +44,7 @@ class Call:
         self.arguments = arguments
         self.limits = limits
         self.cursors = cursors
+        self.encoding = Encoding(limits.value_bytes_max)
 
     def get(self, name: bytes) -> bytes:
         """An argument that there must be. Raises :class:`InvalidArgument`."""
@@ -45,9 +53,9 @@ class Call:
         return self.arguments[name]
 
     @property
-    def sought(self) -> bytes:
+    def existing_key(self) -> bytes:
         """The key of a record that there may be. Raises :class:`Refused` for the empty one, which there never is."""
-        return _present(self.get(b"key") or None)  # type: ignore[no-any-return]
+        return _present(self.get(b"key") or None)
 
     def number(self, name: bytes, default: int | None = None) -> int | None:
         """A whole number. Raises :class:`InvalidArgument`."""
@@ -65,9 +73,11 @@ class Call:
     def real(self, text: bytes) -> float:
         """A number with a point. Raises :class:`InvalidArgument`."""
         try:
-            return float(text)
+            if isfinite(number := float(text)):
+                return number
         except ValueError:
-            raise InvalidArgument(f"{text!r:.40} is no number. Nothing was changed.") from None
+            pass
+        raise InvalidArgument(f"{text!r:.40} is not a finite number. Nothing was changed.")
 
     @property
     def database(self) -> int:
@@ -85,7 +95,7 @@ class Call:
         return None if seconds is None else expire_of(seconds)
 
     @property
-    def most(self) -> int | None:
+    def limit(self) -> int | None:
         """Return how many keys to answer; None for all."""
         number = self.number(b"max")
         return None if number is None or number < 0 else number
@@ -95,13 +105,9 @@ class Call:
         """The arguments that begin with an underscore, without it."""
         return [(name[1:], value) for name, value in self.arguments.items() if name.startswith(_KEYS)]
 
-    def data_of(self, record: bytes) -> bytes:
-        """A record's bytes."""
-        return plain_bytes(record, self.limits.value_bytes_max)
-
     def row(self, record: bytes) -> Pairs:
         """A record's value and expiration time."""
-        return {b"value": self.data_of(record), **_expiry(record)}
+        return {b"value": self.encoding.decode(record), **_expiry(record)}
 
 
 def _expiry(record: bytes) -> Pairs:
@@ -109,7 +115,7 @@ def _expiry(record: bytes) -> Pairs:
     return {} if seconds == NEVER_S else {b"xt": b"%d" % seconds}
 
 
-def _present(found: Any) -> Any:
+def _present(found: T | None) -> T:
     if found is None or found is False:
         raise Refused(_NO_RECORD)
     return found
@@ -118,38 +124,38 @@ def _present(found: Any) -> Any:
 # --- The server
 
 
-def _echo(call: Call) -> Steps:
+def _echo(call: RpcCall) -> Steps[Pairs]:
     return call.arguments
     yield
 
 
-def _nothing(call: Call) -> Steps:
+def _nothing(call: RpcCall) -> Steps[Pairs]:
     """Return what needs no doing here: the database is only checked."""
     call.database  # noqa: B018 - raises if there is none
     return {}
     yield
 
 
-def _report(call: Call) -> Steps:
-    return _encoded(kyoto_report.report((yield from ask("status"))))
+def _report(call: RpcCall) -> Steps[Pairs]:
+    return _encoded(kyoto_report.report((yield ("status",))))
 
 
-def _status(call: Call) -> Steps:
+def _status(call: RpcCall) -> Steps[Pairs]:
     database = call.database
-    number = yield from records.count(database)
-    return _encoded(kyoto_report.status((yield from ask("status")), database, number))
+    number = yield from count_keys(database)
+    return _encoded(kyoto_report.status((yield ("status",)), database, number))
 
 
 def _encoded(facts: dict[str, bytes]) -> Pairs:
     return {name.encode(): value for name, value in facts.items()}
 
 
-def _clear(call: Call) -> Steps:
-    yield from ask("clear", call.database, True)
+def _clear(call: RpcCall) -> Steps[Pairs]:
+    yield "clear", call.database, True
     return {}
 
 
-def _play_script(call: Call) -> Steps:
+def _play_script(call: RpcCall) -> Steps[Pairs]:
     found = yield from run_script(call.get(b"name"), dict(call.pairs))
     return {_KEYS + key: value for key, value in found.items()}
 
@@ -158,106 +164,100 @@ def _play_script(call: Call) -> Steps:
 
 
 def _store(presence: str, refusal: str) -> Function:
-    def store(call: Call) -> Steps:
-        value = records.value_of(call.get(b"value"))
-        if not (yield from ask("set", call.database, call.get(b"key"), value, call.expire, presence)):
+    def store(call: RpcCall) -> Steps[Pairs]:
+        value = call.encoding.encode(call.get(b"value"))
+        if not (yield "set", call.database, call.get(b"key"), value, call.expire, presence):
             raise Refused(refusal)
         return {}
 
     return store
 
 
-def _append(call: Call) -> Steps:
-    bytes_max = call.limits.value_bytes_max
-    yield from records.append(call.database, call.get(b"key"), call.get(b"value"), call.expire, bytes_max)
+def _append(call: RpcCall) -> Steps[Pairs]:
+    yield from call.encoding.append(call.database, call.get(b"key"), call.get(b"value"), call.expire)
     return {}
 
 
-def _increment(call: Call) -> Steps:
+def _increment(call: RpcCall) -> Steps[Pairs]:
     orig, key, delta = call.arguments.get(b"orig", b"0"), call.get(b"key"), call.number(b"num")
     if delta is None:
         raise InvalidArgument("The argument num is missing. Nothing was changed.")
-    if orig == b"set":
-        yield from ask("set", call.database, key, records.value_of(b"%d" % delta), call.expire, "always")
-        return {b"num": b"%d" % delta}
-    default = None if orig == b"try" else call.number(b"orig", 0)
-    total = yield from ask("incr", call.database, key, delta, default, ("set", call.expire), 0)
+    origin = orig.decode() if orig in (b"set", b"try") else call.number(b"orig") or 0
+    total = yield from records.increment(call.database, key, delta, origin, call.expire)
     return {b"num": b"%d" % total}
 
 
-def _increment_double(call: Call) -> Steps:
+def _increment_double(call: RpcCall) -> Steps[Pairs]:
     orig, key, delta = call.arguments.get(b"orig", b"0"), call.get(b"key"), call.real(call.get(b"num"))
-    default = None if orig == b"try" else 0.0 if orig == b"set" else call.real(orig)
-    if orig == b"set":
-        yield from ask("delete", call.database, key)
-    total = yield from ask("incr_float", call.database, key, delta, default, ("set", call.expire), 0)
+    origin = orig.decode() if orig in (b"set", b"try") else call.real(orig)
+    total = yield from records.increment(call.database, key, delta, origin, call.expire)
     return {b"num": repr(total).encode()}
 
 
-def _cas(call: Call) -> Steps:
+def _cas(call: RpcCall) -> Steps[Pairs]:
     old, new = call.arguments.get(b"oval"), call.arguments.get(b"nval")
 
-    def change(data: bytes | None) -> Value | None:
-        if data != old:
-            raise Refused("The value is another one. Nothing was changed.")
-        return None if new is None else records.value_of(new)
+    def change(record: bytes | None) -> Value | None:
+        if (record and call.encoding.decode(record)) != old:
+            raise Refused("The value does not match oval. Nothing was changed.")
+        return None if new is None else call.encoding.encode(new)
 
-    yield from records.rewrite(call.database, call.get(b"key"), change, call.expire, call.limits.value_bytes_max)
+    yield from records.modify(call.database, call.get(b"key"), change, call.expire)
     return {}
 
 
-def _remove(call: Call) -> Steps:
-    _present((yield from ask("delete", call.database, call.sought)))
+def _remove(call: RpcCall) -> Steps[Pairs]:
+    _present((yield "delete", call.database, call.existing_key))
     return {}
 
 
-def _get(call: Call) -> Steps:
-    return call.row(_present((yield from ask("get", call.database, call.sought))))
+def _get(call: RpcCall) -> Steps[Pairs]:
+    return call.row(_present((yield "get", call.database, call.existing_key)))
 
 
-def _check(call: Call) -> Steps:
-    record = _present((yield from ask("get", call.database, call.sought)))
-    return {b"vsiz": b"%d" % len(call.data_of(record)), **_expiry(record)}
+def _check(call: RpcCall) -> Steps[Pairs]:
+    record = _present((yield "get", call.database, call.existing_key))
+    return {b"vsiz": b"%d" % len(call.encoding.decode(record)), **_expiry(record)}
 
 
-def _seize(call: Call) -> Steps:
-    return call.row(_present((yield from ask("remove", call.database, call.sought))))
+def _seize(call: RpcCall) -> Steps[Pairs]:
+    return call.row(_present((yield "remove", call.database, call.existing_key)))
 
 
 # --- Many records
 
 
-def _set_bulk(call: Call) -> Steps:
+def _set_bulk(call: RpcCall) -> Steps[Pairs]:
     database, expire, pairs = call.database, call.expire, call.pairs
-    yield from records.set_many((database, key, value, expire) for key, value in pairs)
+    yield from records.set_many((database, key, call.encoding.encode(value), expire) for key, value in pairs)
     return {b"num": b"%d" % len(pairs)}
 
 
-def _remove_bulk(call: Call) -> Steps:
+def _remove_bulk(call: RpcCall) -> Steps[Pairs]:
     database = call.database
-    return {b"num": b"%d" % (yield from records.delete_many([(database, key) for key, _ in call.pairs if key]))}
+    return {b"num": b"%d" % (yield from records.delete_many([(database, key) for key, _ in call.pairs]))}
 
 
-def _get_bulk(call: Call) -> Steps:
+def _get_bulk(call: RpcCall) -> Steps[Pairs]:
     rows = yield from records.get_many(call.database, [key for key, _ in call.pairs])
-    return {b"num": b"%d" % len(rows), **{_KEYS + key: call.data_of(record) for key, record in rows}}
+    return {b"num": b"%d" % len(rows), **{_KEYS + key: call.encoding.decode(record) for key, record in rows}}
 
 
 def _numbered(keys: Sequence[bytes]) -> Pairs:
     return {b"num": b"%d" % len(keys), **{_KEYS + key: b"%d" % place for place, key in enumerate(keys)}}
 
 
-def _match_prefix(call: Call) -> Steps:
-    return _numbered((yield from records.listing(call.database, call.get(b"prefix"), most=call.most)))
+def _match_prefix(call: RpcCall) -> Steps[Pairs]:
+    return _numbered((yield from records.collect(RangeScan(call.database, call.get(b"prefix"), limit=call.limit))))
 
 
-def _match_regex(call: Call) -> Steps:
-    return _numbered((yield from records.matching(call.database, call.get(b"regex"), call.most)))
+def _match_regex(call: RpcCall) -> Steps[Pairs]:
+    return _numbered((yield from match_regex(call.database, b"", call.get(b"regex"), call.limit)))
 
 
-def _match_similar(call: Call) -> Steps:
+def _match_similar(call: RpcCall) -> Steps[Pairs]:
     distance = call.number(b"range", 1)
-    rows = yield from records.similar(call.database, call.get(b"origin"), distance or 0, call.most)
+    rows = yield from match_similar(call.database, b"", call.get(b"origin"), distance or 0, call.limit)
     return {b"num": b"%d" % len(rows), **{_KEYS + key: b"%d" % edits for edits, key in rows}}
 
 
@@ -265,64 +265,65 @@ def _match_similar(call: Call) -> Steps:
 
 
 def _jump(forward: bool) -> Function:
-    def jump(call: Call) -> Steps:
-        cursor = call.cursors.put(call.get(b"CUR"), call.database)
-        yield from cursor.move(call.arguments.get(b"key", b""), False, forward)
+    def jump(call: RpcCall) -> Steps[Pairs]:
+        name = call.get(b"CUR")
+        if name not in call.cursors and len(call.cursors) >= CURSORS_MAX:
+            raise Overloaded(f"A connection may have {CURSORS_MAX:,} cursors. Delete some with cur_delete.")
+        cursor = call.cursors[name] = CursorState(call.database)
+        _present((yield from cursor.jump(call.arguments.get(b"key", b""), forward)))
         return {}
 
     return jump
 
 
-def _cursor(call: Call) -> Cursor:
-    return call.cursors.get(call.get(b"CUR"))
+def _cursor(call: RpcCall) -> CursorState:
+    cursor = call.cursors.get(call.get(b"CUR"))
+    if cursor is None:
+        raise Refused("There is no such cursor on this connection. Create it with cur_jump.")
+    return cursor
 
 
 def _step(forward: bool) -> Function:
-    def step(call: Call) -> Steps:
-        yield from _cursor(call).step(forward)
+    def step(call: RpcCall) -> Steps[Pairs]:
+        _present((yield from _cursor(call).step(forward)))
         return {}
 
     return step
 
 
 def _cur_get(*names: bytes) -> Function:
-    def get(call: Call) -> Steps:
+    def get(call: RpcCall) -> Steps[Pairs]:
         cursor = _cursor(call)
-        key, record = yield from cursor.record()
+        key, record = _present((yield from cursor.row()))
         if b"step" in call.arguments:
-            cursor.forward = True
-            yield from cursor.leave()
+            yield from cursor.step(forward=True)
         row = {b"key": key, **call.row(record)}
         return {name: row[name] for name in names if name in row}
 
     return get
 
 
-def _cur_set_value(call: Call) -> Steps:
+def _cur_set_value(call: RpcCall) -> Steps[Pairs]:
     cursor = _cursor(call)
-    value = records.value_of(call.get(b"value"))
-    _present((yield from ask("set", cursor.database, cursor.place(), value, call.expire, "present")))
+    value = call.encoding.encode(call.get(b"value"))
+    _present((yield from cursor.set_value(value, call.expire)))
     if b"step" in call.arguments:
-        cursor.forward = True
-        yield from cursor.leave()
+        yield from cursor.step(forward=True)
     return {}
 
 
-def _cur_remove(call: Call) -> Steps:
-    cursor = _cursor(call)
-    is_deleted = yield from ask("delete", cursor.database, cursor.place())
-    yield from cursor.leave()
-    _present(is_deleted)
+def _cur_remove(call: RpcCall) -> Steps[Pairs]:
+    _present((yield from _cursor(call).remove()))
     return {}
 
 
-def _cur_seize(call: Call) -> Steps:
-    key, record = yield from _cursor(call).seize()
-    return {b"key": key, **call.row(record)}
+def _cur_seize(call: RpcCall) -> Steps[Pairs]:
+    return _present((yield from _cursor(call).seize(lambda key, record: {b"key": key, **call.row(record)})))
 
 
-def _cur_delete(call: Call) -> Steps:
-    call.cursors.delete(call.get(b"CUR"))
+def _cur_delete(call: RpcCall) -> Steps[Pairs]:
+    _cursor(call)
+    del call.cursors[call.get(b"CUR")]
     return {}
     yield
 
@@ -366,7 +367,7 @@ CALLS: Final[dict[str, Function]] = {
     "cur_delete": _cur_delete,
 }
 """Each call by its name."""
-NOT_HERE: Final = frozenset({"tune_replication", "ulog_list", "ulog_remove"})
+UNSUPPORTED: Final = frozenset({"tune_replication", "ulog_list", "ulog_remove"})
 """Calls of the original about files that a node does not have."""
 SIGNALS: Final = frozenset({b"WAIT", b"WAITTIME", b"SIGNAL", b"SIGNALBROAD"})
 """Arguments that stand for a signal between clients."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator
 from typing import Any, Final, NamedTuple
 
 from django_keyspace.exceptions import KeyspaceError, ProtocolError
-from django_keyspace.node.kyoto.records import Steps
+from django_keyspace.operations.steps import Steps
 
 HEAD_BYTES_MAX: Final = 16 * 1024
 """What is read up to a mark has at most so many bytes."""
@@ -30,12 +30,12 @@ class Request(NamedTuple):
         is_silent: whether it is a write without an answer, which requests on other connections have to see.
     """
 
-    steps: Steps
+    steps: Steps[bytes]
     size_bytes: int = 0
     is_silent: bool = False
 
 
-def at_once(answer: bytes) -> Steps:
+def at_once(answer: bytes) -> Steps[bytes]:
     """The steps of a request that needs no operation."""
     return answer
     yield  # what makes this a generator

@@ -13,8 +13,8 @@ from urllib.parse import parse_qsl, unquote_to_bytes
 
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.node.kyoto.feeding import Budget, Reading, Request, at_once
+from django_keyspace.node.server.http_head import HEAD_END, format_head, parse_head
 
-HEAD_END: Final = b"\r\n\r\n"
 REFUSED: Final = 450
 """Kyoto Tycoon's own status for what the stored records do not allow."""
 _TSV: Final = "text/tab-separated-values"
@@ -31,41 +31,37 @@ _PLAIN: Final = frozenset(range(0x20, 0x7F))
 Pairs = dict[bytes, bytes]
 
 
-class Call(NamedTuple):
+class HttpRequest(NamedTuple):
     """A request.
 
     Attributes:
         method: such as ``POST``.
         path: without what follows a question mark.
         arguments: from there and from the body.
-        stays: whether the connection goes on afterwards.
+        keep_alive: whether the connection goes on afterwards.
         problem: why it is not served: a status and a sentence; None if nothing is wrong with it.
     """
 
     method: str
     path: str
     arguments: Pairs
-    stays: bool
+    keep_alive: bool
     problem: tuple[int, str] | None = None
 
 
 def read_call(first: bytes, budget: Budget) -> Reading:
-    """Read a request whose first byte has come. Returns a :class:`Call`."""
+    """Read a request whose first byte has come. Returns a :class:`HttpRequest`."""
     head = first + (yield HEAD_END)
-    lines = head.decode("latin-1").split("\r\n")
-    words = lines[0].split(" ")
-    if len(words) != 3 or not words[2].startswith("HTTP/1."):
-        return Call("", "", {}, False, (400, "This is neither HTTP nor Kyoto Tycoon's binary protocol."))
-    headers = {name.strip().lower(): value.strip() for name, _, value in (line.partition(":") for line in lines[1:])}
-    wish = headers.get("connection", "").lower()
-    stays = wish != "close" if words[2] != "HTTP/1.0" else wish == "keep-alive"
-    path, _, query = words[1].partition("?")
+    parsed = parse_head(head)
+    if parsed is None:
+        return HttpRequest("", "", {}, False, (400, "This is neither HTTP nor Kyoto Tycoon's binary protocol."))
+    method, path, query, headers, keep_alive = parsed
     length = headers.get("content-length", "0")
     if "transfer-encoding" in headers or not (length.isascii() and length.isdigit() and len(length) < 16):
-        return Call(words[0], path, {}, False, (411, "The body needs a Content-Length."))
-    problem = _of_browser(headers)
+        return HttpRequest(method, path, {}, False, (411, "The body needs a Content-Length."))
+    problem = _browser_refusal(headers)
     if problem is not None:
-        return Call(words[0], path, {}, False, problem)
+        return HttpRequest(method, path, {}, False, problem)
     budget.take(len(head))
     budget.take(int(length))
     if headers.get("expect", "").lower() == "100-continue":
@@ -74,11 +70,11 @@ def read_call(first: bytes, budget: Budget) -> Reading:
     try:
         arguments = {**_form(query.encode("latin-1")), **_arguments(headers.get("content-type", ""), body)}
     except InvalidArgument as error:
-        return Call(words[0], path, {}, stays, (400, str(error)))
-    return Call(words[0], path, arguments, stays)
+        return HttpRequest(method, path, {}, keep_alive, (400, str(error)))
+    return HttpRequest(method, path, arguments, keep_alive)
 
 
-def _of_browser(headers: Mapping[str, str]) -> tuple[int, str] | None:
+def _browser_refusal(headers: Mapping[str, str]) -> tuple[int, str] | None:
     """Why a request is refused that a page of some site has its visitor's browser send here; None if it is not one."""
     host = headers.get("host", "").rpartition(":")[0] or headers.get("host", "")
     try:
@@ -117,22 +113,16 @@ def _arguments(content_type: str, body: bytes) -> Pairs:
         raise InvalidArgument(f"A column is no Base64: {error}. Nothing was changed.") from error
 
 
-def _as_it_is(data: bytes) -> bytes:
-    return data
-
-
-def response(status: int, pairs: Mapping[bytes, bytes], *, stays: bool = True, with_body: bool = True) -> bytes:
+def response(status: int, pairs: Mapping[bytes, bytes], *, keep_alive: bool = True, with_body: bool = True) -> bytes:
     """The bytes of an answer."""
     text = b"".join(name + b"\t" + value for name, value in pairs.items())
     encode: Callable[[bytes], bytes]
     if _PLAIN.issuperset(text.replace(b"\t", b"")) and text.count(b"\t") == len(pairs):
-        encoding, encode = "", _as_it_is
+        encoding, encode = "", bytes
     else:
         encoding, encode = "; colenc=B", b64encode
     body = b"".join(encode(name) + b"\t" + encode(value) + b"\n" for name, value in pairs.items())
     phrase = "Refused by the records" if status == REFUSED else HTTPStatus(status).phrase
-    head = (
-        f"HTTP/1.1 {status} {phrase}\r\nContent-Type: {_TSV}{encoding}\r\nContent-Length: {len(body)}\r\n"
-        f"Connection: {'keep-alive' if stays else 'close'}\r\n\r\n"
-    )
-    return head.encode() + (body if with_body else b"")
+    connection = "keep-alive" if keep_alive else "close"
+    headers = {"Content-Type": _TSV + encoding, "Content-Length": len(body), "Connection": connection}
+    return format_head(status, phrase, headers) + (body if with_body else b"")

@@ -20,21 +20,21 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.node.kyoto import http
 from django_keyspace.node.kyoto.binary import ERROR, MAGICS, read_request
-from django_keyspace.node.kyoto.calls import CALLS, NOT_HERE, SIGNALS, Call
-from django_keyspace.node.kyoto.cursors import Cursors
+from django_keyspace.node.kyoto.calls import CALLS, SIGNALS, UNSUPPORTED, Cursors, RpcCall
 from django_keyspace.node.kyoto.feeding import Budget, Feeder, Reading, Request, at_once
-from django_keyspace.node.kyoto.records import Refused, Steps
 from django_keyspace.node.server.interfaces import Service
 from django_keyspace.operations import Limits
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.kyoto.records import Refused
 
 _RPC: Final = "/rpc/"
 _ENCODED: Final = 3
 """A body may be so many times as long as what it stands for."""
 _STATUSES: Final = (
+    ((UnknownScript, NotSupported), 501),
     ((MissingKey, NotANumber, NumberOverflow, WrongType, ScriptError), http.REFUSED),
     ((ProtocolError,), 413),
     ((InvalidArgument,), 400),
-    ((NotSupported,), 501),
     ((TransportError,), 503),
 )
 
@@ -52,7 +52,7 @@ class TycoonDialect:
     def __init__(self, limits: Limits, request_bytes_max: int) -> None:
         self._limits = limits
         self._request_bytes_max = request_bytes_max
-        self._cursors = Cursors()
+        self._cursors: Cursors = {}
         self._speaks_http = False
         self._feeder = Feeder(self._requests(), self.refusal)
         self.is_over = False
@@ -60,12 +60,12 @@ class TycoonDialect:
     def feed(self, data: bytes) -> Iterable[Request]:
         """Take bytes, and return the requests that are complete."""
         found = self._feeder.feed(data)
-        self.is_over = self.is_over or self._feeder.is_over
+        self.is_over = self._feeder.is_over
         return found
 
     def refusal(self, error: KeyspaceError) -> bytes:
         """Return what says that nothing more is served."""
-        return _failed(error, stays=False) if self._speaks_http else ERROR
+        return _failed(error, keep_alive=False) if self._speaks_http else ERROR
 
     def _requests(self) -> Reading:
         while True:
@@ -75,45 +75,45 @@ class TycoonDialect:
                 yield (yield from read_request(first, self._request_bytes_max, self._limits.value_bytes_max))
                 continue
             budget = Budget(_ENCODED * self._request_bytes_max)
-            call: http.Call = yield from http.read_call(first, budget)
+            call: http.HttpRequest = yield from http.read_call(first, budget)
             yield Request(self._answer(call), budget.used)
-            if not call.stays:
+            if not call.keep_alive:
                 return
 
-    def _answer(self, call: http.Call) -> Steps:
+    def _answer(self, call: http.HttpRequest) -> Steps[bytes]:
         has_body = call.method != "HEAD"
         if call.problem is not None:
-            return at_once(_response(*call.problem, stays=call.stays, has_body=has_body))
+            return at_once(_response(*call.problem, keep_alive=call.keep_alive, has_body=has_body))
         name = call.path.removeprefix(_RPC)
         if call.method not in ("GET", "HEAD", "POST"):
-            return at_once(_response(501, f"There are calls under {_RPC}, by GET and POST.", stays=call.stays))
-        if name in NOT_HERE or call.arguments.keys() & SIGNALS:
-            what = "signals" if name not in NOT_HERE else name
-            return at_once(_response(501, f"This node has no {what}.", stays=call.stays, has_body=has_body))
+            return at_once(
+                _response(501, f"There are calls under {_RPC}, by GET and POST.", keep_alive=call.keep_alive)
+            )
+        if name in UNSUPPORTED or call.arguments.keys() & SIGNALS:
+            what = "signals" if name not in UNSUPPORTED else name
+            return at_once(_response(501, f"This node has no {what}.", keep_alive=call.keep_alive, has_body=has_body))
         if not call.path.startswith(_RPC) or name not in CALLS:
             sentence = f"There is no {call.path[:80]}. Calls are under {_RPC}: {', '.join(CALLS)}."
-            return at_once(_response(501, sentence, stays=call.stays, has_body=has_body))
+            return at_once(_response(501, sentence, keep_alive=call.keep_alive, has_body=has_body))
         return self._done(name, call, has_body)
 
-    def _done(self, name: str, call: http.Call, has_body: bool) -> Steps:
+    def _done(self, name: str, call: http.HttpRequest, has_body: bool) -> Steps[bytes]:
         try:
-            pairs = yield from CALLS[name](Call(call.arguments, self._limits, self._cursors))
+            pairs = yield from CALLS[name](RpcCall(call.arguments, self._limits, self._cursors))
         except Refused as refusal:
-            return _response(http.REFUSED, str(refusal), stays=call.stays, has_body=has_body)
+            return _response(http.REFUSED, str(refusal), keep_alive=call.keep_alive, has_body=has_body)
         except KeyspaceError as error:
-            return _failed(error, stays=call.stays)
-        return http.response(200, pairs, stays=call.stays, with_body=has_body)
+            return _failed(error, keep_alive=call.keep_alive, has_body=has_body)
+        return http.response(200, pairs, keep_alive=call.keep_alive, with_body=has_body)
 
 
-def _failed(error: KeyspaceError, *, stays: bool) -> bytes:
-    if isinstance(error, UnknownScript):
-        return _response(501, str(error), stays=stays)
+def _failed(error: KeyspaceError, *, keep_alive: bool, has_body: bool = True) -> bytes:
     status = next((status for kinds, status in _STATUSES if isinstance(error, kinds)), 500)
-    return _response(status, str(error), stays=stays)
+    return _response(status, str(error), keep_alive=keep_alive, has_body=has_body)
 
 
-def _response(status: int, sentence: str, *, stays: bool, has_body: bool = True) -> bytes:
-    return http.response(status, {b"ERROR": sentence.encode()}, stays=stays, with_body=has_body)
+def _response(status: int, sentence: str, *, keep_alive: bool, has_body: bool = True) -> bytes:
+    return http.response(status, {b"ERROR": sentence.encode()}, keep_alive=keep_alive, with_body=has_body)
 
 
 def tycoon(service: Service) -> TycoonDialect:

@@ -8,14 +8,17 @@ from struct import calcsize, pack, unpack
 from typing import Final
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.node.kyoto import records
 from django_keyspace.node.kyoto.feeding import Budget, Feeder, Reading, Request
-from django_keyspace.node.kyoto.misc import MiscCall, run_misc
-from django_keyspace.node.kyoto.records import Refused, Steps, ask
 from django_keyspace.node.server.interfaces import Service
 from django_keyspace.operations import Limits, Value
+from django_keyspace.operations.range_scans import RangeScan
+from django_keyspace.operations.searches import count_keys
+from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol import kyoto_report
-from django_keyspace.store.plain_values import plain_bytes
+from django_keyspace.store.kyoto import records
+from django_keyspace.store.kyoto.misc import MiscCommands
+from django_keyspace.store.kyoto.records import Encoding, Refused
+from django_keyspace.store.scripting import script_call, script_result
 
 MAGIC: Final = 0xC8
 OK, FAILED = b"\0", b"\1"
@@ -24,7 +27,7 @@ DATABASE: Final = 0
 _FRACTIONS: Final = 10**12
 """A number with a point is sent as its whole part and as so many parts of one."""
 
-Function = Callable[["TyrantDialect", tuple[int, ...], list[bytes]], Steps]
+Function = Callable[["TyrantDialect", tuple[int, ...], list[bytes]], Steps[bytes]]
 
 
 class TyrantDialect:
@@ -38,8 +41,8 @@ class TyrantDialect:
     name = "Tokyo Tyrant"
 
     def __init__(self, limits: Limits, request_bytes_max: int) -> None:
-        self.limits = limits
-        self.misc = MiscCall(DATABASE, limits.value_bytes_max)
+        self.encoding = Encoding(limits.value_bytes_max)
+        self.misc = MiscCommands(DATABASE, self.encoding)
         self._request_bytes_max = request_bytes_max
         self._feeder = Feeder(self._requests(), self.refusal)
         self.is_over = False
@@ -47,7 +50,7 @@ class TyrantDialect:
     def feed(self, data: bytes) -> list[Request]:
         """Returns the requests that are complete with these bytes."""
         found = self._feeder.feed(data)
-        self.is_over = self.is_over or self._feeder.is_over
+        self.is_over = self._feeder.is_over
         return found
 
     def refusal(self, error: KeyspaceError) -> bytes:
@@ -67,7 +70,7 @@ class TyrantDialect:
             steps = self._guarded(command.function(self, numbers, parts), _FAILURES.get(number, FAILED))
             yield Request(steps, budget.used, is_silent=number == _PUT_SILENTLY)
 
-    def _guarded(self, steps: Steps, failure: bytes = FAILED) -> Steps:
+    def _guarded(self, steps: Steps[bytes], failure: bytes = FAILED) -> Steps[bytes]:
         try:
             answer = OK + (yield from steps)
         except (Refused, KeyspaceError):
@@ -103,7 +106,7 @@ class _Command:
         return numbers, parts
 
 
-def _unknown() -> Steps:
+def _unknown() -> Steps[bytes]:
     raise Refused("There is no such command.")
     yield
 
@@ -116,162 +119,115 @@ def _list(parts: list[bytes]) -> bytes:
     return pack("!I", len(parts)) + b"".join(map(_sized, parts))
 
 
-def _put(presence: str) -> Function:
-    def put(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
-        key, data = parts
-        if not (yield from ask("set", DATABASE, key, records.value_of(data), None, presence)):
-            raise Refused("There is a record already.")
-        return b""
+def _as_misc(name: str, reply: Callable[[bytes], bytes] | None = None) -> Function:
+    """Return a command that runs a ``misc`` command. ``reply`` encodes its first result."""
 
-    return put
+    def run(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
+        results = yield from dialect.misc.run(name, parts)
+        return b"" if reply is None else reply(results[0])
 
-
-def _put_at_end(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
-    key, data = parts
-    yield from records.append(DATABASE, key, data, "keep", dialect.limits.value_bytes_max)
-    return b""
+    return run
 
 
-def _put_shifted(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
+def _put_shifted(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
     """Append, and keep so many bytes at the end."""
-    (width,), (key, data), bytes_max = numbers, parts, dialect.limits.value_bytes_max
+    (width,), (key, data) = numbers, parts
     if width < 0:
         raise Refused("A width is not negative.")
 
     def change(old: bytes | None) -> Value:
-        whole = (old or b"") + data
-        return records.value_of(whole[max(len(whole) - width, 0) :])
+        whole = dialect.encoding.decode(old) + data if old else data
+        return dialect.encoding.encode(whole[max(len(whole) - width, 0) :])
 
-    yield from records.rewrite(DATABASE, key, change, "keep", bytes_max)
+    yield from records.modify(DATABASE, key, change, "keep")
     return b""
 
 
-def _out(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
-    if not (yield from ask("delete", DATABASE, parts[0])):
-        raise Refused("There is no such record.")
-    return b""
-
-
-def _data(dialect: TyrantDialect, key: bytes) -> Steps:
-    record = yield from ask("get", DATABASE, key)
-    if record is None:
-        raise Refused("There is no such record.")
-    return plain_bytes(record, dialect.limits.value_bytes_max)
-
-
-def _get(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
-    return _sized((yield from _data(dialect, parts[0])))
-
-
-def _get_many(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
+def _get_many(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
     rows = []
     for key, record in (yield from records.get_many(DATABASE, parts)):
-        data = plain_bytes(record, dialect.limits.value_bytes_max)
+        data = dialect.encoding.decode(record)
         rows.append(pack("!II", len(key), len(data)) + key + data)
     return pack("!I", len(rows)) + b"".join(rows)
 
 
-def _size_of(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
-    return pack("!I", len((yield from _data(dialect, parts[0]))))
+def _keys(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
+    (limit,) = numbers
+    return _list((yield from records.collect(RangeScan(DATABASE, parts[0], limit=None if limit < 0 else limit))))
 
 
-def _begin(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
-    yield from dialect.misc.begin(b"")
-    return b""
-
-
-def _next(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
-    key, _ = yield from dialect.misc.next()
-    return _sized(key)
-
-
-def _keys(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
-    (most,) = numbers
-    return _list((yield from records.listing(DATABASE, parts[0], most=None if most < 0 else most)))
-
-
-def _add_integer(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
-    total = yield from ask("incr", DATABASE, parts[0], numbers[0], 0, None, 0)
+def _add_integer(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
+    total = yield "incr", DATABASE, parts[0], numbers[0], 0, None, 0
     return pack("!I", total & 0xFFFFFFFF)  # as the original does, whose integers have 32 bits
 
 
-def _add_float(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
+def _add_float(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
     whole, fraction = numbers
-    total = yield from ask("incr_float", DATABASE, parts[0], whole + fraction / _FRACTIONS, 0.0, None, 0)
+    total = yield "incr_float", DATABASE, parts[0], whole + fraction / _FRACTIONS, 0.0, None, 0
     if abs(total) >= 2**63:
         raise Refused("The sum cannot be sent.")
     fraction_part, whole_part = modf(total)
     return pack("!qq", int(whole_part), round(fraction_part * _FRACTIONS))
 
 
-def _run_script(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
+def _run_script(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
     name, key, value = parts
-    answer = yield from records.script(DATABASE, name, [key, value], "tokyo")
+    call = script_call(DATABASE, name.decode(errors="replace"), [key, value], library="tokyo")
+    answer = script_result((yield call), text=False)
     if answer is None:
         raise Refused("The function returned nothing.")
-    return _sized(records.text_of(answer))
+    return _sized(records.lua_text(answer))
 
 
-def _nothing(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
-    """No-op: the store takes care of itself."""
-    return b""
-    yield
-
-
-def _clear(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
-    yield from ask("clear", DATABASE, True)
-    return b""
-
-
-def _not_here(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
+def _unsupported(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
     """Refuse what is about files and servers that a node does not have."""
     return _unknown()
 
 
-def _count(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
-    return pack("!q", (yield from records.count(DATABASE)))
+def _count(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
+    return pack("!q", (yield from count_keys(DATABASE)))
 
 
-def _bytes_used(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
-    return pack("!q", (yield from ask("status"))["used_bytes"])
+def _bytes_used(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
+    return pack("!q", (yield ("status",))["used_bytes"])
 
 
-def _status(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
-    number = yield from records.count(DATABASE)
-    facts = kyoto_report.tyrant_status((yield from ask("status")), DATABASE, number)
+def _status(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
+    number = yield from count_keys(DATABASE)
+    facts = kyoto_report.tyrant_status((yield ("status",)), DATABASE, number)
     return _sized("".join(f"{name}\t{value}\n" for name, value in facts.items()).encode())
 
 
-def _misc(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps:
+def _misc(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
     name, *arguments = parts
-    return _list((yield from run_misc(dialect.misc, name, arguments)))
+    return _list((yield from dialect.misc.run(name.decode("latin-1"), arguments)))
 
 
 _PUT_SILENTLY, _MISC = 0x18, 0x90
 _FAILURES: Final = {_PUT_SILENTLY: b"", _MISC: FAILED + bytes(4)}
 """Answers to commands that failed, where they are not :data:`FAILED`: ``misc`` also sends an empty list."""
 _COMMANDS: Final[dict[int, _Command]] = {
-    0x10: _Command(_put("always"), "II"),
-    0x11: _Command(_put("absent"), "II"),
-    0x12: _Command(_put_at_end, "II"),
+    0x10: _Command(_as_misc("put"), "II"),
+    0x11: _Command(_as_misc("putkeep"), "II"),
+    0x12: _Command(_as_misc("putcat"), "II"),
     0x13: _Command(_put_shifted, "IIi"),
-    _PUT_SILENTLY: _Command(_put("always"), "II"),
-    0x20: _Command(_out, "I"),
-    0x30: _Command(_get, "I"),
+    _PUT_SILENTLY: _Command(_as_misc("put"), "II"),
+    0x20: _Command(_as_misc("out"), "I"),
+    0x30: _Command(_as_misc("get", _sized), "I"),
     0x31: _Command(_get_many, "I", has_list=True),
-    0x38: _Command(_size_of, "I"),
-    0x50: _Command(_begin),
-    0x51: _Command(_next),
+    0x38: _Command(_as_misc("get", lambda data: pack("!I", len(data))), "I"),
+    0x50: _Command(_as_misc("iterinit")),
+    0x51: _Command(_as_misc("iternext", _sized)),
     0x58: _Command(_keys, "Ii"),
     0x60: _Command(_add_integer, "Ii"),
     0x61: _Command(_add_float, "Iqq"),
     0x68: _Command(_run_script, "IiII"),
-    0x70: _Command(_nothing),
-    0x71: _Command(_nothing, "I"),
-    0x72: _Command(_clear),
-    0x73: _Command(_not_here, "I"),
-    0x74: _Command(_not_here, "Iqi"),
-    0x78: _Command(_not_here, "Iiqi"),
+    0x70: _Command(_as_misc("sync")),
+    0x71: _Command(_as_misc("optimize"), "I"),
+    0x72: _Command(_as_misc("vanish")),
+    0x73: _Command(_unsupported, "I"),
+    0x74: _Command(_unsupported, "Iqi"),
+    0x78: _Command(_unsupported, "Iiqi"),
     0x80: _Command(_count),
     0x81: _Command(_bytes_used),
     0x88: _Command(_status),

@@ -1,11 +1,13 @@
-"""All of Redis' commands that a node knows: whoever imports this module has the whole table.
-
-What they write goes through the log by ``node/server/foreign_calls.py``.
-"""
+"""Looks up Redis commands. Importing this module fills the table."""
 
 from __future__ import annotations
 
 from django_keyspace.node.redis import information, keys, scripts, strings, transactions
-from django_keyspace.node.redis.table import COMMANDS
+from django_keyspace.node.redis.table import COMMANDS, Command
 
-__all__ = ["COMMANDS", "information", "keys", "scripts", "strings", "transactions"]
+__all__ = ["COMMANDS", "find_command", "information", "keys", "scripts", "strings", "transactions"]
+
+
+def find_command(name: bytes) -> Command | None:
+    """Return the command with this name, in any case, or None."""
+    return COMMANDS.get(name.decode("latin-1").lower())

@@ -17,32 +17,34 @@ from django_keyspace.exceptions import (
     TooStale,
     WrongType,
 )
-from django_keyspace.node.redis.protocol import Refusal
+from django_keyspace.node.redis.protocol import ErrorReply
 
 NOT_AN_INTEGER: Final = "ERR value is not an integer or out of range"
 OVERFLOW: Final = "ERR increment or decrement would overflow"
+VALUE_ERRORS: Final = (NotANumber, NumberOverflow, WrongType)
+"""Errors that depend on a stored value. As in Redis, they fail one command and not its transaction."""
 
 logger = logging.getLogger("django_keyspace.node")
 
 
-def refusal_of(error: Exception) -> Refusal:
+def error_reply(error: Exception) -> ErrorReply:
     """An error of the store or the cluster in Redis' words."""
     sentence = str(error)
-    if isinstance(error, Refusal):
+    if isinstance(error, ErrorReply):
         return error
     if isinstance(error, WrongType):
-        return Refusal("WRONGTYPE Operation against a key holding the wrong kind of value")
+        return ErrorReply("WRONGTYPE Operation against a key holding the wrong kind of value")
     if isinstance(error, NotANumber):
-        return Refusal(NOT_AN_INTEGER)
+        return ErrorReply(NOT_AN_INTEGER)
     if isinstance(error, NumberOverflow):
-        return Refusal(OVERFLOW)
+        return ErrorReply(OVERFLOW)
     if isinstance(error, NoSpace):
-        return Refusal(f"OOM command not allowed when used memory > 'maxmemory'. {sentence}")
+        return ErrorReply(f"OOM command not allowed when used memory > 'maxmemory'. {sentence}")
     if isinstance(error, NoLeader | NotLeader | LeadershipLost):
-        return Refusal(f"CLUSTERDOWN The cluster is down. {sentence}")
+        return ErrorReply(f"CLUSTERDOWN The cluster is down. {sentence}")
     if isinstance(error, Overloaded | TooStale):
-        return Refusal(f"TRYAGAIN {sentence}")
+        return ErrorReply(f"TRYAGAIN {sentence}")
     if isinstance(error, KeyspaceError):
-        return Refusal(f"ERR {sentence}")
-    logger.error("A command of a Redis client failed in a way that it should not", exc_info=error)
-    return Refusal(f"ERR The node failed: {type(error).__name__}. See its log.")
+        return ErrorReply(f"ERR {sentence}")
+    logger.error("Unexpected error in a Redis command", exc_info=error)
+    return ErrorReply(f"ERR The node failed: {type(error).__name__}. See its log.")

@@ -9,9 +9,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace import __version__
 from django_keyspace.exceptions import AuthenticationFailed
-from django_keyspace.node.redis.protocol import OK, Refusal, Report, Status
-from django_keyspace.node.redis.table import COMMANDS, Command, Steps, ask, command, syntax_error
+from django_keyspace.node.redis.protocol import OK, ErrorReply, Status, Verbatim
+from django_keyspace.node.redis.table import (
+    COMMANDS,
+    Command,
+    Context,
+    arity_error,
+    command,
+    syntax_error,
+)
 from django_keyspace.node.redis.values import integer_of
+from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.shared_secret import secrets_of
 
 if TYPE_CHECKING:
@@ -22,42 +30,42 @@ REDIS_VERSION: Final = "7.0.0"
 SLOW_CALLS_DEFAULT: Final = 10
 
 
-@command("ping", -1, "talk")
-def ping(session: Session, arguments: Sequence[bytes]) -> Any:
+@command("ping", -1, "constant")
+def ping(context: Context, arguments: Sequence[bytes]) -> object:
+    if len(arguments) > 1:
+        raise arity_error("ping")
     return arguments[0] if arguments else Status("PONG")
 
 
-@command("echo", 2, "talk")
-def echo(session: Session, arguments: Sequence[bytes]) -> Any:
+@command("echo", 2, "constant")
+def echo(context: Context, arguments: Sequence[bytes]) -> object:
     return arguments[0]
 
 
-@command("time", 1, "talk")
-def time(session: Session, arguments: Sequence[bytes]) -> Any:
-    seconds, rest_ms = divmod(session.host.now_ms(), 1000)
+@command("time", 1, "constant")
+def time(context: Context, arguments: Sequence[bytes]) -> object:
+    seconds, rest_ms = divmod(context.now_ms(), 1000)
     return [b"%d" % seconds, b"%d" % (rest_ms * 1000)]
 
 
 @command("quit", -1, "control")
-def quit_(session: Session, arguments: Sequence[bytes]) -> Any:
+def quit_(session: Session, arguments: Sequence[bytes]) -> object:
     session.is_leaving = True
     return OK
 
 
 @command("reset", 1, "control")
-def reset(session: Session, arguments: Sequence[bytes]) -> Any:
+def reset(session: Session, arguments: Sequence[bytes]) -> object:
     session.reset()
-    session.name = ""
-    session.is_known = session.host.secret is None
     return Status("RESET")
 
 
-@command("select", 2, "talk")
-def select(session: Session, arguments: Sequence[bytes]) -> Any:
+@command("select", 2, "constant")
+def select(context: Context, arguments: Sequence[bytes]) -> object:
     database = integer_of(arguments[0])
-    if not 0 <= database < session.limits.databases:
-        raise Refusal("ERR DB index is out of range")
-    session.database = database
+    if not 0 <= database < context.limits.databases:
+        raise ErrorReply("ERR DB index is out of range")
+    context.database = database
     return OK
 
 
@@ -65,22 +73,22 @@ def select(session: Session, arguments: Sequence[bytes]) -> Any:
 
 
 def _authenticate(session: Session, user: bytes, password: bytes) -> None:
-    secret = session.host.secret
+    secret = session.service.secret
     if secret is None:
         return
     if user != b"default" or not any(compare_digest(password, one) for one in secrets_of(secret)):
         session.is_leaving = True  # as the node's own clients are sent away
-        session.host.metrics.errors[AuthenticationFailed.code] += 1
-        raise Refusal("WRONGPASS invalid username-password pair or user is disabled.")
-    session.is_known = True
+        session.service.metrics.errors[AuthenticationFailed.code] += 1
+        raise ErrorReply("WRONGPASS invalid username-password pair or user is disabled.")
+    session.is_authenticated = True
 
 
 @command("auth", -2, "control")
-def auth(session: Session, arguments: Sequence[bytes]) -> Any:
+def auth(session: Session, arguments: Sequence[bytes]) -> object:
     if len(arguments) > 2:
         raise syntax_error()
-    if session.host.secret is None and len(arguments) == 1:
-        raise Refusal(
+    if session.service.secret is None and len(arguments) == 1:
+        raise ErrorReply(
             "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration "
             "is correct?"
         )
@@ -89,11 +97,11 @@ def auth(session: Session, arguments: Sequence[bytes]) -> Any:
 
 
 @command("hello", -1, "control")
-def hello(session: Session, arguments: Sequence[bytes]) -> Any:
+def hello(session: Session, arguments: Sequence[bytes]) -> object:
     version, name = session.version, None
     if arguments:
         if arguments[0] not in (b"2", b"3"):
-            raise Refusal("NOPROTO unsupported protocol version")
+            raise ErrorReply("NOPROTO unsupported protocol version")
         version = int(arguments[0])
     words = iter(arguments[1:])
     for word in map(bytes.upper, words):
@@ -103,8 +111,8 @@ def hello(session: Session, arguments: Sequence[bytes]) -> Any:
             pass
         else:
             raise syntax_error()
-    if not session.is_known:
-        raise Refusal(
+    if not session.is_authenticated:
+        raise ErrorReply(
             "NOAUTH HELLO must be called with the client already authenticated, or with AUTH default <password>"
         )
     if name is not None:
@@ -114,7 +122,7 @@ def hello(session: Session, arguments: Sequence[bytes]) -> Any:
         "server": "redis",
         "version": REDIS_VERSION,
         "proto": version,
-        "id": session.number,
+        "id": session.id,
         "mode": "standalone",
         "role": _role(session),
         "modules": [],
@@ -123,19 +131,19 @@ def hello(session: Session, arguments: Sequence[bytes]) -> Any:
 
 def _name(text: bytes) -> str:
     if not all(33 <= byte <= 126 for byte in text) or len(text) > 1000:
-        raise Refusal("ERR Client names cannot contain spaces, newlines or special characters.")
+        raise ErrorReply("ERR Client names cannot contain spaces, newlines or special characters.")
     return text.decode()
 
 
 def _role(session: Session) -> str:
-    return "master" if session.host.facts()["leader"] in (None, session.host.node) else "replica"
+    return "master" if session.service.members()["leader"] in (None, session.service.hello.node) else "replica"
 
 
-@command("client", -2, "talk")
-def client(session: Session, arguments: Sequence[bytes]) -> Any:
+@command("client", -2, "session")
+def client(session: Session, arguments: Sequence[bytes]) -> object:
     word, rest = arguments[0].upper(), arguments[1:]
     if word == b"ID" and not rest:
-        return session.number
+        return session.id
     if word == b"GETNAME" and not rest:
         return session.name.encode() or None
     if word == b"SETNAME" and len(rest) == 1:
@@ -146,10 +154,10 @@ def client(session: Session, arguments: Sequence[bytes]) -> Any:
             session.library = _name(rest[1])
         return OK
     if word == b"INFO" and not rest:
-        return Report(_describe(session, session.host.now_ms()))
+        return Verbatim(_describe(session, session.now_ms()))
     if word == b"LIST":
-        now_ms = session.host.now_ms()
-        return Report("".join(_describe(one, now_ms) for one in session.host.sessions))
+        now_ms = session.now_ms()
+        return Verbatim("".join(_describe(one, now_ms) for one in session.listener.sessions))
     if word in (b"NO-EVICT", b"NO-TOUCH") and len(rest) == 1:
         return OK
     raise _no_subcommand("client", word)
@@ -157,13 +165,13 @@ def client(session: Session, arguments: Sequence[bytes]) -> Any:
 
 def _describe(session: Session, now_ms: int) -> str:
     facts: dict[str, Any] = {
-        "id": session.number,
+        "id": session.id,
         "addr": session.address(),
         "name": session.name,
         "age": (now_ms - session.opened_ms) // 1000,
         "db": session.database,
-        "multi": -1 if session.queue is None else len(session.queue),
-        "cmd": session.latest or "NULL",
+        "multi": -1 if session.transaction is None else len(session.transaction.queue),
+        "cmd": session.last_command or "NULL",
         "user": "default",
         "resp": session.version,
         "lib-name": session.library,
@@ -171,9 +179,9 @@ def _describe(session: Session, now_ms: int) -> str:
     return " ".join(f"{name}={fact}" for name, fact in facts.items()) + "\n"
 
 
-def _no_subcommand(name: str, word: bytes) -> Refusal:
+def _no_subcommand(name: str, word: bytes) -> ErrorReply:
     shown = word[:128].decode(errors="replace")
-    return Refusal(
+    return ErrorReply(
         f"ERR unknown subcommand or wrong number of arguments for '{shown}'. Try {name.upper()} in docs/redis.md."
     )
 
@@ -181,8 +189,8 @@ def _no_subcommand(name: str, word: bytes) -> Refusal:
 # --- What the node is
 
 
-@command("command", -1, "talk")
-def command_(session: Session, arguments: Sequence[bytes]) -> Any:
+@command("command", -1, "session")
+def command_(session: Session, arguments: Sequence[bytes]) -> object:
     word, rest = (arguments[0].upper(), arguments[1:]) if arguments else (b"", ())
     if word == b"COUNT":
         return len(COMMANDS)
@@ -199,15 +207,15 @@ def command_(session: Session, arguments: Sequence[bytes]) -> Any:
 
 
 def _row(row: Command) -> list[Any]:
-    flags = ["write"] if row.kind in ("write", "change") else ["readonly"] if row.kind == "read" else []
+    writes = row.kind in ("write", "change") or (row.kind == "multistep" and row.keys[0])
+    flags = ["write"] if writes else ["readonly"] if row.kind in ("read", "multistep") else []
     return [row.name, row.arity, [Status(flag) for flag in flags], *row.keys, [], [], [], []]
 
 
-@command("info", -1, "steps")
-def info(session: Session, arguments: Sequence[bytes]) -> Steps:
-    host = session.host
-    figures = yield from ask("status")
-    metrics, sessions, is_master = host.metrics, list(host.sessions), _role(session) == "master"
+@command("info", -1, "server")
+def info(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
+    figures = yield ("status",)
+    metrics, sessions, is_master = session.service.metrics, list(session.listener.sessions), _role(session) == "master"
     sections: dict[str, dict[str, Any]] = {
         "Server": {
             "redis_version": REDIS_VERSION,
@@ -233,7 +241,7 @@ def info(session: Session, arguments: Sequence[bytes]) -> Steps:
         },
         "Replication": {
             "role": "master" if is_master else "slave",
-            "connected_slaves": len(host.facts()["nodes"]) - 1 if is_master else 0,
+            "connected_slaves": len(session.service.members()["nodes"]) - 1 if is_master else 0,
         },
         "Keyspace": {
             f"db{number}": f"keys={records},kept={kept}"
@@ -249,19 +257,19 @@ def info(session: Session, arguments: Sequence[bytes]) -> Steps:
         for title, facts in sections.items()
         if not wanted or title.lower() in wanted
     ]
-    return Report("\r\n".join(parts))
+    return Verbatim("\r\n".join(parts))
 
 
 def _human(size_bytes: int) -> str:
     return f"{size_bytes / 1024 / 1024:.2f}M"
 
 
-@command("config", -2, "steps")
-def config(session: Session, arguments: Sequence[bytes]) -> Steps:
+@command("config", -2, "server")
+def config(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     """``CONFIG GET``: what tools ask for. Settings are the node's own: its flags."""
     if arguments[0].upper() != b"GET" or len(arguments) < 2:
-        raise Refusal("ERR The node is set up by its own flags. There is CONFIG GET only.")
-    figures = yield from ask("status")
+        raise ErrorReply("ERR Only CONFIG GET is supported. Configure the node with its command-line flags.")
+    figures = yield ("status",)
     facts: dict[str, Any] = {
         "maxmemory": str(figures["max_bytes"]),
         "maxmemory-policy": "allkeys-lfu",
@@ -275,10 +283,10 @@ def config(session: Session, arguments: Sequence[bytes]) -> Steps:
     return {name: fact for name, fact in facts.items() if any(fnmatchcase(name, pattern) for pattern in patterns)}
 
 
-@command("slowlog", -2, "talk")
-def slowlog(session: Session, arguments: Sequence[bytes]) -> Any:
+@command("slowlog", -2, "session")
+def slowlog(session: Session, arguments: Sequence[bytes]) -> object:
     word, rest = arguments[0].upper(), arguments[1:]
-    slow_calls = session.host.metrics.slow_calls
+    slow_calls = session.service.metrics.slow_calls
     if word == b"LEN" and not rest:
         return len(slow_calls.latest)
     if word != b"GET" or len(rest) > 1:

@@ -7,10 +7,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from django_keyspace.exceptions import ProtocolError
+
 INLINE_BYTES_MAX: Final = 64 * 1024
 ARGUMENTS_MAX: Final = 1024 * 1024
-STRANGER_ARGUMENTS_MAX: Final = 10
-STRANGER_BYTES_MAX: Final = 16 * 1024
+UNAUTHENTICATED_ARGUMENTS_MAX: Final = 10
+UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024
 """What clients may send before they have shown the secret."""
 _LINE_BYTES_MAX: Final = 32
 
@@ -18,11 +20,7 @@ Request = Sequence[bytes]
 """A command's name and its arguments."""
 
 
-class BrokenRequest(Exception):
-    """The client does not speak the protocol: where its next request begins is unknown."""
-
-
-class Refusal(Exception):
+class ErrorReply(Exception):
     """An error as clients get it.
 
     Arguments:
@@ -42,18 +40,18 @@ class Status:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class Verbatim:
     """A text for people."""
 
     text: str
 
 
-class NoRows:
+class NullArray:
     """The null that stands in place of an array."""
 
 
 OK: Final = Status("OK")
-NO_ROWS: Final = NoRows()
+NULL_ARRAY: Final = NullArray()
 
 
 class RequestReader:
@@ -63,7 +61,8 @@ class RequestReader:
         request_bytes_max: the limit of one request.
 
     Attributes:
-        is_stranger: whether the client has yet to show the secret; then its requests have to be small.
+        is_restricted: True before authentication. Requests must then be small, and :meth:`feed` returns one at a time,
+            since each may lift the restriction.
         error: what is wrong with the stream, once something is. What came before it counts.
     """
 
@@ -75,14 +74,14 @@ class RequestReader:
         "_size",
         "_wanted",
         "error",
-        "is_stranger",
+        "is_restricted",
         "request_bytes_max",
     )
 
     def __init__(self, request_bytes_max: int) -> None:
         self.request_bytes_max = request_bytes_max
-        self.is_stranger = False
-        self.error: BrokenRequest | None = None
+        self.is_restricted = False
+        self.error: ProtocolError | None = None
         self._rest: bytes | bytearray = b""
         self._at = 0
         self._wanted = 0
@@ -106,7 +105,9 @@ class RequestReader:
             while (request := self._next()) is not None:
                 if request:
                     found.append(request)
-        except BrokenRequest as error:
+                    if self.is_restricted:
+                        break
+        except ProtocolError as error:
             self.error, self._rest, self._arguments = error, b"", []
             return found
         at = self._at
@@ -126,7 +127,7 @@ class RequestReader:
                 return None
             if head[:1] != b"*":
                 return split_line(head)
-            self._wanted = self._number(head, ARGUMENTS_MAX, STRANGER_ARGUMENTS_MAX, "multibulk")
+            self._wanted = self._number(head, ARGUMENTS_MAX, UNAUTHENTICATED_ARGUMENTS_MAX, "multibulk")
             if not self._wanted:
                 return ()
             self._arguments, self._bytes = [], 0
@@ -137,16 +138,16 @@ class RequestReader:
                 if head is None:
                     return None
                 if head[:1] != b"$":
-                    raise BrokenRequest(f"expected '$', got '{_shown(head[:1])}'")
-                self._size = self._number(head, self.request_bytes_max, STRANGER_BYTES_MAX, "bulk")
+                    raise ProtocolError(f"expected '$', got '{_shown(head[:1])}'")
+                self._size = self._number(head, self.request_bytes_max, UNAUTHENTICATED_BYTES_MAX, "bulk")
                 self._bytes += self._size
                 if self._bytes > self.request_bytes_max:
-                    raise BrokenRequest("the request is larger than the largest value")
+                    raise ProtocolError("the request is larger than the largest value")
             end = self._at + self._size
             if len(rest) < end + 2:
                 return None
             if rest[end : end + 2] != b"\r\n":
-                raise BrokenRequest("a string does not end where it should")
+                raise ProtocolError("a string does not end where it should")
             self._arguments.append(bytes(rest[self._at : end]))
             self._at, self._size = end + 2, -1
             self._wanted -= 1
@@ -157,21 +158,21 @@ class RequestReader:
         end = self._rest.find(b"\n", self._at, self._at + bytes_max + 2)
         if end < 0:
             if len(self._rest) - self._at > bytes_max:
-                raise BrokenRequest(sentence)
+                raise ProtocolError(sentence)
             return None
         line = bytes(self._rest[self._at : end])
         self._at = end + 1
         return line.removesuffix(b"\r")
 
-    def _number(self, line: bytes, highest: int, stranger_highest: int, what: str) -> int:
+    def _number(self, line: bytes, highest: int, restricted_highest: int, what: str) -> int:
         """The length in a line such as ``*3``."""
         text = line[1:]
         if text == b"-1" and what == "multibulk":
             return 0
-        if not text.isdigit() or int(text) > highest:
-            raise BrokenRequest(f"invalid {what} length")
-        if self.is_stranger and int(text) > stranger_highest:
-            raise BrokenRequest(f"unauthenticated {what} length")
+        if not text.isdigit() or len(text) > _LINE_BYTES_MAX or int(text) > highest:
+            raise ProtocolError(f"invalid {what} length")
+        if self.is_restricted and int(text) > restricted_highest:
+            raise ProtocolError(f"unauthenticated {what} length")
         return int(text)
 
 
@@ -189,7 +190,7 @@ def split_line(line: bytes) -> Request:
     while at < len(line):
         found = _WORD.match(line, at)
         if found is None:
-            raise BrokenRequest("unbalanced quotes in request")
+            raise ProtocolError("unbalanced quotes in request")
         double, single, plain = found.groups()
         if double is not None:
             words.append(_ESCAPE.sub(_unescaped, double))
@@ -219,20 +220,24 @@ def encode(reply: Any, version: int) -> bytes:
     if reply is None:
         return b"$-1\r\n" if version == 2 else b"_\r\n"
     if kind is Status:
-        return b"+%b\r\n" % reply.text.encode()
-    if kind is Refusal:
-        return b"-%b\r\n" % " ".join(reply.text.split()).encode(errors="replace")
+        return b"+%b\r\n" % _one_line(reply.text)
+    if kind is ErrorReply:
+        return b"-%b\r\n" % _one_line(reply.text)
     if kind is str:
         return encode(reply.encode(errors="replace"), version)
-    if kind is Report:
+    if kind is Verbatim:
         text = reply.text.encode(errors="replace")
         return encode(text, 2) if version == 2 else b"=%d\r\ntxt:%b\r\n" % (len(text) + 4, text)
-    if kind is NoRows:
+    if kind is NullArray:
         return b"*-1\r\n" if version == 2 else b"_\r\n"
     if isinstance(reply, Mapping):
         parts = [encode(part, version) for pair in reply.items() for part in pair]
         return (b"*%d\r\n" % len(parts) if version == 2 else b"%%%d\r\n" % len(reply)) + b"".join(parts)
     return b"*%d\r\n" % len(reply) + b"".join([encode(part, version) for part in reply])
+
+
+def _one_line(text: str) -> bytes:
+    return text.replace("\r", " ").replace("\n", " ").encode(errors="replace")
 
 
 def _shown(text: bytes) -> str:

@@ -1,26 +1,78 @@
-"""The table of Redis' commands that a node knows, and how their functions talk to the store.
+"""The table of Redis commands.
 
-A command's function takes the session and the arguments. It returns its reply, or is a generator: it yields operations of
-``operations/``, gets a list with the result or error of each, and returns its reply in the end.
+A command's function takes a context and the arguments. It returns the reply, or steps (``operations/steps.py``) that do.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal
+from types import GeneratorType
+from typing import Final, Literal, TypeVar
 
-from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.node.redis.protocol import Refusal
-from django_keyspace.operations import Call
+from django_keyspace.exceptions import error_from_code
+from django_keyspace.node.redis.protocol import ErrorReply, Request
+from django_keyspace.node.redis.values import data_of
+from django_keyspace.operations import Call, Limits
+from django_keyspace.operations.steps import Steps
 
-if TYPE_CHECKING:
-    from django_keyspace.node.redis.session import Session
+F = TypeVar("F", bound=Callable[..., object])
+Kind = Literal["read", "write", "change", "multistep", "constant", "session", "server", "control"]
+"""How a command runs.
 
-Steps = Generator[Sequence[Call], list[Any], Any]
-"""A command under way."""
-Function = Callable[["Session", Sequence[bytes]], Any]
-Kind = Literal["read", "write", "change", "steps", "talk", "control"]
+``read``, ``write``
+    One operation. Several commands of one of these kinds may be in flight, since the node keeps them in order.
+``change``
+    One operation, or :class:`NeedsIsolation`. Later commands of the connection wait for it.
+``multistep``
+    Any number of operations.
+``constant``
+    No operation, and no state of the connection.
+``session``
+    No operation. Not available in scripts.
+``server``
+    Not available in scripts or transactions.
+``control``
+    Not available in scripts, and never queued by ``MULTI``.
+"""
+ONE_KEY: Final = (1, 1, 1)
+ALL_KEYS: Final = (1, -1, 1)
+
+
+class NeedsIsolation(Exception):
+    """The command's write depends on what it reads. It has changed nothing, and must run again in ``isolation.py``."""
+
+
+class Context:
+    """The state that a command on data needs.
+
+    Arguments:
+        now_ms: returns the time by which keys expire.
+        is_isolated: whether the command's operations are atomic as a whole.
+    """
+
+    def __init__(self, database: int, limits: Limits, now_ms: Callable[[], int], *, is_isolated: bool = False) -> None:
+        self.database, self.limits, self.now_ms, self.is_isolated = database, limits, now_ms, is_isolated
+
+    def data_of(self, record: bytes | None) -> bytes | None:
+        """Return the Redis string of a record, or None for a missing one."""
+        return None if record is None else data_of(record, self.limits.value_bytes_max)
+
+    def read_for_update(self, key: bytes) -> Steps[bytes | None]:
+        """Return a record that no other client changes before the command ends. Raises :class:`NeedsIsolation`."""
+        if not self.is_isolated:
+            raise NeedsIsolation
+        record: bytes | None = yield "get", self.database, key
+        return record
+
+    def swap(self, key: bytes, write: Call) -> Steps[bytes | None]:
+        """Apply a write, and return the record that the key had just before it."""
+        results = yield "batch", (("get", self.database, key), write)
+        for status, result in results:
+            if status != "ok":
+                raise error_from_code(status, result)
+        record: bytes | None = results[0][1]
+        return record
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,59 +80,45 @@ class Command:
     """One row of the table.
 
     Attributes:
-        name: its name, in small letters.
-        function: what it does.
-        arity: how many words it has, its name among them; negative: at least so many.
-        kind: ``read`` and ``write`` ask the store once, so that many of one kind may be under way. ``change`` asks once more if
-            the value is not as it should be, and ``steps`` as often as it likes, so that it is no part of a transaction.
-            ``talk`` is about the connection, ``control`` about its transaction or who the client is: that is never queued.
-        keys: places of its first and last key (-1: the last word) and the step between two; (0, 0, 0) without keys.
+        name: in lowercase.
+        arity: the number of words, including the name. A negative number is a minimum.
+        keys: the positions of the first and last key (-1: the last word), and the step between keys.
     """
 
     name: str
-    function: Function
+    function: Callable[..., object]
     arity: int
     kind: Kind
-    keys: tuple[int, int, int] = (0, 0, 0)
+    keys: tuple[int, int, int]
 
-    def takes(self, words: int) -> bool:
-        """Return whether so many words can be this command."""
-        return words == self.arity if self.arity > 0 else words >= -self.arity
+    def accepts(self, request: Request) -> bool:
+        """Return True if the request has a valid number of arguments."""
+        return len(request) == self.arity if self.arity > 0 else len(request) >= -self.arity
+
+    def steps(self, context: Context, arguments: Sequence[bytes]) -> Steps[object]:
+        """Run the command, and return its reply."""
+        reply = self.function(context, arguments)
+        return (yield from reply) if type(reply) is GeneratorType else reply
 
 
 COMMANDS: Final[dict[str, Command]] = {}
-"""The table."""
 
 
-def command(
-    name: str, arity: int, kind: Kind, keys: tuple[int, int, int] = (0, 0, 0)
-) -> Callable[[Function], Function]:
-    """Put a function into the table. Arguments: see :class:`Command`."""
+def command(name: str, arity: int, kind: Kind, keys: tuple[int, int, int] = (0, 0, 0)) -> Callable[[F], F]:
+    """Add the decorated function to the table. See :class:`Command` for the arguments."""
 
-    def put(function: Function) -> Function:
+    def register(function: F) -> F:
         COMMANDS[name] = Command(name, function, arity, kind, keys)
         return function
 
-    return put
+    return register
 
 
-def ask(*call: Any) -> Steps:
-    """Have one operation done, and return its result. Raises :class:`KeyspaceError`."""
-    (result,) = yield (call,)
-    if isinstance(result, KeyspaceError):
-        raise result
-    return result
+def syntax_error() -> ErrorReply:
+    """Return the error for unknown or conflicting options."""
+    return ErrorReply("ERR syntax error")
 
 
-def ask_all(*calls: Call) -> Steps:
-    """Have operations done together, and return their results. Raises the first error among them."""
-    results = yield calls
-    for result in results:
-        if isinstance(result, KeyspaceError):
-            raise result
-    return results
-
-
-def syntax_error() -> Refusal:
-    """The error for options that a command does not have, or not together."""
-    return Refusal("ERR syntax error")
+def arity_error(name: str) -> ErrorReply:
+    """Return the error for a wrong number of arguments."""
+    return ErrorReply(f"ERR wrong number of arguments for '{name}' command")

@@ -1,135 +1,159 @@
-"""Redis' transactions: what is queued is done as one operation, so that nobody comes in between."""
+"""``MULTI``, ``EXEC`` and ``WATCH``.
+
+Most transactions become one ``atomic`` operation. If a command has to read before it writes, or fails on the value that it
+finds, that operation changes nothing, and the transaction runs in ``isolation.py`` instead.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Final
 
-from django_keyspace.exceptions import KeyspaceError, NotSupported, error_from_code
-from django_keyspace.node.redis.errors import refusal_of
-from django_keyspace.node.redis.protocol import NO_ROWS, OK, Refusal
-from django_keyspace.node.redis.table import Steps, ask, command
-from django_keyspace.operations import Call, check_call
+from django_keyspace.exceptions import InvalidArgument, KeyspaceError
+from django_keyspace.node.redis.errors import VALUE_ERRORS, error_reply
+from django_keyspace.node.redis.protocol import NULL_ARRAY, OK, ErrorReply, Request
+from django_keyspace.node.redis.scripts import LIBRARY, reply_from_lua
+from django_keyspace.node.redis.table import ALL_KEYS, Command, Context, NeedsIsolation, command
+from django_keyspace.operations import BATCH_OPERATIONS_MAX, Call, Limits
+from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import unchanged
+from django_keyspace.store.scripting import script_call, script_result
 
 if TYPE_CHECKING:
     from django_keyspace.node.redis.session import Session
 
+ISOLATED_TIME_MS: Final = 8_000
+"""Less than the time that a follower waits for the leader."""
+
+Conditions = Sequence[tuple[int, tuple[object, ...]]]
+Queued = tuple[Command, Request]
+
+
+class Transaction:
+    """The commands between ``MULTI`` and ``EXEC``.
+
+    Attributes:
+        has_failed: whether a command was refused, so that ``EXEC`` runs none.
+    """
+
+    def __init__(self) -> None:
+        self.queue: list[Queued] = []
+        self.has_failed = False
+        self._size_bytes = 0
+
+    def add(self, row: Command, request: Request, limits: Limits) -> None:
+        """Queue a command. Raises :class:`ErrorReply`."""
+        if row.kind == "server":
+            raise ErrorReply(f"ERR Command '{row.name}' not allowed inside a transaction")
+        self._size_bytes += sum(map(len, request[1:]))
+        if len(self.queue) >= BATCH_OPERATIONS_MAX or self._size_bytes > 2 * limits.value_bytes_max:
+            raise ErrorReply("ERR the transaction is too large and will be discarded. Split it into smaller ones.")
+        self.queue.append((row, request))
+
 
 @command("multi", 1, "control")
-def multi(session: Session, arguments: Sequence[bytes]) -> Any:
-    if session.queue is not None:
-        raise Refusal("ERR MULTI calls can not be nested")
-    session.queue = []
+def multi(session: Session, arguments: Sequence[bytes]) -> object:
+    if session.transaction is not None:
+        raise ErrorReply("ERR MULTI calls can not be nested")
+    session.transaction = Transaction()
     return OK
 
 
 @command("discard", 1, "control")
-def discard(session: Session, arguments: Sequence[bytes]) -> Any:
-    if session.queue is None:
-        raise Refusal("ERR DISCARD without MULTI")
-    session.end_transaction()
-    session.watched.clear()
+def discard(session: Session, arguments: Sequence[bytes]) -> object:
+    if session.transaction is None:
+        raise ErrorReply("ERR DISCARD without MULTI")
+    session.transaction, session.watched = None, {}
     return OK
 
 
-@command("watch", -2, "control", (1, -1, 1))
-def watch(session: Session, arguments: Sequence[bytes]) -> Any:
-    if session.queue is not None:
-        raise Refusal("ERR WATCH inside MULTI is not allowed")
-    return _watch(session, arguments)
-
-
-def _watch(session: Session, keys: Sequence[bytes]) -> Steps:
-    database = session.database
-    records = yield from ask("get_many", database, tuple(keys))
-    for key, record in zip(keys, records, strict=True):
-        condition = unchanged(key, record)
-        session.watched.setdefault((database, key), condition)
+@command("watch", -2, "control", ALL_KEYS)
+def watch(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
+    if session.transaction is not None:
+        raise ErrorReply("ERR WATCH inside MULTI is not allowed")
+    records = yield "get_many", session.database, tuple(arguments)
+    for key, record in zip(arguments, records, strict=True):
+        session.watched.setdefault((session.database, key), unchanged(key, record))
     return OK
 
 
-@command("unwatch", 1, "talk")
-def unwatch(session: Session, arguments: Sequence[bytes]) -> Any:
+@command("unwatch", 1, "session")
+def unwatch(session: Session, arguments: Sequence[bytes]) -> object:
     session.watched.clear()
     return OK
 
 
 @command("exec", 1, "control")
-def exec_(session: Session, arguments: Sequence[bytes]) -> Any:
-    if session.queue is None:
-        raise Refusal("ERR EXEC without MULTI")
-    queue, is_spoilt = session.queue, session.is_spoilt
+def exec_(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
+    transaction = session.transaction
+    if transaction is None:
+        raise ErrorReply("ERR EXEC without MULTI")
     conditions = tuple((database, condition) for (database, _), condition in session.watched.items())
-    session.end_transaction()
-    session.watched.clear()
-    if is_spoilt:
-        raise Refusal("EXECABORT Transaction discarded because of previous errors.")
-    return _exec(session, queue, conditions)
-
-
-def _exec(session: Session, queue: Sequence[Any], conditions: Sequence[Any]) -> Steps:
-    nesting = 2 if conditions else 1
-    running = [_Running(session, row, arguments, nesting) for row, arguments in queue]
-    calls = tuple(call for one in running for call in one.calls)
-    results: Sequence[Any] = ()
-    if conditions:
-        is_done, found = yield from ask("atomic", conditions, (("batch", calls),))
-        if not is_done:
-            return NO_ROWS
-        results = found[0]
-    elif calls:
-        results = yield from ask("batch", calls)
-    place = 0
-    for one in running:
-        end = place + len(one.calls)
-        one.take(
-            [result if status == "ok" else error_from_code(status, result) for status, result in results[place:end]]
-        )
-        place = end
-    return [one.reply for one in running]
-
-
-class _Running:
-    """One command of a transaction.
-
-    Attributes:
-        calls: the operations that it wants.
-        reply: its reply, or the error.
-    """
-
-    def __init__(self, session: Session, command: Any, arguments: Sequence[bytes], nesting: int) -> None:
-        self.calls: Sequence[Call] = ()
-        self.reply: Any = None
-        self._steps: Steps | None = None
+    session.transaction, session.watched = None, {}
+    if transaction.has_failed:
+        raise ErrorReply("EXECABORT Transaction discarded because of previous errors.")
+    on_data = [(row, request) for row, request in transaction.queue if row.kind != "session"]
+    try:
         try:
-            begun = command.function(session, arguments)
-            if not hasattr(begun, "send"):
-                self.reply = begun
-                return
-            self._steps = begun
-            calls = next(begun)
-            for call in calls:
-                check_call(call, session.limits, nesting=nesting)
-            self.calls = calls
-        except StopIteration as end:
-            self.reply, self._steps = end.value, None
-        except (Refusal, KeyspaceError) as error:
-            self.reply, self._steps = refusal_of(error), None
+            replies = yield from _run_as_one_operation(session, on_data, conditions)
+        except NeedsIsolation:
+            replies = yield from run_isolated(session.database, [request for _, request in on_data], conditions)
+    except InvalidArgument as error:
+        raise ErrorReply(f"EXECABORT Transaction discarded because of: {error}") from error
+    if replies is None:
+        return NULL_ARRAY
+    # The connection's state changes only now, when the transaction is known to have run.
+    for index, (row, request) in enumerate(transaction.queue):
+        if row.kind == "session":
+            replies.insert(index, _finish(row.steps(session, request[1:]), None))
+        elif row.name == "select":
+            _finish(row.steps(session, request[1:]), None)
+    return replies
 
-    def take(self, results: list[Any]) -> None:
-        """Take the results of its operations."""
-        if self._steps is None:
-            return
+
+def _run_as_one_operation(session: Session, queue: list[Queued], conditions: Conditions) -> Steps[list[object] | None]:
+    """Return the replies, or None if a watched key has changed. Raises :class:`NeedsIsolation`."""
+    context = Context(session.database, session.limits, session.now_ms)
+    replies: list[object] = [None] * len(queue)
+    waiting: dict[int, Steps[object]] = {}
+    calls: list[Call] = []
+    for index, (row, request) in enumerate(queue):
+        if row.kind == "multistep":
+            raise NeedsIsolation
+        steps = row.steps(context, request[1:])
         try:
-            self._steps.send(results)
+            calls.append(next(steps))
+            waiting[index] = steps
         except StopIteration as end:
-            self.reply = end.value
-            return
-        except (Refusal, KeyspaceError) as error:
-            self.reply = refusal_of(error)
-            return
-        # It wants to ask once more: too late, the transaction is done.
-        self._steps.close()
-        too_late = NotSupported("This needs a look at the value first, which a transaction does not have.")
-        self.reply = refusal_of(next((result for result in results if isinstance(result, KeyspaceError)), too_late))
+            replies[index] = end.value
+        except ErrorReply as error:
+            replies[index] = error
+    if not calls and not conditions:
+        return replies
+    try:
+        is_done, results = yield "atomic", conditions, tuple(calls)
+    except VALUE_ERRORS:
+        raise NeedsIsolation from None
+    if not is_done:
+        return None
+    for (index, steps), result in zip(waiting.items(), results, strict=True):
+        replies[index] = _finish(steps, result)
+    return replies
+
+
+def _finish(steps: Steps[object], result: object) -> object:
+    """Pass a command the result of its only operation, and return its reply."""
+    try:
+        call = steps.send(result)
+    except StopIteration as end:
+        return end.value
+    except (ErrorReply, KeyspaceError) as error:
+        return error_reply(error)
+    raise RuntimeError(f"A command with a second operation ({call[0]}) must be of the kind 'multistep'.")
+
+
+def run_isolated(database: int, requests: Sequence[Request], conditions: Conditions) -> Steps[list[object] | None]:
+    """Run commands atomically in ``isolation.py``. Returns their replies, or None if a condition does not hold."""
+    answer = yield script_call(database, "exec", (requests, conditions), library=LIBRARY, time_ms=ISOLATED_TIME_MS)
+    replies = script_result(answer, text=False)
+    return None if replies is None else [reply_from_lua(reply) for reply in replies]

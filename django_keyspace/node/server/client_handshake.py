@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from django_keyspace.exceptions import AuthenticationFailed, ProtocolError
-from django_keyspace.node.server.interfaces import Service, too_many
+from django_keyspace.node.server.interfaces import Service, is_full, too_many_connections
 from django_keyspace.protocol.frames import PROTOCOL_VERSION, ClientHello, NodeHello
 from django_keyspace.protocol.shared_secret import (
     NONCE_BYTES,
@@ -20,7 +20,7 @@ from django_keyspace.protocol.shared_secret import (
 )
 
 
-class ClientGreeting:
+class ClientHandshake:
     """The greeting of one connection.
 
     Arguments:
@@ -37,7 +37,7 @@ class ClientGreeting:
         self._expected_proof: Callable[[bytes], bytes] | None = None
         self.hello = ClientHello()
 
-    def take(self, message: Any) -> tuple[tuple[Any, ...] | None, bool]:
+    def receive(self, message: Any) -> tuple[tuple[Any, ...] | None, bool]:
         """Take the client's next message.
 
         Returns:
@@ -60,8 +60,8 @@ class ClientGreeting:
     def _greet(self, message: Any) -> tuple[tuple[Any, ...], bool]:
         service = self._service
         hello = ClientHello.parse(message)
-        if len(service.connections) - len(service.strangers.clients) >= service.connections_max:
-            raise too_many(service)
+        if is_full(service):
+            raise too_many_connections(service)
         if hello.cluster is not None and hello.cluster != service.hello.cluster:
             raise ProtocolError(
                 f"The client looks for cluster {hello.cluster:.80}; node {service.hello.node} is not part of it."

@@ -1,7 +1,6 @@
-"""One client's connection to a node: greeting, pipelined requests, limits.
+"""The connection of a client that speaks the native protocol.
 
-Reads are answered where they arrive; writes go to the log and are answered when it is done with them. Nobody can make
-this object grow: while the client does not take its answers, or has too much under way, no more is read from it.
+Requests carry ids, so replies may be out of order: reads are answered at once, and writes when the log has committed them.
 """
 
 from __future__ import annotations
@@ -14,12 +13,17 @@ from functools import partial
 from time import perf_counter
 from typing import Any, Final, cast
 
-from django_keyspace.exceptions import KeyspaceError, NoConnection, NotLeader, NotSupported, ProtocolError
+from django_keyspace.exceptions import KeyspaceError, NotLeader, NotSupported, ProtocolError
 from django_keyspace.node.cluster.handshake import is_peer_hello
 from django_keyspace.node.commit_log import View
-from django_keyspace.node.config import format_address
-from django_keyspace.node.server.client_handshake import ClientGreeting
-from django_keyspace.node.server.interfaces import SPARE_CONNECTIONS, Service, too_many
+from django_keyspace.node.server.base_connection import (
+    HANDSHAKE_TIMEOUT_S,
+    OUTPUT_BYTES_HIGH,
+    OUTPUT_FLUSH_BYTES,
+    BaseConnection,
+)
+from django_keyspace.node.server.client_handshake import ClientHandshake
+from django_keyspace.node.server.interfaces import Service
 from django_keyspace.node.server.metrics import GETS_PER_TIMED_ONE
 from django_keyspace.operations import CONTROLS, RUNS, WRITES, check_call
 from django_keyspace.operations.fast_check import is_ordinary
@@ -29,6 +33,7 @@ from django_keyspace.protocol.frames import (
     OK,
     REQUEST_ID_MAX,
     Body,
+    ClientHello,
     Decoder,
     Encoder,
     FrameReader,
@@ -41,95 +46,34 @@ _SPECIAL: Final = frozenset({*RUNS, *CONTROLS, "at", "clear", "members"})
 
 logger = logging.getLogger("django_keyspace.node")
 
-WRITES_IN_FLIGHT_MAX: Final = 1_024
-"""Of one connection. Reads are answered at once and are never in flight, unless a cluster's log makes them wait."""
-BYTES_IN_FLIGHT_MAX: Final = 16 * 1024 * 1024
-OUTPUT_BYTES_HIGH: Final = 1024 * 1024
-"""Above this much output that the client has not taken, nothing more is read from it or answered to it."""
-OUTPUT_FLUSH_BYTES: Final = 128 * 1024
-HELLO_TIMEOUT_S: Final = 10.0
-FAREWELL_TIMEOUT_S: Final = 0.3
-"""How long a connection that was told to go may take to go."""
-
-Asked = tuple[int, int, tuple[Any, ...], float]
+PendingRequest = tuple[int, int, tuple[Any, ...], float]
 """A request under way: its id, the bytes of its frame, the operation, and when it came."""
 
 
-class ClientConnection(asyncio.Protocol):
-    """The protocol object of one client.
-
-    Arguments:
-        service: the server that this connection is one of.
-        loop: the event loop.
-
-    Attributes:
-        greeting: what the client has said of itself.
-        opened_s: when it came, by the loop's clock.
-    """
+class ClientConnection(BaseConnection):
+    """Serves one client of the native protocol."""
 
     def __init__(self, service: Service, loop: asyncio.AbstractEventLoop) -> None:
-        self._service = service
-        self._loop = loop
+        super().__init__(service, loop)
         self._limits = service.limits
         self._log = service.log
         self._read = service.store.read
         self._reads = service.log.reads
         self._requests = service.metrics.requests
         self._took, self._took_get = service.metrics.took, service.metrics.took_sampled_get
-        self._transport: asyncio.Transport | None = None
         self._reader = FrameReader(HELLO_BYTES_MAX)
         self._reader.one_by_one = True
         self._decode = Decoder().decode
         self._encode = Encoder(service.hello.frame_bytes_max).encode
         self._backlog: deque[Body] = deque()
-        self._output: list[bytes] = []
-        self._output_bytes = 0
-        self._in_flight = 0
-        self._in_flight_bytes = 0
-        self._greeted = False
-        self.greeting = ClientGreeting(service)
-        self.opened_s = loop.time()
-        self._writing_paused = False
-        self._reading_paused = False
-        self._leaving = False
-        self._client_ended = False
-        self._farewell: tuple[int, str, str] | None = None
-        self._timer: asyncio.TimerHandle | None = None
-
-    # What the event loop calls
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """A client has come."""
-        # Not isinstance: the transports of uvloop have the methods, but not the base class.
-        self._transport = stream = cast("asyncio.Transport", transport)
-        stream.set_write_buffer_limits(high=OUTPUT_BYTES_HIGH)
-        service = self._service
-        service.connections.add(self)
-        service.metrics.connections += 1
-        if service.draining:
-            self.leave(NoConnection(f"Node {service.hello.node} is shutting down."))
-        elif not service.strangers.came(stream, len(service.connections), service.connections_max + SPARE_CONNECTIONS):
-            self.leave(too_many(service))
-        else:
-            self._timer = self._loop.call_later(HELLO_TIMEOUT_S, self._nobody_greeted)
-
-    def connection_lost(self, error: Exception | None) -> None:
-        """The client is gone. Its writes that are under way stay under way."""
-        self._service.strangers.left(self._transport)
-        self._service.outputs.end(self._transport)
-        self._transport = None
-        self._backlog.clear()
-        self._output.clear()
-        self._cancel_timer()
-        self._service.connections.discard(self)
-        self._service.unflushed.discard(self)
+        self._handshake = ClientHandshake(service)
 
     def data_received(self, data: bytes) -> None:
-        """Bytes have come: serve the requests that are complete."""
-        if self._leaving:
+        """Serve the requests that are complete."""
+        if self._input_ended:
             return
         try:
-            while not self._greeted:
+            while not self._is_admitted:
                 if not self._shake_hands(data):
                     return
                 data = b""
@@ -140,7 +84,7 @@ class ClientConnection(asyncio.Protocol):
             return
         may_serve = self._may_serve() if self._in_flight else not self._writing_paused
         if may_serve and len(bodies) == 1 and not self._backlog:
-            # What nearly always comes.
+            # Fast path: a single request bypasses the backlog and the output queue.
             try:
                 frame = self._serve(bodies[0], is_alone=True)
             except KeyspaceError as error:
@@ -156,34 +100,9 @@ class ClientConnection(asyncio.Protocol):
                 self._throttle()
         elif bodies:
             self._backlog.extend(bodies)
-            self._serve_backlog()
-
-    def eof_received(self) -> bool:
-        """The client sends no more; it gets the answers that are under way all the same."""
-        self._client_ended = True
-        if self._in_flight:
-            self._leaving = True
-            return True
-        return False
-
-    def pause_writing(self) -> None:
-        """The client does not take its answers."""
-        self._writing_paused = True
-        self._service.outputs.wait(self._transport)
-        self._throttle()
-
-    def resume_writing(self) -> None:
-        """The client takes its answers again."""
-        self._writing_paused = False
-        self._service.outputs.end(self._transport)
-        if not self._leaving:
-            # Not at once: serving may pause again, within the transport's own call of this method.
-            self._loop.call_soon(self._serve_backlog)
-
-    # Serving
+            self.group_done()
 
     def _serve_backlog(self) -> None:
-        """Serve what has come, as long as this client may have more under way."""
         backlog = self._backlog
         try:
             while backlog and self._may_serve():
@@ -194,27 +113,12 @@ class ClientConnection(asyncio.Protocol):
                         self.flush()
         except KeyspaceError as error:
             self.leave(error)
-            return
-        if self._output:
-            self.flush()
-        self._throttle()
 
-    def _may_serve(self) -> bool:
-        return (
-            not self._writing_paused
-            and self._in_flight < WRITES_IN_FLIGHT_MAX
-            and self._in_flight_bytes < BYTES_IN_FLIGHT_MAX
-            and self._transport is not None
-        )
+    def _has_backlog(self) -> bool:
+        return bool(self._backlog)
 
-    def _throttle(self) -> None:
-        transport = self._transport
-        if transport is None or transport.is_closing():
-            return
-        pause = bool(self._backlog) or not self._may_serve()
-        if pause != self._reading_paused:
-            self._reading_paused = pause
-            (transport.pause_reading if pause else transport.resume_reading)()
+    def _drop_backlog(self) -> None:
+        self._backlog.clear()
 
     def _serve(self, body: Body, *, is_alone: bool = False) -> bytes | None:
         """Serve one frame, which came alone or with others. Returns the frame with the answer, None if that comes later.
@@ -240,59 +144,59 @@ class ClientConnection(asyncio.Protocol):
             if name == "get" and number & _UNTIMED_GETS != 1 and self._reads is None:
                 # Fast path: two looks at the clock would cost some hundredths of a get.
                 return self._answer(request_id, OK, self._read(*call))
-            asked = request_id, len(body), call, perf_counter()
+            pending = request_id, len(body), call, perf_counter()
             if name in _PROPOSED:
                 if is_alone and (done := self._log.write_at_once(call, len(body), id(self))) is not None:
-                    return self._answer_write(asked, done[0])
-                self._log.propose((call,), len(body), partial(self._written, asked))
+                    return self._answer_write(pending, done[0])
+                self._log.propose((call,), len(body), partial(self._written, pending))
                 self._in_flight += 1
-                self._in_flight_bytes += asked[1]
+                self._in_flight_bytes += pending[1]
                 return None
             if name in _SPECIAL:
-                return self._serve_special(asked)
+                return self._serve_special(pending)
             if self._reads is None:
-                return self._answer_read(asked, self._read(*call), self._took if name != "get" else self._took_get)
+                return self._answer_read(pending, self._read(*call), self._took if name != "get" else self._took_get)
             self._in_flight += 1
-            self._reads.read("safe", partial(self._readable, asked))
+            self._reads.read("safe", partial(self._readable, pending))
             return None
         except KeyspaceError as error:
             return self._refuse(request_id, error)
         except Exception:
             return self._answer_fault(request_id, str(call[0]))
 
-    def _answer_read(self, asked: Asked, result: Any, took: Callable[..., None]) -> bytes:
+    def _answer_read(self, pending: PendingRequest, result: Any, took: Callable[..., None]) -> bytes:
         """The answer to a read that did not have to wait."""
-        frame = self._answer(asked[0], OK, result)
-        took(asked[2], perf_counter() - asked[3], self)
+        frame = self._answer(pending[0], OK, result)
+        took(pending[2], perf_counter() - pending[3], self)
         return frame
 
-    def _serve_special(self, asked: Asked) -> bytes | None:
+    def _serve_special(self, pending: PendingRequest) -> bytes | None:
         """Serve what is neither proposed as it is nor a plain read."""
-        service, (request_id, size_bytes, call, _) = self._service, asked
+        service, (request_id, size_bytes, call, _) = self._service, pending
         if call[0] == "members":
             return self._answer(request_id, OK, service.members())
         if call[0] == "at":
             if self._reads is None:
-                return self._answer_read(asked, (*self._read(*call)[:3], service.hello.node), self._took)
+                return self._answer_read(pending, (*self._read(*call)[:3], service.hello.node), self._took)
             view = self._reads.at_once(*call[1:4])
             if view is not None:
-                return self._answer_read(asked, view.answer(call[4]), self._took)
+                return self._answer_read(pending, view.answer(call[4]), self._took)
             self._in_flight += 1
-            self._reads.read(call[1], partial(self._readable, asked), call[2], call[3])
+            self._reads.read(call[1], partial(self._readable, pending), call[2], call[3])
             return None
         if call[0] in CONTROLS:
-            service.control.answer(call, partial(self._ran, asked))
+            service.control.answer(call, partial(self._ran, pending))
         elif service.scripts is None:
-            raise NotSupported("This node runs no scripts. Nothing was changed.")
+            raise NotSupported("This node does not run scripts.")
         else:
-            service.scripts.submit(call, partial(self._ran, asked))
+            service.scripts.submit(call, partial(self._ran, pending))
         self._in_flight += 1
         self._in_flight_bytes += size_bytes
         return None
 
-    def _readable(self, asked: Asked, view: View | KeyspaceError) -> None:
+    def _readable(self, pending: PendingRequest, view: View | KeyspaceError) -> None:
         """A read may be answered now, or not at all."""
-        request_id, _, call, began_s = asked
+        request_id, _, call, began_s = pending
         self._in_flight -= 1
         try:
             if isinstance(view, KeyspaceError):
@@ -309,29 +213,29 @@ class ClientConnection(asyncio.Protocol):
         # Not at once: many reads become ready in one turn of the loop, and this one perhaps while it is being served.
         self._service.unflushed.add(self)
 
-    def _ran(self, asked: Asked, results: list[Any]) -> None:
+    def _ran(self, pending: PendingRequest, results: list[Any]) -> None:
         """A script is done. Nobody else's answer comes with it."""
-        self._written(asked, results)
+        self._written(pending, results)
         self._service.unflushed.discard(self)
         self.group_done()
 
-    def _written(self, asked: Asked, results: list[Any]) -> None:
+    def _written(self, pending: PendingRequest, results: list[Any]) -> None:
         """A write is done. If more of this client's are under way, the server flushes when the whole group is."""
         self._in_flight -= 1
-        self._in_flight_bytes -= asked[1]
-        frame = self._answer_write(asked, results[0])
-        if self._in_flight or self._output or self._backlog or self._reading_paused or self._leaving:
+        self._in_flight_bytes -= pending[1]
+        frame = self._answer_write(pending, results[0])
+        if self._in_flight or self._output or self._backlog or self._reading_paused or self._input_ended:
             self._put(frame)
             self._service.unflushed.add(self)
         elif self._transport is not None:  # no other answer to this client can come with it
             self._transport.write(frame)
 
-    def _answer_write(self, asked: Asked, result: Any) -> bytes:
+    def _answer_write(self, pending: PendingRequest, result: Any) -> bytes:
         """The answer to a write that is done."""
-        request_id, _, call, began_s = asked
+        request_id, _, call, began_s = pending
         self._took(call, perf_counter() - began_s, self)
         if not isinstance(result, Exception):
-            if self._reads is not None and self.greeting.hello.wants_index:
+            if self._reads is not None and self._handshake.hello.wants_index:
                 return self._answer(request_id, OK, result, self._reads.applied_index)
             return self._answer(request_id, OK, result)
         if isinstance(result, KeyspaceError):
@@ -357,38 +261,8 @@ class ClientConnection(asyncio.Protocol):
         return frame
 
     def _answer_fault(self, request_id: int, name: str, error: Exception | None = None) -> bytes:
-        logger.error("Operation %.40s failed in a way that it should not", name, exc_info=error or True)
+        logger.error("Unexpected error in operation %.40s", name, exc_info=error or True)
         return self._answer(request_id, KeyspaceError.code, f"The node failed to do {name:.40}. See its log.")
-
-    def _put(self, frame: bytes) -> None:
-        """Have a frame sent with the next :meth:`flush`."""
-        if self._transport is not None:
-            self._output.append(frame)
-            self._output_bytes += len(frame)
-
-    def group_done(self) -> None:
-        """Requests of this connection that had to wait were answered: send that, and go on."""
-        if self._leaving:
-            self.flush()
-            if not self._in_flight:
-                self.close()
-        elif self._backlog:
-            self._serve_backlog()
-        else:
-            self.flush()
-            if self._reading_paused:
-                self._throttle()
-
-    def flush(self) -> None:
-        """Give the transport everything that is answered."""
-        output = self._output
-        if output:
-            if self._transport is not None and self._output_bytes > OUTPUT_BYTES_HIGH:
-                self._transport.writelines(output)
-            elif self._transport is not None:
-                self._transport.write(output[0] if len(output) == 1 else b"".join(output))
-            output.clear()
-            self._output_bytes = 0
 
     def watch(self, note: Callable[[Any], None] | None) -> None:
         """Have each message noted while an operator looks; None ends that. Costs nothing at other times."""
@@ -402,12 +276,17 @@ class ClientConnection(asyncio.Protocol):
 
         self._decode = decode if note is None else noted
 
-    def peer(self) -> str:
-        """Return where the client is, for operators."""
-        name = self._transport.get_extra_info("peername") if self._transport is not None else None
-        return format_address(name[0], name[1]) if isinstance(name, tuple) else "this host"
+    def client_hello(self) -> ClientHello:
+        """Return the hello that the client sent."""
+        return self._handshake.hello
 
-    # Coming and going
+    # The handshake
+
+    def _opened(self) -> None:
+        self._set_timer(HANDSHAKE_TIMEOUT_S, self._handshake_timed_out)
+
+    def _handshake_timed_out(self) -> None:
+        self.leave(ProtocolError(f"No hello within {HANDSHAKE_TIMEOUT_S:.0f} seconds."))
 
     def _shake_hands(self, data: bytes) -> bool:
         """Take one frame of the handshake. False if there is none yet, or the connection is over."""
@@ -419,80 +298,25 @@ class ClientConnection(asyncio.Protocol):
             if is_peer_hello(message):
                 link, transport = self._service.peer_link(), cast("asyncio.Transport", self._transport)
                 self.connection_lost(None)
-                self._service.strangers.is_node(transport, link)
+                self._service.unauthenticated.add_peer(transport, link)
                 link.take_over(transport, message, self._reader)
                 return False
-            answer, is_welcome = self.greeting.take(message)
-            if is_welcome:
-                self._welcome()
+            answer, is_authenticated = self._handshake.receive(message)
+            if is_authenticated:
+                if not self._admit():
+                    return False
+                self._reader.one_by_one = False
+                self._reader.frame_bytes_max = self._service.hello.frame_bytes_max
             if answer is not None:
-                self._output.append(self._encode(answer))
+                self._put(self._encode(answer))
         except KeyspaceError as error:
             self.leave(error)
             return False
         self.flush()
         return True
 
-    def _welcome(self) -> None:
-        """From now on the client may send requests, and frames of their size."""
-        self._greeted = True
-        self._service.strangers.left(self._transport)
-        self._cancel_timer()
-        self._reader.one_by_one = False
-        self._reader.frame_bytes_max = self._service.hello.frame_bytes_max
-
-    def _nobody_greeted(self) -> None:
-        self._timer = None
-        self.leave(ProtocolError(f"No hello within {HELLO_TIMEOUT_S:.0f} seconds."))
-
-    def leave(self, reason: KeyspaceError) -> None:
-        """Say why, and close. What is under way is answered first; nothing more is served."""
-        if self._leaving or self._transport is None:
-            return
-        self._leaving = True
-        self._service.metrics.refused[reason.code] += 1
-        self._backlog.clear()
-        self._farewell = (CONNECTION_ID, reason.code, str(reason))
-        self._cancel_timer()
-        if self._in_flight:
-            self._timer = self._loop.call_later(HELLO_TIMEOUT_S, self.abort)
-        else:
-            self.close()
-
-    def close(self) -> None:
-        """Say why, and close."""
-        transport = self._transport
-        if transport is None or transport.is_closing():
-            return
-        if self._farewell is not None:
-            self._output.append(self._encode(self._farewell))
-            self._farewell = None
-        self.flush()
-        if self._reading_paused:
-            # What the client still sends is thrown away: closing on unread bytes would reset the connection.
-            self._reading_paused = False
-            transport.resume_reading()
-        if transport.can_write_eof() and not self._client_ended:
-            try:
-                transport.write_eof()
-            except OSError:  # the client has gone already
-                transport.abort()
-                return
-            self._cancel_timer()
-            self._timer = self._loop.call_later(FAREWELL_TIMEOUT_S, self.abort)
-        else:
-            transport.close()
-
-    def abort(self) -> None:
-        """Close without another word."""
-        self._timer = None
-        if self._transport is not None:
-            self._transport.abort()
-
-    def _cancel_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+    def _closing_message(self, reason: KeyspaceError) -> bytes:
+        return self._encode((CONNECTION_ID, reason.code, str(reason)))
 
 
 def connection_factory(service: Service, loop: asyncio.AbstractEventLoop) -> Callable[[], ClientConnection]:

@@ -1,134 +1,133 @@
-"""Operations that clients of Redis and Kyoto Tycoon ask of a node: checked, counted, and done or proposed.
+"""Runs the commands of Redis, Kyoto Tycoon and Tokyo Tyrant clients, which are steps (``operations/steps.py``).
 
-Whatever such clients speak, what they want ends as rows of the table of operations, and goes the way of every other request:
-writes through the log, reads from a state that has all that was acknowledged.
+Their operations take the same path as native requests: writes go through the log, and reads see every acknowledged write.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from time import perf_counter
 from typing import Any
 
-from django_keyspace.exceptions import KeyspaceError, NotLeader, NotSupported, error_from_code
+from django_keyspace.exceptions import KeyspaceError, NotLeader, NotSupported
 from django_keyspace.node.commit_log import View
 from django_keyspace.node.server.interfaces import Client, Service
-from django_keyspace.operations import CONTROLS, RUNS, WRITES, Call, check_call
+from django_keyspace.operations import RUNS, WRITES, Call, check_call
 from django_keyspace.operations.fast_check import is_ordinary
+from django_keyspace.operations.steps import Steps
 
 logger = logging.getLogger("django_keyspace.node")
 
-Take = Callable[[list[Any]], None]
-"""Takes the result of each operation, or its :class:`KeyspaceError`."""
+
+@dataclass(slots=True)
+class _Job:
+    """A running command and its current operation."""
+
+    steps: Steps[object]
+    size_bytes: int
+    done: Callable[[object], None]
+    call: Call = ()
+    began_s: float = 0.0
+    is_forwarded: bool = False
 
 
-class Caller:
-    """Does operations for one client.
-
-    Arguments:
-        service: the server.
-        client: whom the operations are for.
+class StepRunner:
+    """Runs the commands of one client.
 
     Attributes:
-        note: called with each request while an operator watches.
+        note: called with each operation while an operator watches the node.
     """
 
-    def __init__(self, service: Service, client: Client) -> None:
+    def __init__(self, service: Service, client: Client, loop: asyncio.AbstractEventLoop) -> None:
         self._service = service
         self._client = client
+        self._loop = loop
         self.note: Callable[[Any], None] | None = None
 
-    def do(self, calls: Sequence[Call], size_bytes: int, take: Take) -> list[Any] | None:
-        """Do operations, several of them together: nobody comes in between.
+    def run(self, steps: Steps[object], size_bytes: int, done: Callable[[object], None]) -> None:
+        """Start a command. Its first operation is submitted before this method returns.
 
         Arguments:
-            calls: the operations.
-            size_bytes: about how much memory they take.
-            take: takes the results if they come later.
-        Returns:
-            The results, one for each operation, if they are there at once; otherwise None.
+            size_bytes: the size of the request.
+            done: receives the command's result or exception. If that happens later, the client's ``group_done`` follows.
         """
-        if len(calls) == 1:
-            return self._do(calls[0], size_bytes, take)
-        found = self._do(("batch", calls), size_bytes, lambda results: take(_apart(results[0], len(calls))))
-        return None if found is None else _apart(found[0], len(calls))
+        job = _Job(steps, size_bytes, done)
+        if self._advance(job, None):
+            self._submit(job)
 
-    def _do(self, call: Call, size_bytes: int, take: Take) -> list[Any] | None:
-        service, name = self._service, call[0]
+    def _advance(self, job: _Job, result: object) -> bool:
+        """Pass a result to the command. Returns True if it has another operation."""
+        try:
+            job.call = job.steps.throw(result) if isinstance(result, KeyspaceError) else job.steps.send(result)
+        except StopIteration as end:
+            job.done(end.value)
+        except Exception as error:
+            job.done(error)
+        else:
+            return True
+        return False
+
+    def _submit(self, job: _Job) -> None:
+        service, call, name = self._service, job.call, job.call[0]
+        job.began_s, job.is_forwarded = perf_counter(), False
         try:
             if not is_ordinary(call, service.limits):
                 check_call(call, service.limits)
-            if name in CONTROLS:
-                raise NotSupported(f"The operation {name} is not for these clients. Nothing was changed.")
             service.metrics.requests[name] += 1
             if self.note is not None:
                 self.note((0, *call))
-            began_s = perf_counter()
-            if name in WRITES and name != "clear":
-                service.log.propose((call,), size_bytes, partial(self._written, call, began_s, take))
-                return None
-            if name in RUNS or name == "clear":
+            if name in WRITES:
+                service.log.propose((call,), job.size_bytes, partial(self._finish_in_group, job))
+                return
+            if name in RUNS:
                 if service.scripts is None:
-                    raise NotSupported("This node runs no scripts. Nothing was changed.")
-                service.scripts.submit(call, partial(self._ran, call, began_s, take))
-                return None
-            if service.log.reads is None:
-                result = service.store.read(*call)
-                service.metrics.took(call, perf_counter() - began_s, self._client)
-                return [result]
-            service.log.reads.read("safe", partial(self._readable, call, began_s, take))
-            return None
+                    raise NotSupported("This node does not run scripts.")
+                service.scripts.submit(call, partial(self._finish_alone, job))
+                return
+            if service.log.reads is not None:
+                service.log.reads.read("safe", partial(self._read, job))
+                return
+            result = service.store.read(*call)
         except Exception as error:
-            if self._forwards(call, perf_counter(), take, error):
-                return None
-            return [self._failed(call, error)]
+            result = error
+        self._finish(job, result)
 
-    def _forwards(self, call: Call, began_s: float, take: Take, error: object) -> bool:
-        """Have the leader do what this node refused since it does not lead. False if that was not why, or nobody leads."""
-        forwarder = self._service.forwarder
-        if not isinstance(error, NotLeader) or forwarder is None or not error.address:
-            return False
-        forwarder.forward(error.address, call, partial(self._ran, call, began_s, take, is_last=True))
-        return True
+    def _read(self, job: _Job, view: View | KeyspaceError) -> None:
+        try:
+            result = view if isinstance(view, KeyspaceError) else view.read(*job.call)
+        except Exception as error:
+            result = error
+        self._finish_in_group(job, [result])
 
-    def _written(self, call: Call, began_s: float, take: Take, results: list[Any], *, is_last: bool = False) -> None:
-        if not is_last and self._forwards(call, began_s, take, results[0]):
-            return
-        self._service.metrics.took(call, perf_counter() - began_s, self._client)
-        take([self._failed(call, results[0]) if isinstance(results[0], Exception) else results[0]])
+    def _finish_in_group(self, job: _Job, results: list[object]) -> None:
+        self._finish(job, results[0])
+        self._service.unflushed.add(self._client)
 
-    def _ran(self, call: Call, began_s: float, take: Take, results: list[Any], *, is_last: bool = False) -> None:
-        """A script is done. Nobody else's answer comes with it."""
-        self._written(call, began_s, take, results, is_last=is_last)
-        self._service.unflushed.discard(self._client)
+    def _finish_alone(self, job: _Job, results: list[object]) -> None:
+        self._finish(job, results[0])
         self._client.group_done()
 
-    def _readable(self, call: Call, began_s: float, take: Take, view: View | KeyspaceError) -> None:
-        """A read may be answered now, or not at all."""
-        if self._forwards(call, began_s, take, view):
-            return
-        try:
-            if isinstance(view, KeyspaceError):
-                raise view
-            result = view.read(*call)
-        except Exception as error:
-            result = self._failed(call, error)
-        self._service.metrics.took(call, perf_counter() - began_s, self._client)
-        take([result])
+    def _finish(self, job: _Job, result: object) -> None:
+        """Handle the result of an operation, or forward the operation if another node is the leader."""
+        service = self._service
+        if isinstance(result, Exception):
+            if isinstance(result, NotLeader) and result.address and service.forwarder and not job.is_forwarded:
+                job.is_forwarded = True
+                service.forwarder.forward(result.address, job.call, partial(self._finish_alone, job))
+                return
+            if not isinstance(result, KeyspaceError):
+                logger.error("Unexpected error in operation %.40s", job.call[0], exc_info=result)
+                result = KeyspaceError(f"The node failed to do {job.call[0]:.40}. See its log.")
+            service.metrics.errors[result.code] += 1
+        service.metrics.took(job.call, perf_counter() - job.began_s, self._client)
+        if self._advance(job, result):
+            # Deferred, so that a command with many operations does not block other clients.
+            self._loop.call_soon(self._continue, job)
 
-    def _failed(self, call: Call, error: Exception) -> KeyspaceError:
-        """The error that a client gets."""
-        if not isinstance(error, KeyspaceError):
-            logger.error("Operation %.40s failed in a way that it should not", call[0], exc_info=error)
-            error = KeyspaceError(f"The node failed to do {call[0]:.40}. See its log.")
-        self._service.metrics.errors[error.code] += 1
-        return error
-
-
-def _apart(result: Any, number: int) -> list[Any]:
-    """The results of a batch, one for each operation."""
-    if isinstance(result, KeyspaceError):
-        return [result] * number
-    return [found if status == "ok" else error_from_code(status, found) for status, found in result]
+    def _continue(self, job: _Job) -> None:
+        self._submit(job)
+        self._client.group_done()

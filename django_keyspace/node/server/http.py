@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.node.config import NodeConfig, format_address
+from django_keyspace.node.server.http_head import HEAD_END, format_head, parse_head
 from django_keyspace.node.server.metrics import CONTENT_TYPE
 from django_keyspace.protocol.security import is_loopback
 
@@ -92,7 +93,7 @@ class HttpServer:
                 if self._open > CONNECTIONS_MAX:
                     answer = _answer(HTTPStatus.SERVICE_UNAVAILABLE, _TEXT, "Too many connections.\n")
                 else:
-                    answer = self._answer_to(await reader.readuntil(b"\r\n\r\n"))
+                    answer = self._answer_to(await reader.readuntil(HEAD_END))
                 writer.write(answer)
                 await writer.drain()
         except asyncio.LimitOverrunError:
@@ -112,14 +113,10 @@ class HttpServer:
 
     def _answer_to(self, request: bytes) -> bytes:
         """The whole answer to a request's head."""
-        lines = request.decode("latin-1").split("\r\n")
-        words = lines[0].split(" ")
-        if len(words) != 3 or not words[2].startswith("HTTP/"):
+        head = parse_head(request)
+        if head is None:
             return _answer(HTTPStatus.BAD_REQUEST, _TEXT, "This is not HTTP.\n")
-        method, path = words[0], words[1].partition("?")[0]
-        headers = {
-            name.strip().lower(): value.strip() for name, _, value in (line.partition(":") for line in lines[1:])
-        }
+        method, path, headers = head.method, head.path, head.headers
         if method not in ("GET", "HEAD"):
             return _answer(HTTPStatus.METHOD_NOT_ALLOWED, _TEXT, "These pages are only read: use GET.\n")
         if path in ("/metrics", "/status") and not self._may_see_figures(headers.get("authorization", "")):
@@ -180,10 +177,13 @@ def http_socket(config: NodeConfig) -> socket.socket:
 
 def _answer(status: HTTPStatus, content_type: str, body: str, *, with_body: bool = True) -> bytes:
     data = body.encode()
-    head = (
-        f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: {content_type}\r\nContent-Length: {len(data)}\r\n"
-        "Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\nConnection: close\r\n"
-    )
+    headers = {
+        "Content-Type": content_type,
+        "Content-Length": len(data),
+        "Cache-Control": "no-store",
+        "X-Content-Type-Options": "nosniff",
+        "Connection": "close",
+    }
     if status is HTTPStatus.UNAUTHORIZED:
-        head += "WWW-Authenticate: Bearer\r\n"
-    return f"{head}\r\n".encode() + (data if with_body else b"")
+        headers["WWW-Authenticate"] = "Bearer"
+    return format_head(status.value, status.phrase, headers) + (data if with_body else b"")

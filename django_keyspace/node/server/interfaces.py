@@ -10,12 +10,12 @@ from django_keyspace.node.cluster.link import PeerLink
 from django_keyspace.node.commit_log import ReplicatedLog
 from django_keyspace.node.server.leader_forwarding import Forwarder
 from django_keyspace.node.server.metrics import Metrics
-from django_keyspace.node.server.output_memory import Outputs
+from django_keyspace.node.server.output_memory import OutputBudget
 from django_keyspace.node.server.scripts import ScriptService
-from django_keyspace.node.server.unauthenticated import Strangers
+from django_keyspace.node.server.unauthenticated import UnauthenticatedConnections
 from django_keyspace.node.write_queue import Done
 from django_keyspace.operations import Call, Limits
-from django_keyspace.protocol.frames import NodeHello
+from django_keyspace.protocol.frames import ClientHello, NodeHello
 
 SPARE_CONNECTIONS: Final = 64
 """Beyond the clients' limit, for those that have not said yet whether they are clients or nodes."""
@@ -30,6 +30,11 @@ class Operators(Protocol):
 
 class Client(Protocol):
     """One client's connection, whichever protocol it speaks."""
+
+    opened_s: float
+
+    def client_hello(self) -> ClientHello:
+        """Return the client's description of itself."""
 
     def group_done(self) -> None:
         """Requests that had to wait were answered: send that, and go on."""
@@ -74,8 +79,8 @@ class Service(Protocol):
     connections_max: int
     draining: bool
     unflushed: set[Client]
-    strangers: Strangers
-    outputs: Outputs
+    unauthenticated: UnauthenticatedConnections
+    outputs: OutputBudget
     forwarder: Forwarder | None
 
     @property
@@ -89,6 +94,13 @@ class Service(Protocol):
         """What takes over a connection on which a node has greeted. Raises :class:`ProtocolError` if this one runs alone."""
 
 
-def too_many(service: Service) -> Overloaded:
-    """Return what is said to clients beyond the limit."""
-    return Overloaded(f"Node {service.hello.node} has {service.connections_max:,} connections already.")
+def is_full(service: Service) -> bool:
+    """Return True if the server cannot admit another client."""
+    return len(service.connections) - len(service.unauthenticated.clients) >= service.connections_max
+
+
+def too_many_connections(service: Service) -> Overloaded:
+    """Return the error for a client above the connection limit."""
+    return Overloaded(
+        f"Node {service.hello.node} has {service.connections_max:,} connections already. Close some, or raise --connections-max."
+    )

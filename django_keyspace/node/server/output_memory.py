@@ -12,11 +12,11 @@ from django_keyspace.protocol.frames import HEADER_BYTES
 from django_keyspace.protocol.large_frames import packed_parts
 
 BYTES_MAX: Final = 256 * 1024 * 1024
-PATIENCE_S: Final = 5.0
+STALLED_S: Final = 5.0
 """When there is no room, a client that has taken nothing for so long is disconnected."""
 
 
-class Outputs:
+class OutputBudget:
     """What waits to be taken, over all connections of a server.
 
     Arguments:
@@ -46,7 +46,7 @@ class Outputs:
             held_bytes = transport.get_write_buffer_size()
             if held_bytes < before_bytes:
                 self._waiting[transport] = now_s, held_bytes
-            elif now_s - since_s >= PATIENCE_S:
+            elif now_s - since_s >= STALLED_S:
                 del self._waiting[transport]
                 transport.abort()
         held_bytes = self._held_bytes()

@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from time import sleep
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, Overloaded, StorageError
-from django_keyspace.node.server.metrics import Metrics
+from django_keyspace.node.server.interfaces import Client, Service
 from django_keyspace.operations import Call
-from django_keyspace.protocol.frames import ClientHello
 from django_keyspace.store import Store, fill_history
 from django_keyspace.store.call_counts import Counts, count_call, report
 from django_keyspace.store.size_by_prefix import survey
@@ -26,45 +25,16 @@ _PAUSE_S: Final = 0.001
 Answer = Callable[[Any], None]
 
 
-class Greeting(Protocol):
-    """What a client has said of itself."""
-
-    hello: ClientHello
-
-
-class Watched(Protocol):
-    """What is asked of a client's connection."""
-
-    greeting: Greeting
-    opened_s: float
-
-    def peer(self) -> str:
-        """Its address."""
-
-    def watch(self, note: Callable[[Any], None] | None) -> None:
-        """Have its messages noted; None ends that."""
-
-
-class Served(Protocol):
-    """What is asked of the server."""
-
-    metrics: Metrics
-
-    @property
-    def connections(self) -> Iterable[Any]:
-        """Its clients' connections."""
-
-
 class Reports:
     """Answers ``node_report``.
 
     Arguments:
-        served: the node's server.
+        service: the node's server.
         current: gives the store that counts now.
     """
 
-    def __init__(self, served: Served, current: Callable[[], Store]) -> None:
-        self._served = served
+    def __init__(self, service: Service, current: Callable[[], Store]) -> None:
+        self._service = service
         self._current = current
         self._is_watching = False
 
@@ -72,7 +42,7 @@ class Reports:
         """Answer a request."""
         _, subject, window_ms = call
         if subject == "slow_calls":
-            take(self._served.metrics.slow_calls.report())
+            take(self._service.metrics.slow_calls.report())
             return
         if subject == "history":
             take(fill_history.read(self._current().path))
@@ -100,9 +70,9 @@ class Reports:
     def _watch_clients(self, seconds: float, take: Answer) -> None:
         counts: Counter[Any] = Counter()
         now_s = asyncio.get_running_loop().time()
-        clients: list[Watched] = list(self._served.connections)
+        clients: list[Client] = list(self._service.connections)
 
-        def count(connection: Watched, message: Any) -> None:
+        def count(connection: Client, message: Any) -> None:
             counts[connection] += 1
 
         def done() -> None:
@@ -126,12 +96,12 @@ class Reports:
             work.add_done_callback(finish)
 
         note = partial(count_keys, counts)
-        self._watch(seconds, dict.fromkeys(self._served.connections, note), done)
+        self._watch(seconds, dict.fromkeys(self._service.connections, note), done)
 
 
-def describe_client(client: Watched, now_s: float, calls_per_s: float | None) -> dict[str, Any]:
+def describe_client(client: Client, now_s: float, calls_per_s: float | None) -> dict[str, Any]:
     """A client as plain data."""
-    hello = client.greeting.hello
+    hello = client.client_hello()
     return {
         "address": client.peer(),
         "process": hello.process,

@@ -16,6 +16,8 @@ from typing import Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoConnection, NoSpace
 from django_keyspace.node.commit_log import ReplicatedLog, View
+from django_keyspace.node.redis.isolation import RedisDatabase
+from django_keyspace.node.redis.scripts import LIBRARY
 from django_keyspace.node.script_barrier import Hold
 from django_keyspace.node.write_queue import Done
 from django_keyspace.operations import Call
@@ -62,8 +64,11 @@ class ScriptService:
         self._store = store
         self._current = current or (lambda: store)
         self._sources = sources
-        self._runner = ScriptRunner(store, _LogOrderer(log, loop), sources)
+        self._runner = self._runner_for(store)
         self._under_way: dict[tuple[bytes, int], list[Done]] = {}  # who waits for each script that has a sequence
+
+    def _runner_for(self, store: Store) -> ScriptRunner:
+        return ScriptRunner(store, _LogOrderer(self._log, self._loop), self._sources, hosts={LIBRARY: RedisDatabase})
 
     def submit(self, call: Call, done: Done) -> None:
         """Run a script, or clear a database. What comes again while it runs is not run twice.
@@ -118,10 +123,7 @@ class ScriptService:
         try:
             store = self._current()
             if store is not self._store:
-                self._store, self._runner = (
-                    store,
-                    ScriptRunner(store, _LogOrderer(self._log, self._loop), self._sources),
-                )
+                self._runner, self._store = self._runner_for(store), store
             if (call[5] if call[0] == "once" else call)[0] == "clear":
                 return self._clear(call)
             return self._runner.run(call)

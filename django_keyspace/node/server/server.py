@@ -25,10 +25,10 @@ from django_keyspace.node.server.connection import connection_factory
 from django_keyspace.node.server.interfaces import Client, ReadStore
 from django_keyspace.node.server.leader_forwarding import Forwarder
 from django_keyspace.node.server.metrics import Metrics
-from django_keyspace.node.server.output_memory import Outputs
+from django_keyspace.node.server.output_memory import OutputBudget
 from django_keyspace.node.server.scripts import ScriptService
-from django_keyspace.node.server.tls_door import TlsDoor
-from django_keyspace.node.server.unauthenticated import Strangers
+from django_keyspace.node.server.tls_door import TlsListener
+from django_keyspace.node.server.unauthenticated import UnauthenticatedConnections
 from django_keyspace.node.tls import ServerTls
 from django_keyspace.operations import Limits
 from django_keyspace.protocol.frames import PROTOCOL_VERSION, NodeHello, frame_bytes_max_for
@@ -92,7 +92,7 @@ class Server:
         )
         self.connections: set[Client] = set()
         self.connections_max = config.connections_max
-        self.strangers, self.outputs = Strangers(), Outputs(monotonic)
+        self.unauthenticated, self.outputs = UnauthenticatedConnections(), OutputBudget(monotonic)
         self.forwarder: Forwarder | None = None
         """Brings operations to the leader for clients that cannot go there; None for a node that runs alone."""
         self.draining = False
@@ -100,7 +100,7 @@ class Server:
         self.unflushed: set[Client] = set()
         """Connections with answers to writes of the group that is being answered."""
         self.control = Control(self)
-        self._listeners: list[asyncio.AbstractServer | TlsDoor] = []
+        self._listeners: list[asyncio.AbstractServer | TlsListener] = []
         self._socket_path: str | None = None
         log.on_commit(self._group_done)
 
@@ -145,10 +145,10 @@ class Server:
         return len(self.connections)
 
     async def _serve(self, listening: socket.socket, factory: Callable[[], asyncio.BaseProtocol]) -> str:
-        server: asyncio.AbstractServer | TlsDoor
+        server: asyncio.AbstractServer | TlsListener
         if self.tls is not None:
             listening.listen(BACKLOG)
-            server = TlsDoor(self, listening, self.tls.context, factory)
+            server = TlsListener(self, listening, self.tls.context, factory)
         else:
             server = await asyncio.get_running_loop().create_server(factory, sock=listening, backlog=BACKLOG)
         self._listeners.append(server)

@@ -1,4 +1,4 @@
-"""Shakes hands with those who connect to a TLS listener, and counts them as strangers meanwhile.
+"""Shakes hands with those who connect to a TLS listener, and counts them as unauthenticated meanwhile.
 
 The servers of event loops tell nobody of a connection before its TLS handshake is over. Whoever stopped in the middle of one
 would hold a file of the node that no limit knows of.
@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from django_keyspace.node.server.interfaces import SPARE_CONNECTIONS
-from django_keyspace.node.server.unauthenticated import Strangers
+from django_keyspace.node.server.unauthenticated import UnauthenticatedConnections
 from django_keyspace.rate_limited_log import RateLimitedLog
 
 logger = logging.getLogger("django_keyspace.node")
@@ -28,7 +28,7 @@ class Listening(Protocol):
     """What a door needs of the server."""
 
     connections_max: int
-    strangers: Strangers
+    unauthenticated: UnauthenticatedConnections
 
     @property
     def known_connections(self) -> int:
@@ -47,7 +47,7 @@ class _Handshake:
             self.connection.shutdown(socket.SHUT_RDWR)
 
 
-class TlsDoor:
+class TlsListener:
     """Accepts connections on a socket until it is closed.
 
     Arguments:
@@ -98,7 +98,7 @@ class TlsDoor:
         server, connection = self._server, handshake.connection
         most = server.connections_max + SPARE_CONNECTIONS
         try:
-            if server.strangers.begins_handshake(handshake, server.known_connections, most):
+            if server.unauthenticated.add_handshake(handshake, server.known_connections, most):
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 await asyncio.get_running_loop().connect_accepted_socket(
                     self._factory, connection, ssl=self._context, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
@@ -109,4 +109,4 @@ class TlsDoor:
             logger.debug("A TLS handshake failed: %s", error)
             connection.close()
         finally:
-            server.strangers.ends_handshake(handshake)
+            server.unauthenticated.discard_handshake(handshake)

@@ -8,14 +8,14 @@ from typing import Any, Protocol
 from django_keyspace.node.cluster.link import PeerLink
 
 
-class Stranger(Protocol):
+class Abortable(Protocol):
     """A connection of which nobody knows whose it is: a transport, or a TLS handshake."""
 
     def abort(self) -> None:
         """End it at once."""
 
 
-class Strangers:
+class UnauthenticatedConnections:
     """The connections of a server on which no client has said hello, or shown the secret, and no node has been taken.
 
     They begin with the TLS handshake, if there is one.
@@ -29,18 +29,18 @@ class Strangers:
     def __init__(self) -> None:
         self.clients: dict[asyncio.Transport, None] = {}
         self._links: dict[asyncio.Transport, PeerLink] = {}
-        self._handshakes: dict[Stranger, None] = {}
+        self._handshakes: dict[Abortable, None] = {}
 
-    def begins_handshake(self, handshake: Stranger, connections: int, connections_max: int) -> bool:
-        """A connection begins its TLS handshake. See :meth:`came`; it is none of the server's ``connections`` yet."""
+    def add_handshake(self, handshake: Abortable, connections: int, connections_max: int) -> bool:
+        """A connection begins its TLS handshake. See :meth:`add`; it is none of the server's ``connections`` yet."""
         self._handshakes[handshake] = None
         return self._make_room(handshake, connections, connections_max)
 
-    def ends_handshake(self, handshake: Stranger) -> None:
+    def discard_handshake(self, handshake: Abortable) -> None:
         """It has succeeded, or failed."""
         self._handshakes.pop(handshake, None)
 
-    def came(self, transport: asyncio.Transport, connections: int, connections_max: int) -> bool:
+    def add(self, transport: asyncio.Transport, connections: int, connections_max: int) -> bool:
         """A connection was accepted.
 
         Arguments:
@@ -53,7 +53,7 @@ class Strangers:
         self.clients[transport] = None
         return self._make_room(transport, connections, connections_max)
 
-    def _make_room(self, newest: Stranger, connections: int, connections_max: int) -> bool:
+    def _make_room(self, newest: Abortable, connections: int, connections_max: int) -> bool:
         connections += len(self._handshakes)
         if connections + len(self._links) <= connections_max:
             return True
@@ -61,7 +61,7 @@ class Strangers:
         if connections + len(self._links) <= connections_max:
             return True
         kinds: tuple[dict[Any, Any], ...] = (self._links, self._handshakes, self.clients)
-        oldest: Stranger = next(one for kind in kinds for one in kind)
+        oldest: Abortable = next(one for kind in kinds for one in kind)
         for kind in kinds:
             kind.pop(oldest, None)
         if oldest is newest:
@@ -69,11 +69,11 @@ class Strangers:
         oldest.abort()
         return True
 
-    def is_node(self, transport: asyncio.Transport, link: PeerLink) -> None:
+    def add_peer(self, transport: asyncio.Transport, link: PeerLink) -> None:
         """A connection says that it is a node's; its link knows when that is shown."""
         self._links[transport] = link
 
-    def left(self, transport: asyncio.Transport | None) -> None:
+    def discard(self, transport: asyncio.Transport | None) -> None:
         """A client has shown who it is, or is gone."""
         if transport is not None:
             self.clients.pop(transport, None)

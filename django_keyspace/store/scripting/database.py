@@ -12,7 +12,14 @@ import math
 from collections.abc import Callable
 from typing import Any, ClassVar, Final
 
-from django_keyspace.exceptions import InvalidArgument, InvalidKey, KeyspaceError, MissingKey, ScriptLimit
+from django_keyspace.exceptions import (
+    InvalidArgument,
+    InvalidKey,
+    KeyspaceError,
+    MissingKey,
+    ScriptLimit,
+    ScriptTimeout,
+)
 from django_keyspace.operations import (
     AFTER,
     BATCH_OPERATIONS_MAX,
@@ -25,6 +32,8 @@ from django_keyspace.operations import (
     Value,
     check_call,
 )
+from django_keyspace.operations.searches import count_keys
+from django_keyspace.operations.steps import Steppable
 from django_keyspace.store.apply import apply
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.queries import READS
@@ -44,7 +53,7 @@ _BYTES, _TEXT, _INTEGER, _FLOAT, _BOOLEAN = (
 _NATIVE: Final[dict[int, Callable[[bytes], Any]]] = {_INTEGER: int, _FLOAT: float, _BOOLEAN: b"1".__eq__}
 
 
-class ScriptDatabase:
+class ScriptDatabase(Steppable):
     """One script's database.
 
     Arguments:
@@ -59,9 +68,12 @@ class ScriptDatabase:
     Attributes:
         calls: what the script has written, as operations in their order.
         methods: those that Lua may call, by name.
+        builtins: names of the methods that a caller may run in place of a Lua function.
+        check_interrupt: raises if the script has to stop. Long-running methods call it.
     """
 
     methods: ClassVar[dict[str, Callable[..., Any]]] = {}
+    builtins: ClassVar[frozenset[str]] = frozenset()
 
     def __init__(
         self, txn: Any, environment: Environment, now_ms: int, number: int, prefix: bytes, tag: int, flags: int
@@ -76,6 +88,7 @@ class ScriptDatabase:
         self._tag = tag
         self._flags = flags
         self._questions = 0
+        self.check_interrupt: Callable[[], None] = lambda: None
 
     def answer(self, question: bytes) -> bytes:
         """The answer to a question of Lua: a value, or ``E`` and why not.
@@ -88,19 +101,16 @@ class ScriptDatabase:
             raise ScriptLimit(f"The script called db more than {QUESTIONS_MAX:,} times. Nothing was changed.")
         try:
             name, *arguments = decode(question)
-            answer = encode(self.methods[name.decode()](self, *arguments))
-        except ScriptLimit:
+            method = self.methods.get(name.decode())
+            if method is None:
+                raise InvalidArgument("this library is only available on a node")
+            return encode(method(self, *arguments))
+        except (ScriptLimit, ScriptTimeout):
             raise
         except KeyspaceError as error:
             return b"E" + str(error).encode(errors="replace")
         except TypeError:
             return b"E" + b"wrong arguments for db:" + bytes(name)
-        if len(self.calls) > BATCH_OPERATIONS_MAX or self._context.written_bytes > WRITTEN_BYTES_MAX:
-            raise ScriptLimit(
-                f"The script writes more than {BATCH_OPERATIONS_MAX:,} times or {WRITTEN_BYTES_MAX:,} bytes. Nothing was "
-                "changed. Do less at a time."
-            )
-        return answer
 
     def conditions(self) -> list[tuple[int, Condition]]:
         """That everything which the script has read is still the same."""
@@ -162,6 +172,10 @@ class ScriptDatabase:
             payload = inflate(payload, self._environment.limits.value_bytes_max)
         return _NATIVE[tag](payload) if tag in _NATIVE else payload
 
+    def _execute(self, call: Call) -> Any:
+        self.check_interrupt()
+        return self._read(call[0], *call[2:])
+
     def _read(self, name: str, *arguments: Any) -> Any:
         check_call((name, self._number, *arguments), self._environment.limits)
         return READS[name](self._view, self._environment, self._now_ms, self._number, *arguments)
@@ -180,8 +194,13 @@ class ScriptDatabase:
             result = apply(context, call)
         finally:
             self._view.is_watching = True
-        if context.changed:
+        if context.changed or is_blind:
             self.calls.append(call)
+        if len(self.calls) > BATCH_OPERATIONS_MAX or self._context.written_bytes > WRITTEN_BYTES_MAX:
+            raise ScriptLimit(
+                f"The script writes more than {BATCH_OPERATIONS_MAX:,} times or {WRITTEN_BYTES_MAX:,} bytes. Nothing was "
+                "changed. Do less at a time."
+            )
         return result
 
     # ------------------------------------------------------------------------------------------- the methods
@@ -307,12 +326,7 @@ class ScriptDatabase:
 
     def count(self, prefix: Any = None) -> int:
         """Return how many keys there are, or how many with a prefix."""
-        full, number = self._prefixed(prefix), 0
-        start: bytes | None = b""
-        while start is not None:
-            more, start = self._read("count", full, start, AFTER if start else False, True, 0)
-            number += more
-        return number
+        return self._run(count_keys(self._number, self._prefixed(prefix)))
 
     def page(self, prefix: Any, start: Any, skip: Any, forward: Any, rows: Any, with_values: Any) -> dict[str, Any]:
         """One page of a listing: its rows, and whether there are more. For the methods that list, in Lua."""
@@ -336,7 +350,7 @@ class ScriptDatabase:
 
 def methods_of(kind: type) -> dict[str, Callable[..., Any]]:
     """The methods of a class that Lua may call: all public ones, except those that are for the host."""
-    own = {"answer", "conditions", "methods", "log_lines"}
+    own = {"answer", "conditions", "methods", "builtins", "log_lines"}
     return {name: method for name, method in vars(kind).items() if not name.startswith("_") and name not in own}
 
 

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import copy
 import logging
-import math
 import os
 from typing import Any, Final
 
 from django_keyspace import __version__
 from django_keyspace.exceptions import InvalidArgument
-from django_keyspace.operations import AFTER, MODELS_BASE, PAGE_ROWS_MAX, Expire, Value
+from django_keyspace.operations import AFTER, MODELS_BASE, Expire, Value
+from django_keyspace.operations.searches import match_regex, match_similar
+from django_keyspace.store.kyoto.expiry import NEVER_S
 from django_keyspace.store.plain_values import is_integer, plain_bytes, text_tag_of
 from django_keyspace.store.record import Tag, deadline_of
 from django_keyspace.store.scripting import texts
@@ -23,8 +24,6 @@ from django_keyspace.store.scripting.view import Condition
 
 logger = logging.getLogger("django_keyspace.scripts")
 
-NEVER_S: Final = 2**40 - 1
-"""When a record expires that never does, in Kyoto Tycoon's answers."""
 MOMENT_S: Final = 10**9
 """A time from now on this is a moment: scripts hand the moment that they have read to the next write."""
 LINES_MAX: Final = 100
@@ -59,9 +58,8 @@ class OriginalsDatabase(ScriptDatabase):
     def conditions(self) -> list[tuple[int, Condition]]:
         """That everything which the script has read, in any database, is still the same."""
         found = super().conditions()
-        for number, other in self._others.items():
-            if number != self._number:
-                found += ScriptDatabase.conditions(other)
+        for other in self._others.values():
+            found += ScriptDatabase.conditions(other)
         return found
 
     # ------------------------------------------------------------------------------------------- the server
@@ -75,14 +73,21 @@ class OriginalsDatabase(ScriptDatabase):
 
     def within(self, number: Any, name: bytes, *arguments: Any) -> Any:
         """The answer to a question about another database."""
-        if name == b"within" or self._prefix or number not in self._environment.databases or number >= MODELS_BASE:
+        if name == b"within" or self._prefix:
+            raise InvalidArgument(f"there is no database {number}")
+        return self.methods[name.decode()](self._database(number), *arguments)
+
+    def _database(self, number: int) -> OriginalsDatabase:
+        if number == self._number:
+            return self
+        if number not in self._environment.databases or number >= MODELS_BASE:
             raise InvalidArgument(f"there is no database {number}")
         if number not in self._others:
             other = copy.copy(self)  # with the same view, calls and context
             other._number = number
             self._others[number] = other
             self._view.watch(self._environment.databases[number])
-        return self.methods[name.decode()](self._others[number], *arguments)
+        return self._others[number]
 
     def log(self, kind: bytes, text: bytes) -> None:
         """Keep a line for the log."""
@@ -137,24 +142,13 @@ class OriginalsDatabase(ScriptDatabase):
 
     def match_regex(self, pattern: Any, most: Any) -> list[bytes]:
         """Keys in which a regular expression is found."""
-        found: list[bytes] = []
-        last: bytes | None = b""
-        limit = math.inf if most is None or most < 0 else most
-        while last is not None and len(found) < limit:
-            rows = int(min(limit - len(found), PAGE_ROWS_MAX))
-            keys, last = self._read("match_regex", self._prefix, pattern, last, rows)
-            found += keys
+        found = self._run(match_regex(self._number, self._prefix, pattern, integer_of(most, -1)))
         return [key[len(self._prefix) :] for key in found]
 
     def match_similar(self, origin: Any, distance: Any, most: Any) -> list[bytes]:
         """Keys within an edit distance of a word, the nearest first."""
-        found: list[tuple[int, bytes]] = []
-        last: bytes | None = b""
-        while last is not None:
-            pairs, last = self._read("match_similar", self._prefix, origin, integer_of(distance, 1), last)
-            found += [(edits, key) for key, edits in pairs]
-        keys = [key[len(self._prefix) :] for _, key in sorted(found)]
-        return keys if most is None or most < 0 else keys[: integer_of(most, 0)]
+        steps = match_similar(self._number, self._prefix, origin, integer_of(distance, 1), integer_of(most, -1))
+        return [key[len(self._prefix) :] for _, key in self._run(steps)]
 
     def begin(self) -> bool:
         """Remember this state for :meth:`finish`. Whether there was none remembered."""

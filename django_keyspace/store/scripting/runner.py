@@ -9,7 +9,7 @@ the end; and in any case what is applied, logged and replicated is what it wrote
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from time import monotonic
 from typing import Any, Final, Protocol
 
@@ -33,7 +33,7 @@ from django_keyspace.store.scripting.originals import OriginalsDatabase
 from django_keyspace.store.scripting.pool import Worker, WorkerEnded, WorkerPool, pool
 from django_keyspace.store.scripting.sources import Source
 from django_keyspace.store.scripting.stash import StashView, stash_of
-from django_keyspace.store.scripting.values import encode
+from django_keyspace.store.scripting.values import decode, encode
 from django_keyspace.store.store import Snapshot, Store
 
 TIME_MS_DEFAULT: Final = 2000
@@ -44,7 +44,7 @@ HELD_ATTEMPTS: Final = 4
 """And how often while it does: even then records may expire, or be evicted."""
 _LOST_SNAPSHOTS_MAX: Final = 20
 
-Place = tuple[bytes, int, int, bool]
+WriteId = tuple[bytes, int, int, bool]
 """Session, sequence, lowest sequence, and whether it comes again."""
 WriteMany = Callable[[Sequence[Call]], list[Any]]
 
@@ -71,15 +71,23 @@ class ScriptRunner:
         orderer: where they write; the store itself if it is embedded.
         sources: Lua that every call finds loaded, before its own.
         workers: the processes that run Lua.
+        hosts: the database classes of libraries that need methods of their own, by library.
     """
 
     def __init__(
-        self, store: Store, orderer: Orderer | None = None, sources: Sequence[Source] = (), workers: WorkerPool = pool
+        self,
+        store: Store,
+        orderer: Orderer | None = None,
+        sources: Sequence[Source] = (),
+        workers: WorkerPool = pool,
+        *,
+        hosts: Mapping[str, type[OriginalsDatabase]] | None = None,
     ) -> None:
         self._store = store
         self._orderer: Orderer = orderer or store
         self._sources = list(sources)
         self._workers = workers
+        self._hosts = hosts or {}
         self._stash = stash_of(store)
 
     def run(self, call: Call) -> bytes:
@@ -96,23 +104,23 @@ class ScriptRunner:
             KeyspaceError: the operation is not legal, or what it wrote could not be stored. Nothing was changed.
         """
         check_call(call, self._store.limits)
-        place: Place | None = None
+        write_id: WriteId | None = None
         if call[0] == "once":
-            place, call = call[1:5], call[5]
+            write_id, call = call[1:5], call[5]
             with self._store.snapshot() as snapshot:
-                kept = kept_answer(snapshot.txn, snapshot.environment, place[0], place[1])
+                kept = kept_answer(snapshot.txn, snapshot.environment, write_id[0], write_id[1])
             if kept is not None:
                 return bytes(kept)
-        script = _Script(call, self._sources)
+        script = _Script(call, self._sources, self._hosts)
         for _ in range(FREE_ATTEMPTS):
-            result = self._attempt(script, self._orderer.write_many, place)
+            result = self._attempt(script, self._orderer.write_many, write_id)
             if result is not None:
                 return result
         exclusive = self._orderer.exclusive(script.left_s())
         try:
             with exclusive as write_many:
                 for _ in range(HELD_ATTEMPTS):
-                    result = self._attempt(script, write_many, place)
+                    result = self._attempt(script, write_many, write_id)
                     if result is not None:
                         return result
         except BaseException:
@@ -124,21 +132,21 @@ class ScriptRunner:
             "changed before its writes could be stored. Nothing was changed. Call it again."
         )
 
-    def _attempt(self, script: _Script, write_many: WriteMany, place: Place | None) -> bytes | None:
+    def _attempt(self, script: _Script, write_many: WriteMany, write_id: WriteId | None) -> bytes | None:
         """Run the script once and store what it wrote. None if something came between."""
         result, conditions, database = self._read_and_run(script)
         calls = database.calls
-        if not calls and not (place and place[3]):
+        if not calls and not (write_id and write_id[3]):
             self._keep(database)
             return result  # nothing was written: what it read was true at one moment
         block = ("atomic", conditions, calls)
-        (answer,) = write_many([block if place is None else ("once", *place, block, result)])
+        (answer,) = write_many([block if write_id is None else ("once", *write_id, block, result)])
         if isinstance(answer, KeyspaceError):
             raise answer
-        if (place is None and not answer[0]) or (place is not None and answer is None):
+        if (write_id is None and not answer[0]) or (write_id is not None and answer is None):
             return None
         self._keep(database)
-        return result if place is None else answer
+        return result if write_id is None else answer
 
     def _keep(self, database: OriginalsDatabase) -> None:
         """Do what a script that has succeeded wants beside its writes."""
@@ -148,13 +156,13 @@ class ScriptRunner:
     def _read_and_run(self, script: _Script) -> tuple[bytes, list[Any], OriginalsDatabase]:
         """Run the script on a snapshot: its result, the conditions, and the database with what it wrote."""
         for _ in range(_LOST_SNAPSHOTS_MAX):
-            worker = self._workers.take(script.wait_until_s())
+            worker = None if script.is_builtin else self._workers.take(script.wait_until_s())
             is_idle = False
             try:
                 with self._store.snapshot() as snapshot:
                     database = script.database(snapshot, StashView(self._stash))
                     try:
-                        result = _converse(worker, snapshot, database, script)
+                        result = _run_once(worker, snapshot, database, script)
                     except ScriptFailed:
                         database.log_lines()
                         raise
@@ -170,9 +178,9 @@ class ScriptRunner:
             except lmdb.Error as error:
                 raise explain(error, self._store.path) from error
             finally:
-                if is_idle:
+                if worker is not None and is_idle:
                     self._workers.give_back(worker)
-                else:
+                elif worker is not None:
                     self._workers.discard(worker)
         raise ScriptConflict(
             f"Function {script.function} could not read in peace: the process is being forked, or its store grows, all the "
@@ -183,7 +191,7 @@ class ScriptRunner:
 class _Script:
     """One call, taken apart."""
 
-    def __init__(self, call: Call, sources: Sequence[Source]) -> None:
+    def __init__(self, call: Call, sources: Sequence[Source], hosts: Mapping[str, type[OriginalsDatabase]]) -> None:
         (
             _,
             self._number,
@@ -191,7 +199,7 @@ class _Script:
             own_sources,
             library,
             self.function,
-            arguments,
+            self.arguments,
             self._tag,
             self._flags,
             time_ms,
@@ -199,7 +207,9 @@ class _Script:
         self.time_ms = time_ms or TIME_MS_DEFAULT
         self._ends_s: float | None = None
         all_sources = [*sources, *(tuple(source) for source in own_sources)]
-        self.order = encode([all_sources, library, self.function]) + arguments
+        self._host = hosts.get(library, OriginalsDatabase)
+        self.is_builtin = self.function in self._host.builtins
+        self.order = b"" if self.is_builtin else encode([all_sources, library, self.function]) + self.arguments
 
     def wait_until_s(self) -> float:
         """Return how long to wait for a worker. The script's own time begins when it has one."""
@@ -217,7 +227,7 @@ class _Script:
 
     def database(self, snapshot: Snapshot, stash: StashView) -> OriginalsDatabase:
         """The script's ``db`` on a snapshot."""
-        return OriginalsDatabase(
+        return self._host(
             stash,
             snapshot.txn,
             snapshot.environment,
@@ -229,31 +239,28 @@ class _Script:
         )
 
 
-def _converse(worker: Worker, snapshot: Snapshot, database: OriginalsDatabase, script: _Script) -> bytes:
-    """Let a worker run the script, and answer its questions until it has a result."""
+def _run_once(worker: Worker | None, snapshot: Snapshot, database: OriginalsDatabase, script: _Script) -> bytes:
+    """Run the function in a worker, or a builtin in this thread. Returns the encoded result."""
+    ends_s = script.begin()
 
-    def interrupted() -> None:
+    def check_interrupt() -> None:
         if snapshot.is_wanted_back():
             raise _SnapshotLost
+        if monotonic() > ends_s:
+            raise ScriptTimeout
 
-    ends_s = script.begin()
+    database.check_interrupt = check_interrupt
     try:
-        worker.order(script.order, script.time_ms // 1000 + 1, ends_s)
-        while True:
-            frame = worker.receive(ends_s, interrupted)
-            letter, content = frame[:1], frame[1:]
-            if letter == b"C":
-                interrupted()
-                worker.send(database.answer(content), ends_s)
-            elif letter == b"R":
-                if len(content) > RESULT_BYTES_MAX:
-                    raise ScriptLimit(
-                        f"The result of function {script.function} takes {len(content):,} bytes; {RESULT_BYTES_MAX:,} are "
-                        "the most. Nothing was changed. Return less."
-                    )
-                return content
-            else:
-                raise _failure(script, content)
+        if worker is None:
+            result = encode(database.methods[script.function](database, *decode(script.arguments)))
+        else:
+            worker.order(script.order, script.time_ms // 1000 + 1, ends_s)
+            while (frame := worker.receive(ends_s, check_interrupt))[:1] == b"C":
+                check_interrupt()
+                worker.send(database.answer(frame[1:]), ends_s)
+            if frame[:1] != b"R":
+                raise _failure(script, frame[1:])
+            result = frame[1:]
     except ScriptTimeout:
         raise ScriptTimeout(
             f"Function {script.function} was stopped: its {script.time_ms:,} ms were over. Nothing was changed. Give it more "
@@ -264,6 +271,12 @@ def _converse(worker: Worker, snapshot: Snapshot, database: OriginalsDatabase, s
             f"The process that ran function {script.function} has ended: it wanted more memory or time than scripts may have. "
             "Nothing was changed."
         ) from error
+    if len(result) > RESULT_BYTES_MAX:
+        raise ScriptLimit(
+            f"The result of function {script.function} takes {len(result):,} bytes, and the limit is {RESULT_BYTES_MAX:,}. "
+            "Nothing was changed."
+        )
+    return result
 
 
 def _failure(script: _Script, content: bytes) -> ScriptError:

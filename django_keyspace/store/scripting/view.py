@@ -58,6 +58,7 @@ class ViewTransaction:
         self._changes: dict[int, _Changes] = {}
         self._seen: dict[int, set[bytes]] = {}
         self._spans: dict[int, list[tuple[bytes, bytes]]] = {}
+        self._cleared: set[int] = set()
         self.watch(watched)
 
     def watch(self, db: Any) -> None:
@@ -73,6 +74,8 @@ class ViewTransaction:
         if changes is not None and key in changes.records:
             record = changes.records[key]
             return default if record is None else record
+        if id(db) in self._cleared:
+            return default
         if self.is_watching and id(db) in self._seen:
             self._seen[id(db)].add(key)
         return self.base.get(key, default, db)
@@ -115,8 +118,13 @@ class ViewTransaction:
         changes = self._changes.get(id(db))
         if changes is not None and key in changes.records:
             return changes.records[key]
-        record: bytes | None = self.base.get(key, None, db)
+        record: bytes | None = None if id(db) in self._cleared else self.base.get(key, None, db)
         return record
+
+    def clear(self, db: Any) -> None:
+        """Hide all records of a database from later reads, without visiting them. This cannot be undone."""
+        self._cleared.add(id(db))
+        self._changes.pop(id(db), None)
 
     def copy_changes(self) -> dict[int, _Changes]:
         """Return what was written so far, for :meth:`restore_changes`."""
@@ -136,7 +144,7 @@ class ViewTransaction:
         changes = self._changes.get(id(db))
         cursor = self.base.cursor(db=db)
         while True:
-            candidate = _step(cursor, key, forward, inclusive)
+            candidate = None if id(db) in self._cleared else _step(cursor, key, forward, inclusive)
             if changes is not None:
                 changed = _nearest(changes.keys, key, forward, inclusive)
                 if changed is not None and (
@@ -151,7 +159,7 @@ class ViewTransaction:
     def note_span(self, low: bytes, high: bytes, db: Any) -> None:
         """Note that somebody looked for keys from ``low`` to ``high``, both included; an empty ``high`` is the end."""
         spans = self._spans.get(id(db))
-        if spans is None or not self.is_watching:
+        if spans is None or not self.is_watching or id(db) in self._cleared:
             return
         if spans:
             last_low, last_high = spans[-1]

@@ -52,7 +52,9 @@ end
 local initial = copy(environment)
 local loaded = {}  -- functions of the library that were looked for
 
-local function library_function(library, name, scope, ...)
+local server = {ask = ask, attempt = attempt, thread = 1, is_loading = true}  -- the argument of each library file
+
+local function library_function(library, name, scope)
   if loaded[name] ~= nil then
     return loaded[name]
   end
@@ -61,7 +63,7 @@ local function library_function(library, name, scope, ...)
     return nil
   end
   local path = match(index, "^[^\n]+", at + 1)
-  for each, member in next, load(fetch(path), path, "b", scope or environment)(...) do
+  for each, member in next, load(fetch(path), path, "b", scope or environment)(server) do
     loaded[each] = member
   end
   return loaded[name]
@@ -70,7 +72,6 @@ end
 -- Names that files of Kyoto Tycoon and Tokyo Tyrant find, and those of their Lua 5.1. What defines them sees no global of a
 -- script.
 
-local server = {ask = ask, attempt = attempt, thread = 1, is_loading = true}
 local untouched
 
 local function original(name)
@@ -81,7 +82,7 @@ local function original(name)
     untouched = copy(initial)
     setmetatable(untouched, {__index = function(_, wanted) return original(wanted) end})
   end
-  return library_function("original", name, untouched, server)
+  return library_function("original", name, untouched)
 end
 
 for _, library in ipairs({"math", "table", "string"}) do

@@ -1,0 +1,90 @@
+"""Runs Redis commands on a script's view of the store, which makes any sequence of them atomic.
+
+This serves ``redis.call`` in Lua, and transactions that read before they write. The latter need no Lua. Both reach the
+leader as the operation ``script``; ``store/scripting/runner.py`` commits their writes, and retries after a conflict.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+from hashlib import sha1
+from typing import Any
+
+from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.node.redis.commands import find_command
+from django_keyspace.node.redis.errors import VALUE_ERRORS, error_reply
+from django_keyspace.node.redis.protocol import ErrorReply
+from django_keyspace.node.redis.scripts import reply_to_lua
+from django_keyspace.node.redis.table import Context
+from django_keyspace.operations import KEEP, WRITES, Call
+from django_keyspace.store.record import unchanged
+from django_keyspace.store.scripting.database import methods_of
+from django_keyspace.store.scripting.originals import OriginalsDatabase
+
+
+class RedisDatabase(OriginalsDatabase):
+    """The host's side of the script library ``redis``."""
+
+    builtins = frozenset({"exec"})
+
+    @cached_property
+    def _command_context(self) -> Context:
+        now_ms = self._now_ms
+        return Context(self._number, self._environment.limits, lambda: now_ms, is_isolated=True)
+
+    def exec(self, requests: list[list[bytes]], conditions: list[list[Any]]) -> list[object] | None:
+        """Run a transaction. Returns its replies, or None if a watched key has changed."""
+        if not all(self._holds(number, (kind.decode(), *rest)) for number, (kind, *rest) in conditions):
+            return None
+        return [self.command(request) for request in requests]
+
+    def command(self, request: list[bytes]) -> object:
+        """Run a command, and return its reply or its error as a Lua value.
+
+        Errors that Redis would not have, such as a key that is too long, are raised.
+        """
+        row = find_command(request[0])
+        try:
+            if row is None:
+                name = request[0][:128].decode(errors="replace")
+                raise InvalidArgument(f"Unknown Redis command called from script: {name}")
+            if not row.accepts(request):
+                raise ErrorReply("ERR Wrong number of args calling Redis command from script")
+            if row.kind in ("session", "server", "control"):
+                raise ErrorReply("ERR This Redis command is not allowed from script")
+            return reply_to_lua(self._run(row.steps(self._command_context, request[1:])))
+        except (ErrorReply, *VALUE_ERRORS) as error:
+            return reply_to_lua(error_reply(error))
+
+    def rollback(self) -> None:
+        """Discard the writes of a script that has failed."""
+        self.calls.clear()
+
+    def sha1hex(self, data: bytes) -> str:
+        """Return the SHA-1 digest of a string."""
+        return sha1(data, usedforsecurity=False).hexdigest()
+
+    def _holds(self, number: int, condition: Sequence[Any]) -> bool:
+        return unchanged(condition[1], self._execute(("get", number, condition[1]))) == condition
+
+    def _execute(self, call: Call) -> Any:
+        self.check_interrupt()
+        name = call[0]
+        if name == "batch":
+            return [("ok", self._execute(inner)) for inner in call[1]]
+        if name == "atomic":
+            holds = all(self._holds(*condition) for condition in call[1])
+            return holds, [self._execute(inner) for inner in call[2]] if holds else 0
+        database = self._database(call[1])
+        if name == "clear":
+            self._view.clear(self._environment.databases[call[1]])
+            self.calls.append(call)
+            return None
+        if name not in WRITES:
+            return database._read(name, *call[2:])
+        is_blind = name == "set_many" or (name == "set" and call[4] != KEEP and call[5] == "always")
+        return database._write(name, *call[2:], is_blind=is_blind)
+
+
+RedisDatabase.methods = {**OriginalsDatabase.methods, **methods_of(RedisDatabase)}

@@ -1,0 +1,254 @@
+"""The lifecycle that connections of all protocols share: admission, backpressure and closing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final, cast
+
+from django_keyspace.exceptions import KeyspaceError, NoConnection
+from django_keyspace.node.config import format_address
+from django_keyspace.node.server.interfaces import SPARE_CONNECTIONS, Service, is_full, too_many_connections
+from django_keyspace.protocol.frames import ClientHello
+
+IN_FLIGHT_MAX: Final = 1_024
+"""Requests of one connection that may wait for the log at the same time."""
+BYTES_IN_FLIGHT_MAX: Final = 16 * 1024 * 1024
+OUTPUT_BYTES_HIGH: Final = 1024 * 1024
+"""While a client has more unread output than this, the node neither reads nor serves its requests."""
+OUTPUT_FLUSH_BYTES: Final = 128 * 1024
+HANDSHAKE_TIMEOUT_S: Final = 10.0
+IN_FLIGHT_TIMEOUT_S: Final = 10.0
+"""How long a connection that has to close waits for its requests in flight."""
+LINGER_S: Final = 0.3
+"""How long a client has to close its side after the last reply was sent."""
+STALL_TIMEOUT_S: Final = 60.0
+"""A closing connection is aborted if its client reads nothing for this long."""
+
+
+class BaseConnection(asyncio.Protocol):
+    """One client's connection. Subclasses parse requests into a backlog, and decide which may run at the same time.
+
+    Memory use is bounded: reading pauses while there is a backlog, too much in flight, or too much unread output.
+
+    Attributes:
+        opened_s: when the client connected, by the loop's clock.
+    """
+
+    def __init__(self, service: Service, loop: asyncio.AbstractEventLoop) -> None:
+        self.opened_s = loop.time()
+        self._service = service
+        self._loop = loop
+        self._transport: asyncio.Transport | None = None
+        self._output: list[bytes] = []
+        self._output_bytes = 0
+        self._in_flight = 0
+        self._in_flight_bytes = 0
+        self._is_admitted = False
+        self._writing_paused = False
+        self._reading_paused = False
+        self._input_ended = False  # no more requests are parsed
+        self._leaving = False  # no more requests are started
+        self._output_ended = False  # no more replies are written
+        self._last_message = b""
+        self._timer: asyncio.TimerHandle | None = None
+
+    # For subclasses to implement
+
+    def client_hello(self) -> ClientHello:
+        """Return the client's description of itself."""
+        raise NotImplementedError
+
+    def watch(self, note: Callable[[Any], None] | None) -> None:
+        """Pass each request to ``note``. None stops that."""
+        raise NotImplementedError
+
+    def _opened(self) -> None:
+        """Admit a new client, or set a timer for its handshake."""
+        raise NotImplementedError
+
+    def _serve_backlog(self) -> None:
+        """Start the requests that may run now."""
+        raise NotImplementedError
+
+    def _has_backlog(self) -> bool:
+        raise NotImplementedError
+
+    def _drop_backlog(self) -> None:
+        raise NotImplementedError
+
+    def _closing_message(self, reason: KeyspaceError) -> bytes:
+        """Return the bytes, if any, that tell the client why it is disconnected."""
+        raise NotImplementedError
+
+    # Callbacks of the event loop
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Register the connection, and close it if the node is full or shutting down."""
+        # Not isinstance: the transports of uvloop have the methods, but not the base class.
+        self._transport = stream = cast("asyncio.Transport", transport)
+        stream.set_write_buffer_limits(high=OUTPUT_BYTES_HIGH)
+        service = self._service
+        service.connections.add(self)
+        service.metrics.connections += 1
+        if service.draining:
+            self.leave(NoConnection(f"Node {service.hello.node} is shutting down."))
+        elif service.unauthenticated.add(stream, len(service.connections), service.connections_max + SPARE_CONNECTIONS):
+            self._opened()
+        else:
+            self.leave(too_many_connections(service))
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Unregister the connection. Writes in flight still complete."""
+        service = self._service
+        service.unauthenticated.discard(self._transport)
+        service.outputs.end(self._transport)
+        service.connections.discard(self)
+        service.unflushed.discard(self)
+        self._transport = None
+        self._input_ended = self._leaving = self._output_ended = True
+        self._drop_backlog()
+        self._output.clear()
+        self._cancel_timer()
+
+    def eof_received(self) -> bool:
+        """Keep the connection open until all requests that have arrived are answered."""
+        self._input_ended = True
+        self.group_done()
+        return not self._output_ended
+
+    def pause_writing(self) -> None:
+        """Stop serving a client that does not read its replies."""
+        self._writing_paused = True
+        self._service.outputs.wait(self._transport)
+        self._throttle()
+
+    def resume_writing(self) -> None:
+        """Serve the client again."""
+        self._writing_paused = False
+        self._service.outputs.end(self._transport)
+        # Deferred, since serving may pause the transport again from within its own callback.
+        self._loop.call_soon(self.group_done)
+
+    # Serving
+
+    def peer(self) -> str:
+        """Return the client's address."""
+        name = self._transport.get_extra_info("peername") if self._transport is not None else None
+        return format_address(name[0], name[1]) if isinstance(name, tuple) else "this host"
+
+    def _admit(self) -> bool:
+        """Count the client against the connection limit. If the node is full, disconnect it and return False."""
+        if is_full(self._service):
+            self.leave(too_many_connections(self._service))
+            return False
+        self._is_admitted = True
+        self._service.unauthenticated.discard(self._transport)
+        self._cancel_timer()
+        return True
+
+    def group_done(self) -> None:
+        """Start waiting requests, send the replies that are ready, and close if nothing is left to do."""
+        if not self._leaving:
+            self._serve_backlog()
+        self.flush()
+        if self._input_ended and not self._in_flight and not self._has_backlog():
+            self.close()
+        else:
+            self._throttle()
+
+    def _may_serve(self) -> bool:
+        return (
+            not self._writing_paused and self._in_flight < IN_FLIGHT_MAX and self._in_flight_bytes < BYTES_IN_FLIGHT_MAX
+        )
+
+    def _throttle(self) -> None:
+        # After the last reply, input is read and discarded: closing on unread bytes would reset the connection.
+        pause = not self._output_ended and (self._has_backlog() or not self._may_serve())
+        transport = self._transport
+        if pause != self._reading_paused and transport is not None and not transport.is_closing():
+            self._reading_paused = pause
+            (transport.pause_reading if pause else transport.resume_reading)()
+
+    def _put(self, data: bytes) -> None:
+        """Queue output for the next :meth:`flush`."""
+        if data and not self._output_ended:
+            self._output.append(data)
+            self._output_bytes += len(data)
+
+    def flush(self) -> None:
+        """Pass the queued output to the transport."""
+        output, transport = self._output, self._transport
+        if output and transport is not None:
+            if self._output_bytes > OUTPUT_BYTES_HIGH:
+                transport.writelines(output)
+            else:
+                transport.write(output[0] if len(output) == 1 else b"".join(output))
+            output.clear()
+            self._output_bytes = 0
+
+    # Closing
+
+    def leave(self, reason: KeyspaceError) -> None:
+        """Answer the requests in flight, tell the client the reason, and close. The backlog is not served."""
+        if self._leaving:
+            return
+        self._input_ended = self._leaving = True
+        self._service.metrics.refused[reason.code] += 1
+        self._drop_backlog()
+        self._last_message = self._closing_message(reason)
+        if self._in_flight:
+            self._set_timer(IN_FLIGHT_TIMEOUT_S, self._give_up_waiting)
+        else:
+            self.close()
+
+    def _give_up_waiting(self) -> None:
+        self._last_message = b""  # it would tell the client that its unanswered writes were not applied
+        self.close()
+
+    def close(self) -> None:
+        """Close once the replies that are ready have been sent, without waiting for requests in flight."""
+        transport = self._transport
+        if transport is None or self._output_ended or transport.is_closing():
+            return
+        self._put(self._last_message)
+        self.flush()
+        self._input_ended = self._leaving = self._output_ended = True
+        self._drop_backlog()
+        self._cancel_timer()
+        self._throttle()
+        if not transport.can_write_eof():
+            transport.close()  # TLS sends the pending output, under a timeout of its own
+            return
+        try:
+            transport.write_eof()
+        except (OSError, RuntimeError):  # the client has disconnected already
+            transport.abort()
+            return
+        self._drain(0, 0.0)
+
+    def _drain(self, unsent_before: int, deadline_s: float) -> None:
+        """Poll until the output is sent or the client stops reading it, then abort."""
+        if self._transport is None:
+            return
+        unsent, now_s = self._transport.get_write_buffer_size(), self._loop.time()
+        if unsent != unsent_before:
+            deadline_s = now_s + STALL_TIMEOUT_S
+        if unsent and now_s < deadline_s:
+            self._timer = self._loop.call_later(LINGER_S, self._drain, unsent, deadline_s)
+        else:
+            self._set_timer(LINGER_S, self.abort)
+
+    def abort(self) -> None:
+        """Close at once, and discard unsent output."""
+        if self._transport is not None:
+            self._transport.abort()
+
+    def _set_timer(self, delay_s: float, callback: Callable[[], None]) -> None:
+        self._cancel_timer()
+        self._timer = self._loop.call_later(delay_s, callback)
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None

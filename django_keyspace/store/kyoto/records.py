@@ -1,0 +1,167 @@
+"""Reads and writes of Kyoto Tycoon and Tokyo Tyrant that take more than one plain operation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, TypeVar
+
+from django_keyspace.exceptions import Overloaded, ValueTooLarge, WrongType
+from django_keyspace.operations import BATCH_OPERATIONS_MAX, KEEP, Call, Expire, Value
+from django_keyspace.operations.range_scans import RangeScan
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.plain_values import plain_bytes, tag_of
+from django_keyspace.store.record import Tag, unchanged
+
+T = TypeVar("T")
+N = TypeVar("N", int, float)
+Row = tuple[bytes, bytes]
+"""A key with its record, or with its value."""
+
+REPLY_BYTES_MAX: Final = 256 * 1024 * 1024
+"""The limit for the keys and records that a node collects for one reply."""
+
+
+class Refused(Exception):
+    """A valid request failed because of the stored data: for example, the record is missing or exists already."""
+
+
+class Encoding:
+    """Converts between records and the untyped bytes of the original servers, as a node's ports do.
+
+    The type is inferred from the bytes, so ``42`` is an integer to the other APIs. The Python clients override that.
+    """
+
+    reply_bytes_max: float = REPLY_BYTES_MAX
+
+    def __init__(self, value_bytes_max: int) -> None:
+        self.value_bytes_max = value_bytes_max
+
+    def encode(self, data: bytes) -> Value:
+        """Return the value to store."""
+        return tag_of(data), 0, data
+
+    def decode(self, record: bytes) -> bytes:
+        """Return the bytes of a record's value."""
+        return plain_bytes(record, self.value_bytes_max)
+
+    def append(self, database: int, key: bytes, data: bytes, expire: Expire = KEEP) -> Steps[None]:
+        """Append to a value, or create it."""
+        return modify(database, key, lambda old: self.encode(self.decode(old) + data if old else data), expire)
+
+
+# --- One record
+
+
+def modify(database: int, key: bytes, change: Callable[[bytes | None], Value | None], expire: Expire) -> Steps[None]:
+    """Replace a record by ``change(record)``, and retry if another client wrote first. None stands for no record."""
+    while True:
+        record = yield "get", database, key
+        value = change(record)
+        if (value is None and record is None) or (yield "cas", database, unchanged(key, record), value, expire)[0]:
+            return
+
+
+def increment(database: int, key: bytes, delta: N, origin: N | str, expire: Expire) -> Steps[N]:
+    """Add to a number, and return the sum.
+
+    Arguments:
+        origin: the number that a missing key counts from; ``"try"`` to require the key; ``"set"`` to store ``delta``.
+    """
+    name, tag = ("incr", Tag.INTEGER) if isinstance(delta, int) else ("incr_float", Tag.FLOAT)
+    if origin == "set":
+        yield "set", database, key, (int(tag), 0, repr(delta).encode()), expire, "always"
+        return delta
+    total: N = yield name, database, key, delta, None if origin == "try" else origin, ("set", expire), 0
+    return total
+
+
+# --- Many records
+
+
+def chunks(items: list[T], size: int = BATCH_OPERATIONS_MAX) -> Iterable[list[T]]:
+    """Split a list into parts that fit one operation."""
+    return (items[start : start + size] for start in range(0, len(items), size))
+
+
+def _count_atomically(calls: list[Call]) -> Steps[int]:
+    total = 0
+    for some in chunks(calls):
+        total += (yield some[0]) if len(some) == 1 else sum((yield "atomic", (), some)[1])
+    return total
+
+
+def set_many(rows: Iterable[tuple[int, bytes, Value, Expire]]) -> Steps[int]:
+    """Store ``(database, key, value, expire)`` atomically. The last row of a key wins."""
+    latest = {(database, key): (value, expire) for database, key, value, expire in rows}
+    groups: dict[tuple[int, Expire], list[tuple[bytes, Value]]] = {}
+    for (database, key), (value, expire) in latest.items():
+        groups.setdefault((database, expire), []).append((key, value))
+    return _count_atomically(
+        [("set_many", database, some, expire) for (database, expire), pairs in groups.items() for some in chunks(pairs)]
+    )
+
+
+def delete_many(addresses: Iterable[tuple[int, bytes]]) -> Steps[int]:
+    """Delete ``(database, key)`` atomically. Returns how many existed."""
+    groups: dict[int, list[bytes]] = {}
+    for database, key in addresses:
+        if key:
+            groups.setdefault(database, []).append(key)
+    return _count_atomically(
+        [("delete_many", database, some) for database, keys in groups.items() for some in chunks(keys)]
+    )
+
+
+def get_records(database: int, keys: list[bytes]) -> Steps[list[bytes | None]]:
+    """Return the record of each key, or None. An answer that is too large for one frame is read in halves."""
+    try:
+        return list((yield "get_many", database, keys))
+    except ValueTooLarge:
+        if len(keys) == 1:
+            raise
+    middle = len(keys) // 2
+    return (yield from get_records(database, keys[:middle])) + (yield from get_records(database, keys[middle:]))
+
+
+def get_many(database: int, keys: Sequence[bytes], bytes_max: float = REPLY_BYTES_MAX) -> Steps[list[Row]]:
+    """Return ``(key, record)`` for the keys that exist, in the given order."""
+    found: list[Row] = []
+    for some in chunks([key for key in keys if key]):
+        records = yield from get_records(database, some)
+        rows = [(key, record) for key, record in zip(some, records, strict=True) if record is not None]
+        bytes_max = _room_after(rows, bytes_max)
+        found += rows
+    return found
+
+
+def collect(scan: RangeScan, stop: bytes | None = None, bytes_max: float = REPLY_BYTES_MAX) -> Steps[list[Any]]:
+    """Return the rows of a scan. A scan with values ends before the key ``stop``."""
+    found: list[Any] = []
+    for call in scan:
+        page = scan.take((yield call))
+        rows = page if stop is None else [row for row in page if row[0] < stop]
+        bytes_max = _room_after(rows, bytes_max)
+        found += rows
+        if len(rows) < len(page):
+            break
+    return found
+
+
+def _room_after(rows: Iterable[bytes | Row], room_bytes: float) -> float:
+    room_bytes -= sum(len(row) if isinstance(row, bytes) else len(row[0]) + len(row[1]) for row in rows)
+    if room_bytes < 0:
+        raise Overloaded(f"The reply would exceed {REPLY_BYTES_MAX:,} bytes. Request fewer keys, or set a limit.")
+    return room_bytes
+
+
+def lua_text(value: object) -> bytes:
+    """Convert a script's result as ``tostring`` of Lua 5.1 does. Raises :class:`WrongType` for a table."""
+    if isinstance(value, bytes):
+        return value
+    if isinstance(value, bool):
+        return b"true" if value else b"false"
+    if isinstance(value, int | float):
+        return b"%d" % value if isinstance(value, int) else b"%.14g" % value
+    raise WrongType(
+        f"The function returned a {type(value).__name__} instead of text or a number. Its writes were committed."
+    )
