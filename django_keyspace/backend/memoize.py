@@ -1,11 +1,7 @@
 """``@cache.memoize()``: caches the results of a function by its arguments.
 
-A key is ``module.qualname(a=1,b='x')``: every parameter in the order of the signature, defaults filled in, so that however
-an argument is passed makes no difference. Extra positional and keyword arguments (``*args``, ``**kwargs``) are a tuple and a
-dict. The form is stable: it depends on the names and values alone, not on the process or the machine. Plain values are
-written as ``repr`` does: None, bool, int, float, str, bytes, Decimal, UUID, dates and times, and tuples, lists, sets and
-dicts of them; sets and dicts are sorted. So ``1``, ``1.0`` and ``True`` are different arguments. Everything else is refused,
-since there is no telling what its ``repr`` says: such functions need ``key=``.
+A key is ``module.qualname(a=1,b='x')``: every parameter in the order of the signature, with defaults filled in. It is the same
+in every process. A method that is called on a subclass gets ``@module.Subclass`` appended.
 
 Texts longer than 150 characters, or with spaces or unprintable characters, are replaced by a digest:
 ``module.qualname#0f3c...``.
@@ -15,13 +11,25 @@ from __future__ import annotations
 
 import functools
 import inspect
+from collections import OrderedDict
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from enum import Enum
 from hashlib import blake2b
+from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
 from uuid import UUID
 from zoneinfo import ZoneInfo
+
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.core.cache import caches
+from django.core.cache.backends.base import BaseCache
+from django.core.cache.backends.dummy import DummyCache
+from django.utils.datastructures import MultiValueDict
+from django.utils.functional import LazyObject, Promise
+from django.utils.safestring import SafeString
 
 from django_keyspace.exceptions import InvalidArgument
 
@@ -32,15 +40,18 @@ P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
 
 _LEGIBLE_CHARACTERS_MAX: Final = 150
-_PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes, Decimal, UUID, date, timedelta})
+_PLAIN: Final = frozenset(
+    {type(None), bool, int, float, str, bytes, Decimal, UUID, date, timedelta, range, timezone, ZoneInfo}
+)
 _ZONED: Final = frozenset({datetime, time})
 _ZONES: Final = frozenset({type(None), timezone, ZoneInfo})
+_MISSING: Final = object()
 
 
 class Memoized(Protocol[P, R_co]):
     """The type of a function that :meth:`KeyspaceCache.memoize` has wrapped.
 
-    They take the arguments of the function itself. For a method that includes the instance, because they are found on the
+    The helpers take the arguments of the function itself. For a method that includes the instance, because they are found on the
     function and not on the bound method: ``Report.total.invalidate(report, 2024)``.
     """
 
@@ -62,6 +73,12 @@ class Memoized(Protocol[P, R_co]):
     async def ainvalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Async version of :meth:`invalidate`."""
 
+    def invalidate_all(self) -> int:
+        """Forget the results for all arguments. Returns their number."""
+
+    async def ainvalidate_all(self) -> int:
+        """Async version of :meth:`invalidate_all`."""
+
     def uncached(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
         """The function itself: neither looks at the cache nor changes it."""
 
@@ -79,89 +96,159 @@ class Memoize:
         stale_timeout: Any,
         key: Callable[..., Any] | None,
     ) -> None:
-        self._cache = cache
+        self._original = cache
+        self._alias = _alias_of(cache)
         self._prefix = prefix
         self._version = version
         self._key = key
         self._options = {"timeout": timeout, "version": version, "lock": lock, "stale_timeout": stale_timeout}
+        self._foreign_keys: set[str] = set()
+
+    def _cache(self) -> KeyspaceCache | _ForeignCache:
+        """Return the cache that the alias names now: tests override ``CACHES`` after functions are decorated."""
+        if self._alias is None:
+            return self._original
+        cache = caches[self._alias] if self._alias in caches.settings else DummyCache("", {})
+        return cast("KeyspaceCache", cache) if hasattr(cache, "aprune") else _ForeignCache(cache, self._foreign_keys)
 
     def __call__(self, function: Callable[P, R_co]) -> Memoized[P, R_co]:
-        """Decorate.
+        """Decorate a function.
 
         Raises:
-            InvalidArgument: results of this cannot be cached, or its name does not tell it from others.
+            InvalidArgument: its results cannot be cached, or its name is not unique.
         """
-        cache, options = self._cache, self._options
-        make_key = self._key_maker(function)
+        cache, options, version = self._cache, self._options, self._version
+        stem = self._stem(function)
+        make_key = self._key_maker(function, stem)
+        prefixes = (f"{stem}(", f"{stem}#")
 
-        # What has no common type is said once, in Memoized.
-        wrapper: Any
-        if inspect.iscoroutinefunction(function):
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return cache().get_or_set(
+                make_key(*args, **kwargs), functools.partial(function, *args, **kwargs), **options
+            )
 
-            @functools.wraps(function)
-            async def awrapper(*args: Any, **kwargs: Any) -> Any:
-                made = functools.partial(function, *args, **kwargs)
-                return await cache.aget_or_set(make_key(*args, **kwargs), made, **options)
-
-            wrapper = awrapper
-        else:
-
-            @functools.wraps(function)
-            def plain_wrapper(*args: Any, **kwargs: Any) -> Any:
-                made = functools.partial(function, *args, **kwargs)
-                return cache.get_or_set(make_key(*args, **kwargs), made, **options)
-
-            wrapper = plain_wrapper
+        async def acall(*args: Any, **kwargs: Any) -> Any:
+            compute = functools.partial(function, *args, **kwargs)
+            return await cache().aget_or_set(make_key(*args, **kwargs), compute, **options)
 
         def invalidate(*args: Any, **kwargs: Any) -> bool:
-            return cache.delete(make_key(*args, **kwargs), self._version)
+            return cache().delete(make_key(*args, **kwargs), version)
 
         async def ainvalidate(*args: Any, **kwargs: Any) -> bool:
-            return await cache.adelete(make_key(*args, **kwargs), self._version)
+            return await cache().adelete(make_key(*args, **kwargs), version)
 
-        wrapper.cache_key = make_key
-        wrapper.invalidate = invalidate
-        wrapper.ainvalidate = ainvalidate
-        wrapper.uncached = function
+        def invalidate_all() -> int:
+            return sum(cache().prune(prefix, version) for prefix in prefixes)
+
+        async def ainvalidate_all() -> int:
+            return sum([await cache().aprune(prefix, version) for prefix in prefixes])
+
+        wrapper = functools.wraps(function)(acall if inspect.iscoroutinefunction(function) else call)
+        vars(wrapper).update(
+            cache_key=make_key,
+            invalidate=invalidate,
+            ainvalidate=ainvalidate,
+            invalidate_all=invalidate_all,
+            ainvalidate_all=ainvalidate_all,
+            uncached=function,
+        )
         return cast("Memoized[P, R_co]", wrapper)
 
-    def _key_maker(self, function: Callable[..., Any]) -> Callable[..., str]:
-        """Return the function that makes a key from a call's arguments."""
+    def _stem(self, function: Callable[..., Any]) -> str:
+        """Check a function, and return what its keys begin with."""
         if not inspect.isroutine(function) or isinstance(function, classmethod | staticmethod):
-            raise InvalidArgument(f"memoize decorates functions, and goes beneath @classmethod, not {function!r:.80}.")
+            raise InvalidArgument(
+                f"memoize needs a function, not {function!r:.80}. Put it below @classmethod or @staticmethod."
+            )
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise InvalidArgument(
-                f"{function.__qualname__} is a generator, which cannot be stored. Let it return a list."
+                f"{function.__qualname__} is a generator, which cannot be stored. Return a list instead."
             )
-        stem, text_of = self._prefix, self._key
-        if stem is None:
-            stem = f"{function.__module__}.{function.__qualname__}"
-            if "<" in stem:
-                raise InvalidArgument(
-                    f"{stem} is a name that several functions have, so their results would be mixed up. Give prefix=."
-                )
-        signature = inspect.signature(function)
-        name = stem
+        if self._prefix is not None:
+            return self._prefix
+        stem = _full_name(function)
+        if "<" in stem:
+            raise InvalidArgument(
+                f"Several functions can have the name {stem} and would share their results. Pass prefix=."
+            )
+        return stem
+
+    def _key_maker(self, function: Callable[..., Any], stem: str) -> Callable[..., str]:
+        """Return the function that makes a key from a call's arguments."""
+        signature, key = inspect.signature(function), self._key
+        first = next(iter(signature.parameters), "")
+        owner = _full_name(function).rpartition(".")[0]
 
         def cache_key(*args: Any, **kwargs: Any) -> str:
-            if text_of is not None:
-                return legible_key(name, f"({argument_text(text_of(*args, **kwargs), name)})")
+            if key is not None:
+                subclass = _subclass_text(args[0] if args else kwargs.get(first), owner)
+                return legible_key(stem, f"({argument_text(key(*args, **kwargs), stem)}){subclass}")
             bound = signature.bind(*args, **kwargs)
             bound.apply_defaults()
-            texts = [f"{word}={argument_text(value, name)}" for word, value in bound.arguments.items()]
-            return legible_key(name, f"({','.join(texts)})")
+            texts = [f"{word}={argument_text(value, stem)}" for word, value in bound.arguments.items()]
+            return legible_key(stem, f"({','.join(texts)})")
 
         return cache_key
 
 
+class _ForeignCache:
+    """Adapts another backend that a test has put under the alias. It cannot list keys, so ``keys`` collects them."""
+
+    def __init__(self, cache: BaseCache, keys: set[str]) -> None:
+        self._cache, self._keys = cache, keys
+        self.delete, self.adelete = cache.delete, cache.adelete
+
+    def get_or_set(self, key: str, compute: Callable[[], Any], timeout: Any, version: Any, **flight: object) -> Any:
+        self._keys.add(key)
+        return self._cache.get_or_set(key, compute, _seconds(timeout), version)
+
+    async def aget_or_set(
+        self, key: str, compute: Callable[[], Any], timeout: Any, version: Any, **flight: object
+    ) -> Any:
+        self._keys.add(key)
+        value = await self._cache.aget(key, _MISSING, version)
+        return (
+            await self._cache.aget_or_set(key, await compute(), _seconds(timeout), version)
+            if value is _MISSING
+            else value
+        )
+
+    def prune(self, prefix: str, version: Any) -> int:
+        return sum(self.delete(key, version) for key in list(self._keys) if key.startswith(prefix))
+
+    async def aprune(self, prefix: str, version: Any) -> int:
+        return await sync_to_async(self.prune)(prefix, version)
+
+
+def _seconds(timeout: Any) -> Any:
+    return timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+
+
+def _alias_of(cache: BaseCache) -> str | None:
+    """Return the alias from which this thread or task got a cache; None for a cache that was constructed directly."""
+    if not settings.configured:
+        return None
+    opened = caches._connections  # type: ignore[attr-defined]  # caches[alias] would open every alias
+    return next((alias for alias in caches if getattr(opened, alias, None) is cache), None)
+
+
+def _full_name(named: Any) -> str:
+    return f"{named.__module__}.{named.__qualname__}"
+
+
+def _subclass_text(receiver: object, owner: str) -> str:
+    """Return ``@module.Subclass`` if ``self`` or ``cls`` belongs to a subclass of the class that defines a method."""
+    cls = receiver if isinstance(receiver, type) else receiver.__class__
+    return f"@{_full_name(cls)}" if owner in map(_full_name, cls.__mro__[1:]) else ""
+
+
 def argument_text(value: Any, name: str) -> str:
-    """The stable text of an argument.
+    """Return a text for an argument that is the same in every process.
 
     Arguments:
-        value: the argument.
         name: of the function, for the error.
     Raises:
-        InvalidArgument: it is no plain value.
+        InvalidArgument: the argument has no such text.
     """
     kind = type(value)
     if kind in _PLAIN or (kind in _ZONED and type(value.tzinfo) in _ZONES):
@@ -174,10 +261,45 @@ def argument_text(value: Any, name: str) -> str:
     if kind is dict:
         pairs = [f"{argument_text(word, name)}:{argument_text(item, name)}" for word, item in value.items()]
         return f"{{{','.join(sorted(pairs))}}}"
+    if isinstance(value, LazyObject | Promise):
+        return argument_text(_evaluated(value), name)
+    return f"{_full_name(kind)}({argument_text(_identity(value, name), name)})"
+
+
+def _evaluated(lazy: Any) -> object:
+    """Return the object behind ``request.user``, or the result of a lazy function in the active language."""
+    if isinstance(lazy, LazyObject):
+        return lazy.__reduce__()[1][0]
+    return lazy._proxy____cast()
+
+
+def _identity(value: Any, name: str) -> object:
+    """Return plain data that distinguishes an object from the others of its class."""
+    kind = type(value)
+    if isinstance(value, type):
+        return _full_name(value)
+    if isinstance(value, Enum):
+        return value.value if isinstance(value.value, int) else value.name
+    if kind is SafeString or isinstance(value, PurePath):
+        return str.__str__(str(value))
+    if isinstance(value, MultiValueDict):
+        return dict(value.lists())
+    if kind is OrderedDict:
+        return list(value.items())
+    if isinstance(value, tuple) and hasattr(value, "_asdict"):
+        return list(value._asdict().items())
+    if _full_name(kind) == "django.contrib.auth.models.AnonymousUser":  # importing it needs the app
+        return None
+    if hasattr(kind, "_meta") and hasattr(kind, "pk"):  # a Django model or a key-value model
+        if value.pk in (None, "") or (isinstance(value.pk, tuple) and None in value.pk):
+            raise InvalidArgument(
+                f"{name} was called with a {kind.__name__} without a primary key. Save it first, or pass key=."
+            )
+        database = getattr(getattr(value, "_state", None), "db", None)
+        return value.pk if database in (None, "default") else {database: value.pk}
     raise InvalidArgument(
-        f"{name} was called with a {kind.__module__}.{kind.__qualname__}, which has no stable text to make a key of. Give "
-        "memoize a key=: a function of the same arguments that returns a plain value or a tuple of plain values, such as "
-        "key=lambda self, year: (self.pk, year)."
+        f"{name} was called with a {_full_name(kind)}, which has no stable text for a cache key. Pass key=, a function "
+        "of the same arguments that returns plain values, such as key=lambda request, year: (request.path, year)."
     )
 
 

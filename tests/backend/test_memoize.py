@@ -1,0 +1,115 @@
+"""``memoize`` with Django's settings, models and argument types."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict, namedtuple
+from datetime import timedelta
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.cache import cache, caches
+from django.db.models import IntegerChoices, Model, TextChoices
+from django.http import QueryDict
+from django.test import override_settings
+from django.test.utils import isolate_apps
+from django.utils import translation
+from django.utils.functional import SimpleLazyObject
+from django.utils.safestring import mark_safe
+
+from django_keyspace.exceptions import InvalidArgument
+
+OURS = "django_keyspace.backend.KeyspaceCache"
+Size = TextChoices("Size", "S L")
+Rank = IntegerChoices("Rank", "LOW HIGH")
+Row = namedtuple("Row", "pk")
+
+
+@pytest.fixture(autouse=True)
+def _site(settings: Any, store_folder: Path) -> None:
+    settings.CACHES = {name: {"BACKEND": OURS, "LOCATION": f"{store_folder}-{name}"} for name in ("default", "other")}
+
+
+def counter(prefix: str = "f", alias: str = "default", **options: Any) -> Any:
+    """Return a memoized function whose result tells which computation it came from."""
+    calls = count(1)
+    return caches[alias].memoize(timedelta(minutes=5), prefix=prefix, **options)(lambda argument: next(calls))
+
+
+@pytest.mark.parametrize("backend", [OURS, "django.core.cache.backends.locmem.LocMemCache"])
+def test_overridden_settings_are_followed(backend: str, store_folder: Path) -> None:
+    function, other, calls = counter(lock=True), counter(alias="other"), count(1)
+
+    @cache.memoize(prefix="async")
+    async def coroutine() -> int:
+        return next(calls)
+
+    async def use() -> list[int]:
+        return [await coroutine(), await coroutine(), await coroutine.ainvalidate_all(), await coroutine()]
+
+    assert (function(0), other(0)) == (1, 1)
+    with override_settings(CACHES={"default": {"BACKEND": backend, "LOCATION": str(store_folder)}}):
+        assert [function(0), function(0), function.invalidate(0), function(0)] == [2, 2, True, 3]
+        assert [function.invalidate_all(), function(0)] == [1, 4]
+        assert asyncio.run(use()) == [1, 1, 1, 2]
+        assert [other(0), other(0)] == [2, 3], "an alias that is gone caches nothing"
+    assert (function(0), other(0), cache.count()) == (1, 1, 1)
+
+
+def test_subclasses_have_their_own_results() -> None:
+    class Document:
+        @classmethod
+        @cache.memoize(prefix="kind")
+        def kind(cls) -> str:
+            return cls.__name__
+
+        @cache.memoize(prefix="title", key=lambda self: 1)
+        def title(self) -> str:
+            return type(self).__name__
+
+    class Memo(Document):
+        pass
+
+    for cls in (Document, Memo):
+        assert cls.kind() == cls().title() == cls.__name__
+    assert Document.title.cache_key(Document()) == "title(1)"
+    assert Document.title.invalidate(SimpleLazyObject(Memo)) and Document.title.invalidate_all() == 1
+
+
+@isolate_apps("django_keyspace")
+def test_djangos_types_are_arguments() -> None:
+    class User(Model):
+        class Meta:
+            app_label = "django_keyspace"
+
+    class Group(Model):
+        class Meta:
+            app_label = "django_keyspace"
+
+    def arguments() -> list[object]:
+        archived = User(pk=1)
+        archived._state.db = "archive"
+        return [
+            User(pk=1), User(pk=2), archived, Group(pk=1), User, Group, Size.S, Size.L, Rank.LOW, 1,
+            "<b>", mark_safe("<b>"), QueryDict("a=1&a=2"), QueryDict("a=2"), Row(1), (1,), Path("a"), range(3),
+            OrderedDict(a=1, b=2), OrderedDict(b=2, a=1),
+        ]  # fmt: skip
+
+    function = counter()
+    for _ in range(2):
+        assert list(map(function, arguments())) == list(range(1, len(arguments()) + 1))
+    assert function(SimpleLazyObject(lambda: User(pk=2))) == 2
+    with translation.override("de"):
+        assert function(translation.gettext_lazy("Yes")) == function("Ja")
+    for refused in (User(), User.objects.all()):
+        with pytest.raises(InvalidArgument, match="key="):
+            function(refused)
+
+
+def test_all_results_of_one_function_can_be_forgotten() -> None:
+    function, neighbour = counter("total", version=3), counter("totals", version=3)
+    assert [function(1), function("with spaces"), neighbour(1)] == [1, 2, 1]
+    assert function.invalidate_all() == 2
+    assert [function(1), function("with spaces"), neighbour(1)] == [3, 4, 1]
