@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from django_keyspace.backend.codec import Codec
 from django_keyspace.backend.compression_when_full import Fullness
 from django_keyspace.backend.fallbacks import OutageLog
+from django_keyspace.backend.pending_deletes import InvalidatingEngine
 from django_keyspace.client.consistency import LeveledEngine, ReadNote
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.conf import Config, make_config
@@ -34,10 +35,12 @@ class AliasState:
         codec: encodes and decodes values.
         counters: hits and misses of this process.
         outages: counts what ``on_error="miss"`` has swallowed.
+        invalidations: with ``on_error="miss"``, remembers the keys of failed writes.
         last_status: status of the last call, per thread and task.
         last_read: where the last read with a level was answered, per thread and task.
         safe_engine: the same with safe reads, whatever the option ``consistency`` says.
         replica: the node of this host beside which it reads: see the option of this name.
+        revalidate_from_s: when to try conditional reads again, after an older node has refused one.
         scripts: Lua that ``load_script`` was given, by name.
     """
 
@@ -46,6 +49,7 @@ class AliasState:
         self.outages = OutageLog()
         self.last_status: ContextVar[Status | None] = ContextVar("django_keyspace_last_status", default=None)
         self.last_read: ContextVar[ReadNote | None] = ContextVar("django_keyspace_last_read", default=None)
+        self.revalidate_from_s = 0.0
         self.scripts: dict[str, str] = {}
         self.replica: Replica | None = None
         self.engine: Engine
@@ -72,12 +76,6 @@ class AliasState:
                 self.engine = LeveledEngine(
                     self.safe_engine, config.consistency, config.max_staleness_ms, self.last_read.set
                 )
-            if config.on_error == "miss":
-                from django_keyspace.backend.pending_deletes import RememberingEngine, UnfinishedDeletes
-
-                deletes = UnfinishedDeletes(config.location, config.evictable)
-                self.engine = RememberingEngine(self.engine, deletes)
-                self.safe_engine = RememberingEngine(self.safe_engine, deletes)
             self.counters = Counters()
             self.codec = Codec(config, lacks_room=Fullness(remote))
         else:
@@ -85,6 +83,9 @@ class AliasState:
             self.engine = self.safe_engine = EmbeddedEngine(store, config.timeout_ms)
             self.counters = store.counters
             self.codec = Codec(config, lacks_room=store.is_filling)
+        self.invalidations: InvalidatingEngine | None = None
+        if config.on_error == "miss":
+            self.engine = self.invalidations = InvalidatingEngine(self.engine, config)
 
 
 _runtimes: dict[Config, AliasState] = {}

@@ -8,12 +8,12 @@ several operations one after the other (listings, for example) are refused.
 from __future__ import annotations
 
 from collections.abc import Callable
+from inspect import isgeneratorfunction
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, KeyspaceError, NotSupported, error_from_code
 from django_keyspace.operations import BATCH_OPERATIONS_MAX, Call
 from django_keyspace.status_codes import Status, status_of_error
-from django_keyspace.store.record import NATIVE_TAGS, revision_of
 
 if TYPE_CHECKING:
     from django_keyspace.backend.mixin_base import Methods
@@ -28,10 +28,6 @@ METHODS: Final = frozenset(
     | {"dirty_get", "dirty_count", "exists", "replace", "seize", "get_bulk", "set_bulk", "remove_bulk"}
 )
 """The cache's methods that a batch offers: those that are one operation each."""
-
-_CAS: Final = ("cas", "test_and_set")
-_LONG_TEXT: Final = 100
-"""Shorter text is hardly ever stored compressed, so its bytes are compared in the store alone."""
 
 
 class Reply:
@@ -92,20 +88,25 @@ class Batch:
         self._cache = cache
         self._calls: list[Call] = []
         self._sent: list[Reply] = []
+        self._steps: dict[str, Callable[..., Steps[Any]]] = {}
         self._is_open = True
 
     def __getattr__(self, name: str) -> Callable[..., Reply]:
         if name not in METHODS:
             raise AttributeError(f"A batch has no method {name!r}. It has: {', '.join(sorted(METHODS))}.")
-        # A method that is there under another name has the name of its steps: ``pop`` is ``_remove``.
-        steps = getattr(self._cache, f"_{getattr(type(self._cache), name).__name__}")
+        steps = self._steps.get(name)
+        if steps is None:
+            # ``pop`` has the steps of ``remove``, and a subclass's plain override those of the method that it overrides.
+            methods = (vars(cls)[name] for cls in type(self._cache).__mro__ if name in vars(cls))
+            candidates = (getattr(self._cache, f"_{method.__name__}", None) for method in methods)
+            steps = self._steps[name] = next(candidate for candidate in candidates if isgeneratorfunction(candidate))
 
         def call(*args: Any, **kwargs: Any) -> Reply:
-            return self._add(name, steps(*args, **kwargs))
+            return self._add(steps(*args, **kwargs))
 
         return call
 
-    def _add(self, name: str, steps: Steps[Any]) -> Reply:
+    def _add(self, steps: Steps[Any]) -> Reply:
         if not self._is_open:
             raise InvalidArgument("This batch has ended. Make a new one.")
         if len(self._calls) >= BATCH_OPERATIONS_MAX:
@@ -116,11 +117,17 @@ class Batch:
         except StopIteration as stop:  # nothing to do: an empty get_many
             reply._result, reply.status = stop.value, Status.SUCCESS
         else:
-            if name in _CAS and call[0] != "cas":
+            if call[0] == "cas" and call[2][0] == "equal":
                 raise NotSupported(
                     "Serialized values have no canonical form to compare, so that this call needs several operations and "
                     "cannot be part of a batch: give cas a revision. Nothing was sent."
                 )
+            if call[0] == "delete_range":
+                if call[4] is False:
+                    raise NotSupported(
+                        "prune is always atomic in a batch. Leave out atomic=False, or call it on the cache."
+                    )
+                call = ("prune", *call[1:3])
             if call[0] == "at":  # a batch as a whole is as fresh as its strictest part
                 call, reply._has_level = call[4], True
             self._calls.append(call)
@@ -134,10 +141,7 @@ class Batch:
     def __exit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
         self._is_open = False
         if kind is None and self._is_needed():
-            answer = self._cache._execute(self._call())
-            while (look := self._second_look(answer)) and self._is_met(answer, self._cache._execute(look)):
-                answer = self._cache._execute(self._call())
-            self._finish(answer)
+            self._finish(self._cache._execute(self._call()))
 
     async def __aenter__(self) -> Self:
         return self
@@ -145,10 +149,7 @@ class Batch:
     async def __aexit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
         self._is_open = False
         if kind is None and self._is_needed():
-            answer = await self._cache._aexecute(self._call())
-            while (look := self._second_look(answer)) and self._is_met(answer, await self._cache._aexecute(look)):
-                answer = await self._cache._aexecute(self._call())
-            self._finish(answer)
+            self._finish(await self._cache._aexecute(self._call()))
 
     def _is_needed(self) -> bool:
         """Return True if there are operations to send."""
@@ -156,14 +157,6 @@ class Batch:
 
     def _call(self) -> Call:
         return ("batch", self._calls)
-
-    def _second_look(self, answer: Any) -> Call | None:
-        """The read that tells whether a condition holds after all."""
-        return None
-
-    def _is_met(self, answer: Any, record: Any) -> bool:
-        """Return True if the read met the condition, so that the operations are sent again."""
-        return False
 
     def _finish(self, answer: Any) -> None:
         for reply, (word, result) in zip(self._sent, answer, strict=True):
@@ -180,7 +173,6 @@ class Atomic(Batch):
         super().__init__(cache)
         self._conditions: list[tuple[int, tuple[Any, ...]]] = []
         self._described: list[str] = []
-        self._texts: dict[int, str | bytes] = {}  # by condition: long text may be stored compressed, or as it is
 
     def require_absent(self, key: Any, version: Any = None) -> None:
         """Require that the key is absent."""
@@ -199,12 +191,10 @@ class Atomic(Batch):
 
     def require_value(self, key: Any, value: Any, version: Any = None) -> None:
         """The key must hold exactly this str, bytes, int, float or bool."""
-        tag, _, payload = self._cache._encode(value)
-        if tag not in NATIVE_TAGS:
+        content = self._cache._runtime.codec.content(self._cache._encode(value))
+        if content is None:
             raise NotSupported("Serialized values have no canonical form to compare: use require_revision.")
-        if type(value) in (str, bytes):
-            self._texts[len(self._conditions)] = value
-        self._require(f"{key!r} has the given value", "value", key, version, tag, payload)
+        self._require(f"{key!r} has the given value", "value", key, version, *content)
 
     def _require(self, description: str, kind: str, key: Any, version: Any, *rest: Any) -> None:
         self._conditions.append((self._cache._database, (kind, self._cache._key(key, version), *rest)))
@@ -215,22 +205,6 @@ class Atomic(Batch):
 
     def _call(self) -> Call:
         return ("atomic", self._conditions, self._calls)
-
-    def _second_look(self, answer: Any) -> Call | None:
-        done, failed = answer
-        if done or len(self._texts.get(failed, "")) < _LONG_TEXT:
-            return None
-        database, condition = self._conditions[failed]
-        return ("at", "safe", 0, None, ("get", database, condition[1]))
-
-    def _is_met(self, answer: Any, record: Any) -> bool:
-        failed, stored = answer[1], record[0]
-        text = self._texts.pop(failed)
-        if stored is None or self._cache._value(stored, None) != text:
-            return False
-        database, condition = self._conditions[failed]
-        self._conditions[failed] = (database, ("revision", condition[1], revision_of(stored)[0]))
-        return True
 
     def _finish(self, answer: Any) -> None:
         done, results = answer

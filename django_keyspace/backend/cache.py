@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from datetime import datetime
+from time import monotonic
 from typing import Any, ClassVar, Final
 
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
@@ -28,7 +29,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_keyspace.backend.alias import get_runtime
 from django_keyspace.backend.bulk_commands import BulkMethods
-from django_keyspace.backend.codec import Unreadable
+from django_keyspace.backend.codec import FINGERPRINT_BYTES, Unreadable
 from django_keyspace.backend.commands import ExtraMethods
 from django_keyspace.backend.dirty_reads import DirtyMethods
 from django_keyspace.backend.django_redis_names import REPLACED, RedisNames
@@ -36,19 +37,21 @@ from django_keyspace.backend.fallbacks import MISS_ANSWERS, OUTAGES
 from django_keyspace.backend.key_search import SearchMethods
 from django_keyspace.backend.keys import KeyMethods
 from django_keyspace.backend.overridden_methods import adapt
+from django_keyspace.backend.planner import PLANNED, Planner
 from django_keyspace.backend.scripts import ScriptMethods
 from django_keyspace.backend.settings import list_addresses, runs_checks
 from django_keyspace.backend.single_flight import FlightMethods
 from django_keyspace.backend.timeouts import Timeout, expire_of_backend_timeout, make_deadline, make_expire
 from django_keyspace.backend.twins import twins
 from django_keyspace.conf import default_timeout
-from django_keyspace.exceptions import ConfigurationError, InvalidArgument, KeyspaceError, MissingKey, error_from_code
-from django_keyspace.operations import Call, Expire
-from django_keyspace.operations.steps import Steps
+from django_keyspace.exceptions import ConfigurationError, InvalidArgument, KeyspaceError, MissingKey, NotANumber
+from django_keyspace.operations import INT64_MAX, INT64_MIN, UNCHANGED, Call, Expire
+from django_keyspace.operations.steps import Steps, arun_steps, run_steps
 from django_keyspace.status_codes import Status, status_of_answer, status_of_error
 from django_keyspace.units import checked_int64
 
 _SUCCESS, _FAILED = Status.SUCCESS, Status.FAILED
+_OLD_NODE_RETRY_S: Final = 600
 
 
 class KeyspaceCache(
@@ -104,6 +107,7 @@ class KeyspaceCache(
         self._read = runtime.engine.read
         self._write = runtime.engine.write
         self._reads_inline = runtime.engine.reads_inline
+        self._reads_remotely = config.is_remote and config.replica is None
         self._encode = runtime.codec.encode
         self._decode = runtime.codec.decode
         self._counters = runtime.counters
@@ -117,7 +121,10 @@ class KeyspaceCache(
 
     def _execute(self, call: Call) -> Any:
         try:
-            answer = self._do(*call)
+            if call[0] in PLANNED:
+                answer = run_steps(self._plan(call), lambda operation: self._do(*operation))
+            else:
+                answer = self._do(*call)
         except KeyspaceError as error:
             answer = self._failed(call, error)
         else:
@@ -126,26 +133,37 @@ class KeyspaceCache(
 
     async def _aexecute(self, call: Call) -> Any:
         try:
-            answer = await self._ado(*call)
+            if call[0] in PLANNED:
+                answer = await arun_steps(self._plan(call), lambda operation: self._ado(*operation))
+            else:
+                answer = await self._ado(*call)
         except KeyspaceError as error:
             answer = self._failed(call, error)
         else:
             self._note(status_of_answer(answer))
         return answer
 
+    def _plan(self, call: Call) -> Steps[Any]:
+        entry_limit = (max(self._max_entries, 0), self._cull_frequency) if self._culls else None
+        return Planner(self._runtime.codec, self._database, entry_limit).steps(call)
+
     def _failed(self, call: Call, error: KeyspaceError) -> Any:
         """Raise an operation's error; or, with ``on_error="miss"``, make an outage a miss."""
         self._note(status_of_error(error))
-        if self._runtime.config.on_error == "raise" or not isinstance(error, OUTAGES) or call[0] not in MISS_ANSWERS:
+        invalidations = self._runtime.invalidations
+        if invalidations is None or not isinstance(error, OUTAGES):
+            raise error
+        invalidations.remember(call)
+        if call[0] not in MISS_ANSWERS:
             raise error
         self._runtime.outages.note(self._runtime.config.location, error)
         return MISS_ANSWERS[call[0]](call[1:], error)
 
-    def _value(self, record: bytes | None, default: Any) -> Any:
+    def _value(self, record: bytes | None, default: Any, full: bytes = b"") -> Any:
         """The value of a record that was read, or the default."""
         if record is not None:
             try:
-                value = self._decode(record)
+                value = self._decode(record, full)
             except Unreadable:
                 self._counters.misses += 1
                 return default
@@ -164,31 +182,13 @@ class KeyspaceCache(
         left_ms = make_deadline(moment)
         return self._expire(left_ms / 1000) if self._limits_timeouts and isinstance(left_ms, int) else left_ms
 
-    def _growing(self, call: Call, keys: list[bytes]) -> Call:
-        """A call that may add records: with ``MAX_ENTRIES``, the culling comes first, in the same transaction."""
-        if not self._culls:
-            return call
-        cull = ("cull", self._database, keys, max(self._max_entries, 0), self._cull_frequency)
-        return ("batch", [cull, call])
-
-    def _grown(self, answer: Any) -> Any:
-        """The answer of a call that :meth:`_growing` has made."""
-        if not self._culls:
-            return answer
-        word, result = answer[-1]
-        if word != "ok":
-            error = error_from_code(word, result)
-            if self._runtime.config.on_error == "miss" and isinstance(error, OUTAGES):
-                return False  # a whole batch was turned into misses: counted, logged and noted there
-            raise error
-        self._note(status_of_answer(result))
-        return result
-
     # ------------------------------------------------------------------------------------------- get and set
 
     def get(self, key: Any, default: Any = None, version: Any = None) -> Any:
         """The value under a key, or ``default``."""
         full = self._key(key, version)
+        if self._reads_remotely and (held := self._runtime.codec.held_record(full)):
+            return self._value(self._run(self._revalidate(full, held)), default, full)
         try:
             record = self._read("get", self._database, full)
         except KeyspaceError as error:
@@ -199,7 +199,7 @@ class KeyspaceCache(
             return default
         self._note(_SUCCESS)
         try:
-            value = self._decode(record)
+            value = self._decode(record, full)
         except Unreadable:
             self._counters.misses += 1
             return default
@@ -208,13 +208,27 @@ class KeyspaceCache(
 
     def _get(self, key: Any, default: Any = None, version: Any = None) -> Steps[Any]:
         """The value under a key, or ``default``: for batches."""
-        return self._value((yield "get", self._database, self._key(key, version)), default)
+        full = self._key(key, version)
+        return self._value((yield "get", self._database, full), default, full)
+
+    def _revalidate(self, full: bytes, held: bytes) -> Steps[bytes | None]:
+        """Read a record, which the node sends only if it differs from the one that this process holds."""
+        if monotonic() >= self._runtime.revalidate_from_s:
+            try:
+                record = yield "get", self._database, full, held[:FINGERPRINT_BYTES]
+                return held if record == UNCHANGED else record
+            except InvalidArgument:  # a node of an earlier release
+                self._runtime.revalidate_from_s = monotonic() + _OLD_NODE_RETRY_S
+        return (yield "get", self._database, full)
 
     async def aget(self, key: Any, default: Any = None, version: Any = None) -> Any:
         """The value under a key, or ``default``."""
         if self._reads_inline:
             return self.get(key, default, version)
-        return self._value(await self._aexecute(("get", self._database, self._key(key, version))), default)
+        full = self._key(key, version)
+        if self._reads_remotely and (held := self._runtime.codec.held_record(full)):
+            return self._value(await self._arun(self._revalidate(full, held)), default, full)
+        return self._value(await self._aexecute(("get", self._database, full)), default, full)
 
     def _set(
         self,
@@ -229,10 +243,9 @@ class KeyspaceCache(
         if nx and xx:
             raise InvalidArgument("nx and xx together can never store anything: give one of them.")
         presence = "absent" if nx else "present" if xx else "always"
-        full = self._key(key, version)
-        call = ("set", self._database, full, self._encode(value), self._expire(timeout), presence)
-        stored: bool = self._grown((yield self._growing(call, [full])))
-        return stored
+        return (
+            yield "set", self._database, self._key(key, version), self._encode(value), self._expire(timeout), presence
+        )
 
     _set_slowly, _aset_slowly = twins(_set)
 
@@ -261,7 +274,7 @@ class KeyspaceCache(
         try:
             stored: bool = self._write("set", self._database, full, encoded, expire, "always")
         except KeyspaceError as error:
-            return bool(self._failed(("set",), error))
+            return bool(self._failed(("set", self._database, full, encoded, expire, "always"), error))
         self._note(_SUCCESS)
         return stored
 
@@ -279,7 +292,12 @@ class KeyspaceCache(
             return await self._aset_slowly(key, value, timeout, version, nx, xx)
         expire = make_expire(self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout)
         full, encoded = self._key(key, version), self._encode(value)
-        stored: bool = await self._aexecute(("set", self._database, full, encoded, expire, "always"))
+        call = ("set", self._database, full, encoded, expire, "always")
+        try:
+            stored: bool = await self._ado(*call)
+        except KeyspaceError as error:
+            return bool(self._failed(call, error))
+        self._note(_SUCCESS)
         return stored
 
     def _add(self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[bool]:
@@ -294,7 +312,7 @@ class KeyspaceCache(
         if not full:
             return {}
         records = yield "get_many", self._database, list(full)
-        values = self._runtime.codec.decode_many(full.values(), records)
+        values = self._runtime.codec.decode_many(full.values(), records, full)
         self._counters.hits += len(values)
         self._counters.misses += len(full) - len(values)
         return values
@@ -309,8 +327,7 @@ class KeyspaceCache(
             return []
         full = self._key_list(list(data), version)
         pairs = list(zip(full, self._runtime.codec.encode_many(data.values()), strict=True))
-        call = ("set_many", self._database, pairs, self._expire(timeout))
-        stored = self._grown((yield self._growing(call, full)))
+        stored = yield "set_many", self._database, pairs, self._expire(timeout)
         return [] if stored else list(data)
 
     set_many, aset_many = twins(_set_many)
@@ -339,7 +356,7 @@ class KeyspaceCache(
 
     def _has_key(self, key: Any, version: Any = None) -> Steps[bool]:
         """Return True if the key is present."""
-        return (yield "exists", self._database, self._key(key, version))
+        return not self._runtime.codec.counts_as_missing((yield "get", self._database, self._key(key, version)))
 
     has_key, ahas_key = twins(_has_key)
 
@@ -368,9 +385,38 @@ class KeyspaceCache(
         try:
             return (yield "incr", self._database, full, delta, default, self._expire(timeout), flags)
         except MissingKey as error:
-            raise MissingKey(f"Key {key!r} not found, so there is nothing to count. Nothing was changed.") from error
+            raise _missing_counter(key) from error
 
-    incr, aincr = twins(_incr)
+    _incr_slowly, aincr = twins(_incr)
+
+    def incr(
+        self,
+        key: Any,
+        delta: int = 1,
+        version: Any = None,
+        *,
+        default: int | None = None,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> int:
+        """Add to an integer atomically and return the result. See :meth:`aincr` for the arguments."""
+        if self._sets_slowly:
+            return self._incr_slowly(key, delta, version, default=default, timeout=timeout)
+        if type(delta) is not int or not INT64_MIN <= delta <= INT64_MAX:
+            delta = checked_int64("delta", delta)
+        if default is not None:
+            default = checked_int64("default", default)
+        expire = None if default is None and timeout is DEFAULT_TIMEOUT else self._expire(timeout)
+        call = ("incr", self._database, self._key(key, version), delta, default, expire, self._runtime.codec.flags)
+        try:
+            number: int = self._write(*call)
+        except KeyspaceError as error:
+            try:
+                # The planner finds out whether the record is an unreadable one.
+                return self._execute(call) if isinstance(error, NotANumber) else self._failed(call, error)
+            except MissingKey as missing:
+                raise _missing_counter(key) from missing
+        self._note(_SUCCESS)
+        return number
 
     def _decr(
         self,
@@ -441,6 +487,10 @@ class KeyspaceCache(
     )
     pop, apop = ExtraMethods.remove, ExtraMethods.aremove
     seize, aseize = ExtraMethods.remove, ExtraMethods.aremove
+
+
+def _missing_counter(key: object) -> MissingKey:
+    return MissingKey(f"Key {key!r} not found. Set it first, or pass a default.")
 
 
 for _name, _replaced in REPLACED.items():

@@ -23,6 +23,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from hmac import compare_digest
+from itertools import repeat
 from typing import Any, Final
 
 import msgpack
@@ -31,12 +32,13 @@ from django.core.signals import setting_changed
 
 from django_keyspace.backend.codec_errors import CannotPickle
 from django_keyspace.backend.codec_errors import Unreadable as Unreadable
+from django_keyspace.backend.read_cache import Payload, clear_read_caches, shared_read_cache
 from django_keyspace.checksum import crc32
 from django_keyspace.conf import COMPRESS_MIN_BYTES_DEFAULT, Config
 from django_keyspace.exceptions import CannotSerialize, DamagedStore
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
 from django_keyspace.rate_limited_log import RateLimitedLog
-from django_keyspace.store.record import HEADER_BYTES, NATIVE_TAGS, Flag, Tag, content_of, inflate, payload_of
+from django_keyspace.store.record import HEADER_BYTES, NATIVE_TAGS, Flag, Tag, content_of, deadline_of, inflate
 
 try:
     from isal.isal_zlib import compress as igzip
@@ -48,6 +50,10 @@ security_logger = logging.getLogger("django.security.django_keyspace")
 
 SIGNATURE_BYTES: Final = 16
 _SIGNED_FROM: Final = HEADER_BYTES + SIGNATURE_BYTES
+FINGERPRINT_BYTES: Final = _SIGNED_FROM
+"""The header and the signature: these identify a record for which :meth:`Codec.held_record` vouches."""
+_HELD_BYTES_MIN: Final = 8192
+"""A shorter record is sent again faster than it is asked about."""
 _COMPRESSED: Final = int(Flag.COMPRESSED)
 _SIGNED: Final = int(Flag.SIGNED)
 _EVICTABLE: Final = int(Flag.EVICTABLE)
@@ -135,6 +141,7 @@ def keys_of_secrets(secrets: Sequence[str | bytes]) -> tuple[bytes, ...]:
 def _forget_keys(*, setting: str, **kwargs: Any) -> None:
     if setting in ("SECRET_KEY", "SECRET_KEY_FALLBACKS"):
         signing_keys.cache_clear()
+        clear_read_caches()
 
 
 setting_changed.connect(_forget_keys)
@@ -199,6 +206,8 @@ class Codec:
         self._keys = keys
         self._error_log = RateLimitedLog(security_logger)  # Django mails each error of this logger to the admins
         self._lacks_room = lacks_room
+        self._read_cache = shared_read_cache(config.read_cache_bytes)
+        self._identity = object()  # entries must not keep the codec and its store alive
         self.flags = _EVICTABLE if config.evictable else 0
         self._config = config
         self._tag, self._dump, self._load = _SERIALIZERS[config.serializer]
@@ -306,29 +315,29 @@ class Codec:
         compressed = _deflate(payload, level)
         return compressed if len(compressed) <= longest else None
 
-    def decode(self, record: bytes) -> Any:
-        """The value of a record.
+    def decode(self, record: bytes, key: bytes = b"") -> Any:
+        """Return the value of a record, as a new object.
 
+        Arguments:
+            key: the record's stored key. With it, the record is verified and decompressed only once per process.
         Raises:
             Unreadable: this alias cannot or must not read it.
         """
         tag, flags, checksum = content_of(record)
         try:
-            if flags & _SIGNED or tag == _PICKLE:
-                payload = self._verified(tag, flags, record)
+            if key and (flags & _ENCLOSED or (len(record) >= _HELD_BYTES_MIN and self._config.is_remote)):
+                address = (self._identity, key)
+                payload = self._read_cache.payload(address, record)
+                if payload is None:
+                    payload = self._unpack(record, tag, flags, checksum)
+                    self._read_cache.offer(address, record, payload)
+            elif tag == _TEXT and not flags & _ENCLOSED and crc32(text := record[HEADER_BYTES:]) == checksum:
+                return text.decode()  # Fast path: saves a call and a memoryview.
             else:
-                payload = record[HEADER_BYTES:]
-                if crc32(payload) != checksum:
-                    raise DamagedStore("a record's checksum does not match its payload. Check the disk.")
-            if tag == _TEXT and not flags & _COMPRESSED:
-                return payload.decode()
-            if flags & _COMPRESSED:
-                payload = inflate(payload, self._limit_bytes)
-            if tag in NATIVE_TAGS:
-                return _NATIVE_LOADERS[tag](payload)
-            if tag != self._tag:
-                raise Unreadable(f"it was written by another serializer (tag {tag})")
-            return self._load(payload)
+                payload = self._unpack(record, tag, flags, checksum)
+            if tag == _PICKLE:
+                return pickle.loads(payload)
+            return _NATIVE_LOADERS.get(tag, self._load)(bytes(payload))
         except Unreadable:
             raise
         except DamagedStore as error:
@@ -337,11 +346,51 @@ class Codec:
         except Exception as error:
             raise Unreadable(f"it cannot be loaded: {error!r}") from error
 
-    def decode_many(self, keys: Iterable[Any], records: Iterable[bytes | None]) -> dict[Any, Any]:
+    def held_record(self, key: bytes) -> bytes | None:
+        """Return a large record that this process holds for a key, if its first bytes identify it.
+
+        A signature does. A revision can repeat after a restore, so it needs both the checksum and a deadline beside it.
+        """
+        record = self._read_cache.record((self._identity, key))
+        if record is None or len(record) < _HELD_BYTES_MIN:
+            return None
+        return record if record[1] & _SIGNED or deadline_of(record)[0] else None
+
+    def counts_as_missing(self, record: bytes | None) -> bool:
+        """Return True if there is no record, or an evictable one that this alias cannot read."""
+        if record is None:
+            return True
+        if record[1] & _EVICTABLE:
+            try:
+                self.decode(record)
+            except Unreadable:
+                return True
+        return False
+
+    def content(self, value: Value) -> tuple[int, bytes] | None:
+        """Return the tag and the uncompressed payload of a native value; None if it is serialized or damaged."""
+        tag, flags, payload = value
+        if tag not in NATIVE_TAGS:
+            return None
+        try:
+            return tag, inflate(payload, self._limit_bytes) if flags & _COMPRESSED else payload
+        except DamagedStore:
+            return None
+
+    def length(self, record: bytes) -> int:
+        """Return the size of a record's payload. Compression counts only if the alias has asked for it."""
+        if not record[1] & _COMPRESSED or self._config.compressor == "zlib":
+            return len(record) - HEADER_BYTES
+        start = _SIGNED_FROM if record[1] & _SIGNED else HEADER_BYTES
+        return start - HEADER_BYTES + len(inflate(record[start:], self._limit_bytes))
+
+    def decode_many(
+        self, keys: Iterable[Any], records: Iterable[bytes | None], stored_keys: Iterable[bytes] | None = None
+    ) -> dict[Any, Any]:
         """Decode several records as :meth:`decode` does. Returns a dict by key, without missing and unreadable records."""
         values: dict[Any, Any] = {}
         unpack, checksum_of, decode = content_of, crc32, self.decode
-        for key, record in zip(keys, records, strict=True):
+        for key, record, stored_key in zip(keys, records, stored_keys or repeat(b""), strict=False):
             if record is None:
                 continue
             tag, flags, checksum = unpack(record)
@@ -350,24 +399,31 @@ class Codec:
                 if tag == _TEXT and not flags & _ENCLOSED and checksum_of(payload := record[HEADER_BYTES:]) == checksum:
                     values[key] = payload.decode()
                 else:
-                    values[key] = decode(record)
+                    values[key] = decode(record, stored_key)
             except (Unreadable, UnicodeDecodeError):
                 continue
         return values
 
-    def _verified(self, tag: int, flags: int, record: bytes) -> bytes:
-        """The payload without its signature, which also stands for the checksum."""
-        if tag == _PICKLE and self._tag != _PICKLE:
-            raise Unreadable("it is a pickle, and this alias does not read pickles")
-        if not flags & _SIGNED:
-            if self._signed:
-                security_logger.warning(
-                    "An unsigned pickle was not loaded: somebody else wrote it, or signing was off then."
-                )
-                raise Unreadable("it is an unsigned pickle")
-            return payload_of(record)
-        if signing_key_index(record, self._keys()) is not None:
-            return record[_SIGNED_FROM:]
+    def _unpack(self, record: bytes, tag: int, flags: int, checksum: int) -> Payload:
+        """Verify and decompress a record. A signature also serves as its checksum."""
+        if tag != self._tag and tag not in NATIVE_TAGS:
+            raise Unreadable(f"it was written by another serializer (tag {tag})")
+        payload: Payload
+        if flags & _SIGNED:
+            if signing_key_index(record, self._keys()) is None:
+                self._log_unknown_signature(flags)
+                raise Unreadable("its signature is wrong")
+            payload = memoryview(record)[_SIGNED_FROM:]
+        elif tag == _PICKLE and self._signed:
+            security_logger.warning("An unsigned pickle was not loaded: another program wrote it, or signing was off.")
+            raise Unreadable("it is an unsigned pickle")
+        else:
+            payload = record[HEADER_BYTES:]
+            if crc32(payload) != checksum:
+                raise DamagedStore("a record's checksum does not match its payload. Check the disk.")
+        return inflate(bytes(payload), self._limit_bytes) if flags & _COMPRESSED else payload
+
+    def _log_unknown_signature(self, flags: int) -> None:
         if flags & _EVICTABLE:
             security_logger.warning(
                 "A pickle with a wrong signature was not loaded: it was written under another SECRET_KEY, or tampered with."
@@ -379,4 +435,3 @@ class Codec:
                 f"A non-evictable record in {self._config.location or 'the store'} has an unknown signature and was not loaded. "
                 "If SECRET_KEY has changed, add the old key to SECRET_KEY_FALLBACKS, then run manage.py keyspace_resign.",
             )
-        raise Unreadable("its signature is wrong")

@@ -14,17 +14,15 @@ from typing import Any, Final
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
 
 from django_keyspace.backend.batch import Atomic, Batch
-from django_keyspace.backend.codec import Unreadable
 from django_keyspace.backend.mixin_base import Methods
 from django_keyspace.backend.timeouts import Timeout
 from django_keyspace.backend.twins import twins
 from django_keyspace.exceptions import InvalidArgument, WrongType
-from django_keyspace.operations import Expire, Value
 from django_keyspace.operations.steps import Steps
 from django_keyspace.quoting import shown
-from django_keyspace.store.record import NATIVE_TAGS, Flag, content_of, revision_of, unchanged
+from django_keyspace.store.record import revision_of
 
-_CAS_ATTEMPTS_MAX: Final = 100
+_MISSING: Final = object()
 
 
 class ExtraMethods(Methods):
@@ -130,7 +128,8 @@ class ExtraMethods(Methods):
     def _get_with_revision(self, key: Any, default: Any = None, version: Any = None) -> Steps[tuple[Any, int]]:
         """``(value, revision)``: the revision changes with each write of the key, and is 0 if it is not there."""
         record = yield "get", self._database, self._key(key, version)
-        return self._value(record, default), revision_of(record)[0] if record is not None else 0
+        value = self._value(record, _MISSING)
+        return (default, 0) if value is _MISSING else (value, revision_of(record)[0])
 
     get_with_revision, aget_with_revision = twins(_get_with_revision)
 
@@ -160,32 +159,11 @@ class ExtraMethods(Methods):
         elif old is None:
             condition = ("absent", full)
         else:
-            expected = self._encode(old)
-            if expected[0] not in NATIVE_TAGS:
-                return (yield from self._cas_by_equality(full, old, value, expire))
-            condition = ("value", full, expected[0], expected[2])
-        swapped, record = yield "cas", self._database, condition, value, expire
-        if not swapped and record is not None and condition[0] == "value" and type(old) in (str, bytes):
-            if (content_of(record)[1] | expected[1]) & Flag.COMPRESSED:  # equal text may be stored in several ways
-                return (yield from self._cas_by_equality(full, old, value, expire))
-        return bool(swapped)
+            content = self._runtime.codec.content(self._encode(old))
+            condition = ("equal", full, old) if content is None else ("value", full, *content)
+        return bool((yield "cas", self._database, condition, value, expire)[0])
 
     cas, acas = twins(_cas)
-
-    def _cas_by_equality(self, full: bytes, old: Any, value: Value | None, expire: Expire) -> Steps[bool]:
-        """Equal objects may have different pickles: compare the objects, and swap by the revision that was read."""
-        # The latest record, whatever level this alias's reads have: it decides about a write.
-        record = (yield "at", "safe", 0, None, ("get", self._database, full))[0]
-        for _ in range(_CAS_ATTEMPTS_MAX):
-            try:
-                if record is None or self._decode(record) != old:
-                    return False
-            except Unreadable:
-                return False
-            swapped, record = yield "cas", self._database, unchanged(full, record), value, expire
-            if swapped:
-                return True
-        return False
 
     def _test_and_set(
         self, key: Any, test: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None
@@ -208,8 +186,9 @@ class ExtraMethods(Methods):
     remove, aremove = twins(_remove)
 
     def _length(self, key: Any, version: Any = None) -> Steps[int | None]:
-        """Bytes of the stored form of a value, or None."""
-        return (yield "length", self._database, self._key(key, version))
+        """Return the size of an encoded value in bytes, or None. Automatic compression does not change it."""
+        record = yield "get", self._database, self._key(key, version)
+        return None if self._runtime.codec.counts_as_missing(record) else self._runtime.codec.length(record)
 
     length, alength = twins(_length)
 

@@ -62,6 +62,7 @@ MISS_ANSWERS: Final[dict[str, Callable[[tuple[Any, ...], KeyspaceError], Any]]] 
     "remove": _answer(None),
     "rename": _answer(False),
     "prune": _answer(0),
+    "delete_range": _answer(0),
     "clear": _answer(0),
     "set_expiry": _answer(False),
     "remove_expiry": _answer(0),

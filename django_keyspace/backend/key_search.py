@@ -89,7 +89,7 @@ class SearchMethods(ListingMethods):
         """
         prefix = self._prefix_key("", version)
         keys = yield from regex_steps(self._database, prefix, _word("pattern", pattern), _checked_limit(max_keys))
-        return [self._user_key(key, version) for key in keys]
+        return list(map(self._key_reverser(version), keys))
 
     match_regex, amatch_regex = twins(_match_regex)
 
@@ -110,7 +110,7 @@ class SearchMethods(ListingMethods):
             edits = checked_integer("distance", distance, 0, KEY_BYTES_MAX, then=". Nothing was searched.")
         limit = _checked_limit(max_keys)
         keys = yield from similar_steps(self._database, prefix, word, edits, limit)
-        return [self._user_key(key, version) for key in keys]
+        return list(map(self._key_reverser(version), keys))
 
     match_similar, amatch_similar = twins(_match_similar)
 

@@ -127,12 +127,15 @@ class KeyMethods:
 
     def _user_key(self, key: bytes, version: Any) -> str:
         """The user's key of a store's key that was found by :meth:`_prefix_key` of the same version."""
-        full = key.decode(errors="surrogateescape")
-        if self._reverse is not None:
-            return self._reverse(full)
-        if self._makes_keys:
-            return full[len(self._made_head(version)) :]
-        return full[len(f"{self.key_prefix}:{self.version if version is None else version}:") :]
+        return self._key_reverser(version)(key)
+
+    def _key_reverser(self, version: Any) -> Callable[[bytes], str]:
+        """Return a function like :meth:`_user_key` that does not depend on the current tenant."""
+        reverse = self._reverse
+        if reverse is not None:
+            return lambda key: reverse(key.decode(errors="surrogateescape"))
+        start = len(self._prefix_key("", version))
+        return lambda key: key[start:].decode(errors="surrogateescape")
 
     def _head(self, version: Any) -> bytes:
         """Return the bytes that come before each of the user's keys. Scripts make the store's keys with them.

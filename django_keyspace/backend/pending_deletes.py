@@ -1,8 +1,7 @@
-"""Remembers deletes that reached no node, and repeats them before anything else is asked.
+"""Invalidates the keys of failed writes once the store is back.
 
-With ``on_error="miss"`` nobody is told that a delete was not done. Without this module the record would be there again when the
-nodes are back: a visitor who logged out during the outage would be logged in. A process remembers its own deletes, and a thread
-tries them again all the while, since the visitor's next page may come from another process.
+With ``on_error="miss"``, callers carry on after a failed ``set`` or ``delete``, while the store keeps the old value. The process
+deletes it before its next call. A thread retries as well, because the visitor's next request may reach another process.
 """
 
 from __future__ import annotations
@@ -10,190 +9,198 @@ from __future__ import annotations
 import contextlib
 import logging
 import threading
-from collections.abc import Callable, Iterator
-from time import sleep
+from collections.abc import Iterator
+from itertools import islice
+from time import monotonic, sleep
 from typing import Any, Final
 from weakref import ref
 
-from django_keyspace.backend.fallbacks import OUTAGES
+from django_keyspace.backend.waiting_steps import PAUSE, apause, pauses_s
 from django_keyspace.client.embedded import Engine
-from django_keyspace.exceptions import KeyspaceError, NoConnection, error_from_code
-from django_keyspace.operations import Call
+from django_keyspace.conf import Config
+from django_keyspace.exceptions import KeyspaceError, LocalError, NoConnection
+from django_keyspace.operations import BLOCKS, Call
+from django_keyspace.operations.range_scans import SLICE_KEYS, delete_range
+from django_keyspace.operations.steps import Steppable, Steps
 from django_keyspace.process_id import process_id
-from django_keyspace.protocol.frames import OK
+from django_keyspace.rate_limited_log import RateLimitedLog
 
 logger = logging.getLogger("django_keyspace.backend")
 
-DELETES_MAX: Final = 10_000
-"""How many deletes a process remembers for each alias."""
+DELETES_MAX: Final = 100_000
+"""How many keys, prefixes and patterns a process remembers for each alias."""
 RETRY_S: Final = 0.5
-"""How often the thread tries."""
+_PATIENCE_S: Final = 0.25
+"""Other calls wait for the deletes until these have taken this long. Then the store counts as unreachable."""
+_WRITES_OF_ONE_KEY: Final = frozenset({"set", "touch", "incr", "incr_float", "append", "set_expiry"})
 
 
 class _Claim:
-    """The claim of one thread or task to carry out deletes."""
+    """Held by the one thread or task that sends the deletes. A delete that is sent twice could remove a newer value."""
+
+    def __init__(self) -> None:
+        self.patient_until_s = monotonic() + _PATIENCE_S
 
 
-class UnfinishedDeletes:
-    """The deletes that one engine could not do.
+class InvalidatingEngine(Steppable):
+    """Wraps an engine, and sends the pending deletes before other calls.
 
-    Without a lock: a signal handler or the garbage collector may use the cache at any line.
-
-    Arguments:
-        location: that of the alias, for the log.
-        evictable: whether the alias is a cache. Only there may a whole prefix be deleted later than it was asked for.
-
-    Attributes:
-        waiting: the deletes, in their order.
+    It has no lock, because a signal handler or the garbage collector may use the cache at any line.
     """
 
-    def __init__(self, location: str, evictable: bool = True) -> None:
-        self.waiting: dict[Call, object] = {}
-        self._location = location
-        self._evictable = evictable
+    reads_inline = False
+    _thrown = (BaseException,)  # a cancelled call releases its claim
+
+    def __init__(self, engine: Engine, config: Config) -> None:
+        self.engine = engine
+        self.write = self.execute
+        self.close = engine.close
+        self._config = config
+        # Each entry has a mark of its own, which shows whether it was added again while it was being sent.
+        self._keys: dict[bytes, object] = {}
+        self._ranges: dict[Call, object] = {}
+        self._clear: Call = ("clear", config.database, False)
+        self._claims: dict[int, ref[_Claim]] = {}
         self._pid = process_id()
-        self._claims: dict[str, ref[_Claim]] = {}
-        self._forgotten = 0
+        self._retrying: threading.Thread | None = None
+        self._log = RateLimitedLog(logger)
+
+    def read(self, name: str, *arguments: Any) -> Any:
+        """Do a read. Raises KeyspaceError."""
+        if self._keys or self._ranges:
+            return self.execute(name, *arguments)
+        return self.engine.read(name, *arguments)
+
+    def execute(self, name: str, *arguments: Any) -> Any:
+        """Do an operation. Raises KeyspaceError."""
+        if (self._keys or self._ranges) and not self._may_pass((name, *arguments)):
+            self._run(self._flush())
+        return self.engine.execute(name, *arguments)
+
+    async def aexecute(self, name: str, *arguments: Any) -> Any:
+        """Async version of :meth:`execute`."""
+        if (self._keys or self._ranges) and not self._may_pass((name, *arguments)):
+            await self._arun(self._flush())
+        return await self.engine.aexecute(name, *arguments)
+
+    def _may_pass(self, call: Call) -> bool:
+        """Return whether a call reads only unaffected keys, and in a way that can work while writes fail."""
+        level, call = (call[1], call[4]) if call[0] == "at" else (self._config.consistency, call)
+        if self._ranges or call[0] not in ("get", "get_many", "ttl") or (self._config.is_remote and level == "safe"):
+            return False
+        return self._keys.keys().isdisjoint(call[2] if call[0] == "get_many" else [call[2]])
 
     def remember(self, call: Call) -> None:
-        """Keep what a call that failed should have deleted."""
-        for delete in _deletes_of(call, self._evictable):
-            self.waiting.pop(delete, None)
-            self.waiting[delete] = object()
-        while len(self.waiting) > DELETES_MAX:
-            self.waiting.pop(next(iter(self.waiting.copy())), None)
-            self._forgotten += 1
-            if self._forgotten % DELETES_MAX == 1:
-                logger.error(
-                    "More than %s deletes wait for the nodes of %s. The oldest ones are given up (%s so far): what they "
-                    "should have deleted may be read again after the outage.",
-                    f"{DELETES_MAX:,}",
-                    self._location,
-                    f"{self._forgotten:,}",
-                )
-
-    def begin(self) -> tuple[_Claim, dict[Call, object]]:
-        """Begin to carry them out: a claim for :meth:`end`, and the deletes.
-
-        Raises:
-            NoConnection: another call is at it; until it is done, the nodes count as out of reach.
-        """
-        if self._pid != process_id():  # those of the parent are the parent's
-            self._pid, self._claims = process_id(), {}
-            self.waiting.clear()
-        claim = _Claim()
-        holder = self._claims.setdefault("claim", ref(claim))
-        if holder() is None:  # it was interrupted
-            self._claims.pop("claim", None)
-            holder = self._claims.setdefault("claim", ref(claim))
-        if holder() is not claim:
-            raise NoConnection(
-                f"{len(self.waiting):,} deletes that had found no node are carried out first. Nothing was read or changed."
-            )
-        return claim, self.waiting.copy()
-
-    def took(self, deletes: dict[Call, object], answers: list[tuple[str, Any]]) -> None:
-        """Forget the deletes that were done. Raises the error of the first one that has to be tried again."""
-        for (call, mark), (word, result) in zip(deletes.items(), answers, strict=True):
-            error = None if word == OK else error_from_code(word, result)
-            if isinstance(error, OUTAGES):
-                raise error
-            if self.waiting.get(call) is mark:
-                self.waiting.pop(call, None)
-
-    def end(self, claim: _Claim) -> None:
-        """Let other calls pass."""
-        holder = self._claims.get("claim")
-        if holder is not None and holder() is claim:
-            self._claims.pop("claim", None)
-
-
-class RememberingEngine:
-    """An engine that carries out unfinished deletes before it does anything else.
-
-    Arguments:
-        engine: carries everything out.
-        deletes: what it remembers; engines of one alias share it.
-    """
-
-    def __init__(self, engine: Engine, deletes: UnfinishedDeletes) -> None:
-        self.engine = engine
-        self.reads_inline = engine.reads_inline
-        self._deletes = deletes
-        self.execute = self.write = self._guarded(engine.execute)
-        self.read = self._guarded(engine.read)
-        self.close = engine.close
-        self._retrying: threading.Thread | None = None
-
-    def _remember(self, name: str, arguments: tuple[Any, ...]) -> None:
-        """Keep what a call should have deleted, and see to it that it is tried again."""
-        self._deletes.remember((name, *arguments))
-        if self._deletes.waiting and (self._retrying is None or not self._retrying.is_alive()):
+        """Schedule the invalidation of what a failed call would have changed."""
+        self._check_fork()
+        for target in _outdated_by(call, self._config.evictable):
+            if len(self._keys) + len(self._ranges) >= DELETES_MAX:
+                self._overflow()
+                break
+            if isinstance(target, bytes):
+                self._keys[target] = object()
+            else:
+                self._ranges[target] = object()
+        if (self._keys or self._ranges) and (self._retrying is None or not self._retrying.is_alive()):
             self._retrying = threading.Thread(target=_retry, args=(ref(self),), name="keyspace-deletes", daemon=True)
             with contextlib.suppress(RuntimeError):  # no more threads, or the process is ending
                 self._retrying.start()
 
-    def _guarded(self, do: Callable[..., Any]) -> Callable[..., Any]:
-        waiting = self._deletes.waiting
+    def _overflow(self) -> None:
+        consequence = "Further deletes are lost: repeat them when it is back."
+        if self._config.evictable:
+            self._ranges[self._clear] = object()
+            consequence = "The cache will be cleared when it is back."
+        message = f"More than {DELETES_MAX:,} invalidations are waiting for {self._config.location}. {consequence}"
+        self._log.say(logging.ERROR, (), message)
 
-        def execute(name: str, *arguments: Any) -> Any:
-            """Do an operation. Raises KeyspaceError."""
-            try:
-                if waiting:
-                    self._finish()
-                return do(name, *arguments)
-            except OUTAGES:
-                self._remember(name, arguments)
-                raise
+    def _check_fork(self) -> None:
+        if self._pid != process_id():  # the parent sends its own deletes
+            self._pid, self._keys, self._ranges = process_id(), {}, {}
 
-        return execute
+    def _flush(self) -> Steps[None]:
+        self._check_fork()
+        for pause_s in pauses_s(_PATIENCE_S):
+            claim = _Claim()
+            holder = self._claims.setdefault(self._pid, ref(claim))()
+            if holder is claim:
+                try:
+                    return (yield from self._send())
+                finally:
+                    self._claims.pop(self._pid, None)
+            if holder is None:  # its call was interrupted
+                self._claims.pop(self._pid, None)
+            elif monotonic() > holder.patient_until_s:
+                break
+            else:
+                yield PAUSE, pause_s
+        raise NoConnection("The keys of failed writes are still being invalidated. Nothing was read or changed.")
 
-    def _finish(self) -> None:
-        """Carry out what waits. Raises KeyspaceError."""
-        claim, deletes = self._deletes.begin()
-        try:
-            self._deletes.took(deletes, self.engine.execute("batch", list(deletes)))
-        finally:
-            self._deletes.end(claim)
+    def _send(self) -> Steps[None]:
+        size = 8  # small at first, since every call tries this during an outage
+        while self._keys:
+            marks = {key: self._keys.get(key) for key in list(islice(self._keys, size))}
+            with contextlib.suppress(LocalError):  # a retry would be refused again
+                yield "delete_many", self._config.database, list(marks)
+            for key, mark in marks.items():
+                if self._keys.get(key) is mark:
+                    self._keys.pop(key, None)
+            size = SLICE_KEYS
+        while calls := list(islice(self._ranges, 1)):
+            call, mark = calls[0], self._ranges.get(calls[0])
+            with contextlib.suppress(LocalError):
+                if call[0] == "delete_range":
+                    yield from delete_range(*call[1:])
+                else:
+                    yield call
+            if self._ranges.get(call) is mark:
+                self._ranges.pop(call, None)
 
-    async def aexecute(self, name: str, *arguments: Any) -> Any:
-        """Do an operation, without blocking the event loop. Raises KeyspaceError."""
-        try:
-            if self._deletes.waiting:
-                await self._afinish()
-            return await self.engine.aexecute(name, *arguments)
-        except OUTAGES:
-            self._remember(name, arguments)
-            raise
+    def _execute(self, call: Call) -> Any:
+        return sleep(call[1]) if call[0] == PAUSE else self.engine.execute(*call)
 
-    async def _afinish(self) -> None:
-        claim, deletes = self._deletes.begin()
-        try:
-            self._deletes.took(deletes, await self.engine.aexecute("batch", list(deletes)))
-        finally:
-            self._deletes.end(claim)
+    async def _aexecute(self, call: Call) -> Any:
+        return await (apause(call[1]) if call[0] == PAUSE else self.engine.aexecute(*call))
 
 
-def _retry(reference: ref[RememberingEngine]) -> None:
+def _retry(reference: ref[InvalidatingEngine]) -> None:
     """Retry the pending deletes of an engine until none is left, or until the engine is no longer used."""
     while True:
         sleep(RETRY_S)
         engine = reference()
-        if engine is None or not engine._deletes.waiting:
+        if engine is None or not (engine._keys or engine._ranges):
             return
         with contextlib.suppress(KeyspaceError):
-            engine._finish()
+            engine._run(engine._flush())
         del engine
 
 
-def _deletes_of(call: Call, evictable: bool) -> Iterator[Call]:
-    """Return the deletes within a call, as operations that can be repeated."""
-    name, *arguments = call
-    if name in ("delete", "remove"):
-        yield ("delete", *arguments)
+def _outdated_by(call: Call, evictable: bool) -> Iterator[bytes | Call]:
+    """Yield the keys that a failed call leaves outdated, and its deletes of whole ranges.
+
+    A non-evictable record may be the only copy, so it goes only if the call deletes its key unconditionally.
+    """
+    name = call[0]
+    if name in BLOCKS:
+        for inner in call[-1] if evictable or name == "batch" else ():
+            yield from _outdated_by(inner, evictable)
+    elif (name == "set" and call[5] == "absent") or (name == "cas" and call[2][0] == "absent"):
+        return  # it would not have changed an existing value, which may be another process's lock
+    elif name in ("delete", "remove") or (name == "set" and call[4] == 0) or (name == "touch" and call[3] == 0):
+        yield call[2]
     elif name == "delete_many":
-        yield from (("delete", arguments[0], key) for key in arguments[1])
-    elif evictable and (name == "prune" or (name == "clear" and not arguments[1])):
+        yield from call[2]
+    elif name == "set_many" and (evictable or call[3] == 0):
+        yield from (key for key, _ in call[2])
+    elif not evictable:
+        return
+    elif name in _WRITES_OF_ONE_KEY:
+        yield call[2]
+    elif name == "cas":
+        yield call[2][1]
+    elif name == "rename":
+        yield from call[2:]
+    elif name in ("prune", "delete_range"):
         yield call
-    elif (name == "set" and arguments[3] == 0) or (name == "touch" and arguments[2] == 0):  # expired at once
-        yield ("delete", *arguments[:2])
+    elif name == "clear":
+        yield "clear", call[1], False

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Final
 
 from django_keyspace.backend.codec import Unreadable
+from django_keyspace.backend.django_redis_syntax import warn_of_redis_syntax
 from django_keyspace.backend.mixin_base import Methods
 from django_keyspace.backend.twins import twins
 from django_keyspace.exceptions import InvalidArgument
@@ -17,35 +18,27 @@ from django_keyspace.quoting import shown
 from django_keyspace.units import checked_integer
 
 _GLOB: Final = re.compile(r"[*?\[]")
-_DELETE_BATCH: Final = 500
-SLICE_KEYS: Final = 1000
-"""Deleting so many takes a few milliseconds, for which other writers wait."""
 
 
 class ListingMethods(Methods):
     """Mixed into :class:`~django_keyspace.backend.cache.KeyspaceCache`."""
 
-    def _prune(self, prefix: str, version: Any = None) -> Steps[int]:
-        """Delete every key that begins with a prefix, as one operation of a batch. The number of them."""
-        return (yield "prune", self._database, self._prefix_key(prefix, version))
+    def _prune(self, prefix: str, version: Any = None, *, atomic: bool | None = None) -> Steps[int]:
+        """Delete every key that begins with a prefix. Returns their number.
 
-    def _prune_in_slices(self, prefix: str, version: Any = None) -> Steps[int]:
-        """Delete every key that begins with a prefix. The number of them.
-
-        Up to a thousand keys are deleted atomically. More are deleted a thousand at a time, so that others can write in between:
-        readers may see a part of them, and keys that are set meanwhile may be deleted or stay.
+        Arguments:
+            atomic: True deletes them in one transaction, while other writers wait. False deletes 1,000 at a time, so readers
+                may see some of them. By default, up to 100,000 keys are deleted atomically.
         """
-        full = self._prefix_key(prefix, version)
-        deleted = 0
-        scan = RangeScan(self._database, full, page_rows=SLICE_KEYS)
-        for call in scan:
-            keys = scan.take((yield call))
-            if scan.more:
-                deleted += yield "delete_many", self._database, keys
-        rest: int = yield "prune", self._database, full  # with what has expired
-        return deleted + rest
+        if atomic is not None and type(atomic) is not bool:
+            raise InvalidArgument(f"atomic must be True, False or None, not {shown(atomic, 80)}.")
+        return (yield "delete_range", self._database, self._prefix_key(prefix, version), None, atomic)
 
-    prune, aprune = twins(_prune_in_slices, "prune")
+    prune, aprune = twins(_prune)
+
+    def _delete_matching(self, prefix: bytes, matches: Callable[[bytes], bool] | None) -> Steps[int]:
+        """Delete the stored keys with a prefix that match. After an outage, ``matches`` runs later in another thread."""
+        return (yield "delete_range", self._database, prefix, matches, None)
 
     def _rows(
         self, prefix: str, start_key: str, count: int, skip: bool, forward: bool, with_values: bool, version: Any
@@ -82,7 +75,7 @@ class ListingMethods(Methods):
             forward: False lists downwards, from the end of the prefix or from ``start_key``.
         """
         keys = yield from self._rows(prefix, start_key, count, skip, forward, False, version)
-        return [self._user_key(key, version) for key in keys]
+        return list(map(self._key_reverser(version), keys))
 
     list_keys, alist_keys = twins(_list_keys)
 
@@ -97,9 +90,10 @@ class ListingMethods(Methods):
     ) -> Steps[dict[str, Any]]:
         """Keys with a prefix and their values, as a dict in byte order. See :meth:`list_keys`."""
         values: dict[str, Any] = {}
+        reverse = self._key_reverser(version)
         for key, record in (yield from self._rows(prefix, start_key, count, skip, forward, True, version)):
             try:
-                values[self._user_key(key, version)] = self._decode(record)
+                values[reverse(key)] = self._decode(record)
             except Unreadable:
                 continue
         return values
@@ -131,19 +125,19 @@ class ListingMethods(Methods):
         Keys that come or go meanwhile may or may not be seen. No transaction is held while the caller works.
         """
         prefix, matches = _glob(pattern)
-        scan = RangeScan(self._database, self._prefix_key(prefix, version))
+        scan, reverse = RangeScan(self._database, self._prefix_key(prefix, version)), self._key_reverser(version)
         for call in scan:
             for key in scan.take(self._execute(call)):
-                if matches(user_key := self._user_key(key, version)):
+                if matches(user_key := reverse(key)):
                     yield user_key
 
     async def aiter_keys(self, pattern: str = "*", version: Any = None) -> AsyncIterator[str]:
         """As :meth:`iter_keys`."""
         prefix, matches = _glob(pattern)
-        scan = RangeScan(self._database, self._prefix_key(prefix, version))
+        scan, reverse = RangeScan(self._database, self._prefix_key(prefix, version)), self._key_reverser(version)
         for call in scan:
             for key in scan.take(await self._aexecute(call)):
-                if matches(user_key := self._user_key(key, version)):
+                if matches(user_key := reverse(key)):
                     yield user_key
 
     def keys(self, pattern: str = "*", version: Any = None) -> list[str]:
@@ -161,14 +155,9 @@ class ListingMethods(Methods):
         """
         prefix, matches = _glob(pattern)
         if pattern == f"{prefix}*":
-            return (yield from self._prune_in_slices(prefix, version))
-        deleted = 0
-        scan = RangeScan(self._database, self._prefix_key(prefix, version), page_rows=_DELETE_BATCH)
-        for call in scan:
-            doomed = [key for key in scan.take((yield call)) if matches(self._user_key(key, version))]
-            if doomed:
-                deleted += yield "delete_many", self._database, doomed
-        return deleted
+            return (yield from self._prune(prefix, version))
+        reverse = self._key_reverser(version)
+        return (yield from self._delete_matching(self._prefix_key(prefix, version), lambda key: matches(reverse(key))))
 
     delete_pattern, adelete_pattern = twins(_delete_pattern)
 
@@ -177,6 +166,7 @@ def _glob(pattern: str) -> tuple[str, Callable[[str], bool]]:
     """The literal beginning of a glob pattern, and a test for whole keys."""
     if not isinstance(pattern, str):
         raise InvalidArgument(f"A pattern is a str such as 'news:*', not {shown(pattern, 80)}.")
+    warn_of_redis_syntax(pattern)
     special = _GLOB.search(pattern)
     prefix = pattern[: special.start()] if special else pattern
     compiled = re.compile(fnmatch.translate(pattern))

@@ -1,10 +1,10 @@
 """Single flight: one caller computes a missing value, and the others wait or get the stale one.
 
-Beside the value's key there is a lease while somebody makes the value. Whoever gets the lease makes the value and stores it;
-storing it and giving the lease back are one operation, done only while the lease is still the maker's. The others look
-every now and then: they find the value, or a lease that is free because its holder failed or died, and then it is their
-turn. Nobody ever gets None for "somebody else is at it". The lease is no promise: a maker that takes longer than the lease
-gets company.
+The caller that gets the key's lease computes. The others poll until they find the value, or a free lease because its holder
+failed or died.
+
+The result is stored only if the key still has the record that it had before the computation. A missing key gets a placeholder
+for this purpose, which counts as missing like any unreadable record. So a write or delete by any client cancels the result.
 
 A value with a ``stale_timeout`` is stored with the deadline ``timeout + stale_timeout``. It is stale when no more than
 ``stale_timeout`` of that is left, so nothing but the record's own deadline has to be stored.
@@ -12,25 +12,26 @@ A value with a ``stale_timeout`` is stored with the deadline ``timeout + stale_t
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cached_property
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
 
 from django_keyspace.backend.codec import Unreadable
 from django_keyspace.backend.fallbacks import OUTAGES
-from django_keyspace.backend.locks import WAIT_S_DEFAULT, Lease, Lock, owned_by
+from django_keyspace.backend.locks import WAIT_S_DEFAULT, Lease, Lock, lease_ms, owned_by
 from django_keyspace.backend.memoize import Memoize, legible_key
+from django_keyspace.backend.planner import latest_records
 from django_keyspace.backend.timeouts import Timeout, make_expire
 from django_keyspace.backend.waiting_steps import ENCODE, LEASE_S_DEFAULT, MAKE, PAUSE, pauses_s, seconds
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError
-from django_keyspace.operations import Expire, Value
+from django_keyspace.operations import Call, Expire, Value
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import revision_of
+from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, unchanged
 
 if TYPE_CHECKING:
     from django_keyspace.backend.cache import KeyspaceCache
@@ -39,6 +40,10 @@ FLIGHT_STEM: Final = "flight:"
 """The lease of a key is under the key after this, or under its digest if it is long or hard to read."""
 _LEASES_WAITED_MAX: Final = 2
 """A caller waits for so many leases. After that it makes the value itself rather than wait for ever."""
+_PLACEHOLDER_GRACE_S: Final = 600
+"""A placeholder outlives the lease by this time, so that a late result can still be stored."""
+_PLACEHOLDER: Final = int(Tag.PLACEHOLDER)
+_PLACEHOLDER_FLAGS: Final = int(Flag.EVICTABLE | Flag.LEASE)
 _MISSING: Final = object()
 
 
@@ -70,6 +75,7 @@ class Flight(Lease):
         self._version = version
         self._default = default
         self._patience_s = lease_s * _LEASES_WAITED_MAX
+        self._placeholder_ms = lease_ms(lease_s + _PLACEHOLDER_GRACE_S)
         self._stale_ms = stale_ms
         # A value that is expired at once is not stored, as in Django. One without a deadline is never stale.
         self._expire = expire + stale_ms if isinstance(expire, int) and expire else expire
@@ -96,85 +102,92 @@ class Flight(Lease):
                 return value
         owner = secrets.token_hex(16).encode()
         try:
-            is_ours, value = yield from self._board(owner, value)
+            is_ours, value = yield from self._await_turn(owner, value)
         except OUTAGES as error:
             self._swallow(error)
             is_ours = False
         if is_ours:
-            return (yield from self._make(owner))
+            return (yield from self._compute(owner))
         # Either there is a value, if only a stale one, or it is time to do without the others.
         return (yield MAKE, self._default) if value is _MISSING else value
 
-    def _look(self) -> Steps[tuple[Any, bool, int]]:
-        """``(value, whether it is fresh, its revision)`` as things are now."""
-        cache = self._cache
+    def _look(self, *, safely: bool = False) -> Steps[tuple[Any, bool, bytes | None]]:
+        """Return the current value, whether it is fresh, and its record."""
+        cache, record = self._cache, None
         try:
-            record = yield "get", cache._database, self._value_key
-            if record is None:
-                return _MISSING, False, 0
-            try:
-                value = cache._decode(record)
-            except Unreadable:
-                return _MISSING, False, int(revision_of(record)[0])
-            left_ms = -1
-            if self._stale_ms:
-                left_ms = yield "ttl", cache._database, self._value_key
+            if safely:
+                (record,) = yield from latest_records(cache._database, [self._value_key])
+            else:
+                record = yield "get", cache._database, self._value_key
+            if record is not None:
+                value = cache._decode(record, self._value_key)
+                left_ms = (yield "ttl", cache._database, self._value_key) if self._stale_ms else -1
+                return value, left_ms is not None and not 0 <= left_ms <= self._stale_ms, record
+        except Unreadable:
+            return _MISSING, False, record
         except OUTAGES as error:
             self._swallow(error)
-            return _MISSING, False, 0
-        is_fresh = left_ms is not None and (left_ms < 0 or left_ms > self._stale_ms)
-        return value, is_fresh, int(revision_of(record)[0])
+        return _MISSING, False, None
 
-    def _board(self, owner: bytes, value: Any) -> Steps[tuple[bool, Any]]:
-        """Get the lease: ``(True, anything)`` if it is ours.
-
-        ``(False, value)`` if somebody has it and there is a value, ``(False, missing)`` if there is none and patience is
-        over.
-        """
-        lengths_s, until_s = pauses_s(), monotonic() + self._patience_s
+    def _await_turn(self, owner: bytes, value: Any) -> Steps[tuple[bool, Any]]:
+        """Wait for the lease or a value, until patience runs out. Returns whether the lease is ours, and the value."""
+        pauses = pauses_s(self._patience_s)
         while not (yield from self._claim(owner)):
             is_taken = True
             while is_taken:
-                if value is not _MISSING or monotonic() >= until_s:
+                if value is not _MISSING or (pause_s := next(pauses, None)) is None:
                     return False, value
-                yield PAUSE, next(lengths_s)
+                yield PAUSE, pause_s
                 value, _, _ = yield from self._look()
                 is_taken = yield "exists", self._cache._database, self._full
         return True, value
 
-    def _make(self, owner: bytes) -> Steps[Any]:
-        """Compute the value and store it while holding the lease. The lease is released in any case."""
+    def _compute(self, owner: bytes) -> Steps[Any]:
+        """Compute the value and store it. The lease is released in any case."""
+        database, key = self._cache._database, self._value_key
+        placeholder = None
         try:
-            # Somebody may have finished between our look and our lease.
-            value, is_fresh, revision = yield from self._look()
+            # Another caller may have finished since the first look.
+            value, is_fresh, record = yield from self._look(safely=True)
             if not is_fresh:
+                guard = None if value is _MISSING else unchanged(key, record)
+                if guard is None and (record is None or record[1] & Flag.EVICTABLE):
+                    # Share the placeholder of a caller that has outlived its lease: the first result is stored.
+                    token = record[HEADER_BYTES:] if record and record[0] == _PLACEHOLDER else owner
+                    guard = placeholder = ("value", key, _PLACEHOLDER, token)
+                    marker = (_PLACEHOLDER, _PLACEHOLDER_FLAGS, token)
+                    yield from self._try(("cas", database, unchanged(key, record), marker, self._placeholder_ms))
                 value = yield MAKE, self._default
-                encoded = yield ENCODE, value
-                yield from self._land(owner, encoded, revision)
-                return value
+                if guard is not None and (yield from self._store(owner, guard, (yield ENCODE, value))):
+                    return value
         except BaseException:
-            yield from self._drop_quietly(owner)
+            yield from self._abandon(owner, placeholder)
             raise
-        yield from self._drop_quietly(owner)
+        yield from self._abandon(owner, placeholder)
         return value
 
-    def _land(self, owner: bytes, encoded: Value, revision: int) -> Steps[None]:
-        """Store the value and give the lease back, in one operation."""
-        cache, key = self._cache, self._value_key
-        database = cache._database
-        condition = (database, owned_by(self._full, owner))
-        store = cache._growing(("set", database, key, encoded, self._expire, "always"), [key])
+    def _try(self, call: Call) -> Steps[None]:
         try:
-            done, results = yield "atomic", [condition], [store, ("delete", database, self._full)]
-            if done:
-                cache._grown(results[0])
-                return
-            # It took longer than the lease. The value is good if nobody has stored another one since.
-            unchanged: tuple[Any, ...] = ("revision", key, revision) if revision else ("absent", key)
-            cache._grown((yield cache._growing(("cas", database, unchanged, encoded, self._expire), [key])))
+            yield from self._cache._plan(call)
         except OUTAGES as error:
             self._swallow(error)
-            yield from self._drop_quietly(owner)
+
+    def _store(self, owner: bytes, guard: Sequence[object], encoded: Value) -> Steps[bool]:
+        """Store the value if the guard holds, and release the lease, in one operation. Returns False in an outage."""
+        database = self._cache._database
+        release = ("cas", database, owned_by(self._full, owner), None, None)
+        try:
+            yield "atomic", [], [("cas", database, guard, encoded, self._expire), release]
+        except OUTAGES as error:
+            self._swallow(error)
+            return False
+        return True
+
+    def _abandon(self, owner: bytes, placeholder: Sequence[object] | None) -> Steps[None]:
+        if placeholder is not None:
+            with contextlib.suppress(KeyspaceError):  # then it expires
+                yield "cas", self._cache._database, placeholder, None, None
+        yield from self._drop_quietly(owner)
 
     def _swallow(self, error: KeyspaceError) -> None:
         """With ``on_error="miss"``, values are made and not stored while the store is out of reach; otherwise raise."""
@@ -278,7 +291,7 @@ class FlightMethods:
             timeout, version, lock, stale_timeout: as for :meth:`get_or_set`.
             prefix: what the keys begin with; without it, the function's module and qualified name.
             key: called with the function's arguments; what it returns takes their place in the key. Needed for arguments
-                that are no plain values, such as ``self`` or a model instance.
+                without a stable text, such as a request or a queryset.
         Returns:
             A decorator; :mod:`django_keyspace.backend.memoize` says what it adds to the function.
         """

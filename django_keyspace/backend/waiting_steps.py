@@ -75,7 +75,7 @@ class Waiting(Steppable):
     async def _aexecute(self, call: Call) -> Any:
         kind = call[0]
         if kind == PAUSE:
-            return await asyncio.sleep(call[1])
+            return await apause(call[1])
         if kind == MAKE:
             made = call[1]() if callable(call[1]) else call[1]
             return await made if inspect.isawaitable(made) else made
@@ -103,12 +103,25 @@ class Waiting(Steppable):
         return await sync_to_async(self._cache._encode)(value)
 
 
-def pauses_s() -> Iterator[float]:
-    """Lengths of the pauses between looks at something that others hold: growing, bounded, and different for everybody."""
-    longest_s = _PAUSE_S_MIN
-    while True:
-        yield longest_s * (0.5 + random.random() / 2)
+def pauses_s(total_s: float = math.inf) -> Iterator[float]:
+    """Yield growing, randomized pauses until ``total_s`` has passed.
+
+    The pauses are also added up, so that waiting ends while a test has frozen the clock.
+    """
+    longest_s, until_s = _PAUSE_S_MIN, time.monotonic() + total_s
+    while (total_s := min(total_s, until_s - time.monotonic())) > 0:
+        pause_s = min(longest_s * (0.5 + random.random() / 2), total_s)
+        yield pause_s
+        total_s -= pause_s
         longest_s = min(longest_s * _PAUSE_FACTOR, _PAUSE_S_MAX)
+
+
+async def apause(pause_s: float) -> None:
+    """Sleep without blocking the event loop."""
+    if inspect.isbuiltin(time.monotonic):
+        await asyncio.sleep(pause_s)
+    else:  # a test has replaced the clock, so the loop's timers may never fire
+        await asyncio.to_thread(time.sleep, pause_s)
 
 
 def seconds(name: str, length: Any, least_s: float) -> float:

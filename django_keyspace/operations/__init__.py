@@ -69,6 +69,9 @@ value_too_large = arguments.value_too_large
 Call = tuple[Any, ...]
 """An operation in flight: ``(name, *arguments)``."""
 
+UNCHANGED: Final = b""
+"""The answer to ``("get", database, key, held)`` if the record begins with ``held``. No record is empty."""
+
 RecordDeadline = Literal["keep", "set", "none"]
 Overlay = Literal["keep", "set", "drop"]
 
@@ -450,6 +453,10 @@ def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = 
         raise UnknownOperation(f"There is no operation {call[0]!r:.80}. Is the other side a newer release?")
     if nesting and (operation.runs or operation.name in _NOT_INSIDE):
         raise InvalidArgument(f"The operation {operation.name} stands for itself, and cannot be part of a batch.")
+    # Not in blocks: these go into the log, which nodes of earlier releases apply too.
+    if operation.name == "get" and len(call) == 4 and type(call[3]) is bytes and not nesting:
+        arguments.check_prefix("held", call[3], limits)
+        call = call[:3]
     if len(call) - 1 != len(operation.parameters):
         wanted = ", ".join(name for name, _ in operation.parameters) or "no arguments"
         raise InvalidArgument(f"Operation {operation.name} takes {wanted}; {len(call) - 1} arguments came.")

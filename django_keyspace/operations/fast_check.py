@@ -54,6 +54,12 @@ def _is_of_key(call: Any, limits: Limits) -> bool:
     )
 
 
+def _is_get(call: Any, limits: Limits) -> bool:
+    if len(call) == 4:
+        return type(call[3]) is bytes and len(call[3]) <= KEY_BYTES_MAX and _is_of_key(call[:3], limits)
+    return _is_of_key(call, limits)
+
+
 def _is_of_keys(call: Any, limits: Limits) -> bool:
     """A call with a database and keys."""
     return len(call) == 3 and type(call[1]) is int and 0 <= call[1] < limits.databases and _are_keys(call[2])
@@ -180,7 +186,7 @@ _ORDINARY_WRITES: Final[dict[str, _Check]] = {
 }
 
 _ORDINARY_READS: Final[dict[str, _Check]] = {
-    "get": _is_of_key,
+    "get": _is_get,
     "get_many": _is_of_keys,
     "exists": _is_of_key,
     "length": _is_of_key,

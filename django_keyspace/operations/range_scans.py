@@ -12,10 +12,15 @@ Nothing is held between two parts: keys that are added or deleted meanwhile may 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, Final
 
-from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, Call
+from django_keyspace.exceptions import NoSpace
+from django_keyspace.operations import AFTER, BATCH_OPERATIONS_MAX, PAGE_ROWS_MAX, Call
+from django_keyspace.operations.steps import Steps
+
+SLICE_KEYS: Final = 1000
+"""Deleting this many keys takes a few milliseconds, during which other writers wait."""
 
 
 class RangeScan:
@@ -110,3 +115,30 @@ class RangeCount:
         number, self._last = answer
         self.number += number
         self._skip = AFTER
+
+
+def delete_range(
+    database: int, prefix: bytes, matches: Callable[[bytes], bool] | None, atomic: bool | None
+) -> Steps[int]:
+    """Delete the keys with a prefix, and return their number.
+
+    Arguments:
+        matches: selects some of these keys, which are then always deleted in slices.
+        atomic: True for one transaction, False for slices. None: one transaction, up to the size of an atomic block.
+    """
+    deleted: int = 0
+    if matches is None and atomic is not False:
+        size = RangeCount(database, prefix, limit=0 if atomic else BATCH_OPERATIONS_MAX + 1)
+        for call in size:
+            size.take((yield call))
+        try:
+            if size.number <= BATCH_OPERATIONS_MAX:
+                return int((yield "prune", database, prefix))
+        except NoSpace:  # on a full disk, each slice can use the pages that the previous ones freed
+            if atomic:
+                raise
+    scan = RangeScan(database, prefix, page_rows=SLICE_KEYS)
+    for call in scan:
+        if keys := list(filter(matches, scan.take((yield call)))):
+            deleted += yield "delete_many", database, keys
+    return deleted

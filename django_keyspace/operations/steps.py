@@ -5,7 +5,7 @@ The same steps run in the calling thread, on an event loop, or in a batch. An er
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Awaitable, Callable, Generator
 from typing import Any, ClassVar, TypeVar
 
 from django_keyspace.exceptions import KeyspaceError
@@ -15,12 +15,13 @@ R = TypeVar("R")
 
 Steps = Generator[Call, Any, R]
 """Steps that end with a result of type ``R``."""
+Thrown = tuple[type[BaseException], ...]
 
 
 class Steppable:
     """Base class that runs steps."""
 
-    _thrown: ClassVar[tuple[type[BaseException], ...]] = (KeyspaceError,)
+    _thrown: ClassVar[Thrown] = (KeyspaceError,)
     """What is raised at the ``yield``. Anything else ends the steps from outside."""
 
     def _execute(self, call: Call) -> Any:
@@ -30,37 +31,48 @@ class Steppable:
         raise NotImplementedError
 
     def _run(self, steps: Steps[R]) -> R:
-        try:
-            call = next(steps)
-            while True:
-                try:
-                    answer = self._execute(call)
-                except self._thrown as error:
-                    call = steps.throw(error)
-                else:
-                    call = steps.send(answer)
-        except StopIteration as stop:
-            result: R = stop.value
-            return result
+        return run_steps(steps, self._execute, self._thrown)
 
     async def _arun(self, steps: Steps[R]) -> R:
-        try:
-            call = next(steps)
-        except StopIteration as stop:
-            result: R = stop.value
-            return result
-        return await self._arun_from(call, steps)
+        return await arun_steps(steps, self._aexecute, self._thrown)
 
     async def _arun_from(self, call: Call, steps: Steps[R]) -> R:
-        """Go on with steps whose first operation is known."""
-        try:
-            while True:
-                try:
-                    answer = await self._aexecute(call)
-                except self._thrown as error:
-                    call = steps.throw(error)
-                else:
-                    call = steps.send(answer)
-        except StopIteration as stop:
-            result: R = stop.value
-            return result
+        """Continue steps that have already yielded their first operation."""
+        return await arun_steps(steps, self._aexecute, self._thrown, call)
+
+
+def run_steps(steps: Steps[R], execute: Callable[[Call], Any], thrown: Thrown = (KeyspaceError,)) -> R:
+    """Run steps in the calling thread and return their result. Errors in ``thrown`` are raised at the ``yield``."""
+    try:
+        call = next(steps)
+        while True:
+            try:
+                answer = execute(call)
+            except thrown as error:
+                call = steps.throw(error)
+            else:
+                call = steps.send(answer)
+    except StopIteration as stop:
+        result: R = stop.value
+        return result
+
+
+async def arun_steps(
+    steps: Steps[R],
+    execute: Callable[[Call], Awaitable[Any]],
+    thrown: Thrown = (KeyspaceError,),
+    first: Call | None = None,
+) -> R:
+    """Async version of :func:`run_steps`. ``first`` is an operation that the steps have already yielded."""
+    try:
+        call = first or next(steps)
+        while True:
+            try:
+                answer = await execute(call)
+            except thrown as error:
+                call = steps.throw(error)
+            else:
+                call = steps.send(answer)
+    except StopIteration as stop:
+        result: R = stop.value
+        return result

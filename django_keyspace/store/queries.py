@@ -12,9 +12,8 @@ from hashlib import blake2b
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace.checksum import crc32
 from django_keyspace.exceptions import KeyspaceError, TooStale
-from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES
+from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES, UNCHANGED
 from django_keyspace.store import search
 from django_keyspace.store.record import HEADER_BYTES, deadline_of, revision_of
 
@@ -25,21 +24,17 @@ PAGE_BYTES_MAX: Final = 1024 * 1024
 """A page of a listing ends after the row that brings it to so many bytes, however few rows it has."""
 
 
-def get(txn: Any, store: Environment, now_ms: int, database: int, key: bytes) -> bytes | None:
-    """The record under a key, or None."""
+def get(txn: Any, store: Environment, now_ms: int, database: int, key: bytes, held: bytes = b"") -> bytes | None:
+    """Return the record under a key, or None; ``UNCHANGED`` if it begins with the bytes that the client holds."""
     record: bytes | None = txn.get(key, None, store.databases[database])
     usage = store.usage
     if record is not None:
         (deadline_ms,) = deadline_of(record)
         if not deadline_ms or deadline_ms > now_ms:
             usage.hits += 1
-            scores = usage.scores
-            if scores is not None:
-                # Fast path: most reads are of keys whose score is high enough already.
-                table, mask = scores
-                if table[crc32(key, database) & mask] < table[-1]:
-                    usage.note(database, key)
-            return record
+            if usage.scores is not None:
+                usage.note_read(database, key)
+            return UNCHANGED if held and record.startswith(held) else record
     usage.misses += 1
     return None
 
@@ -60,7 +55,7 @@ def get_many(txn: Any, store: Environment, now_ms: int, database: int, keys: Seq
     if usage.scores is not None:
         for key, record in zip(keys, records, strict=True):
             if record is not None:
-                usage.note(database, key)
+                usage.note_read(database, key)
     return records
 
 

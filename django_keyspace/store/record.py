@@ -20,11 +20,14 @@ from __future__ import annotations
 import struct
 from enum import IntEnum, IntFlag
 from typing import Any, Final
-from zlib import decompressobj
-from zlib import error as ZlibError
 
 from django_keyspace.checksum import crc32
 from django_keyspace.exceptions import DamagedStore
+
+try:
+    from isal import isal_zlib as zlib
+except ImportError:  # there is no wheel for this processor
+    import zlib  # type: ignore[no-redef]
 
 
 class Tag(IntEnum):
@@ -43,6 +46,8 @@ class Tag(IntEnum):
     JSON = 17
     MSGPACK = 18
     RAW = 19
+    PLACEHOLDER = 32
+    """Reserves a missing key while single flight computes its value. No codec reads it."""
 
 
 NATIVE_TAGS: Final = frozenset({Tag.BYTES, Tag.TEXT, Tag.INTEGER, Tag.FLOAT, Tag.BOOLEAN})
@@ -124,10 +129,10 @@ def inflate(payload: bytes, limit_bytes: int) -> bytes:
     Raises:
         DamagedStore: the payload is not zlib data, or it is larger than any value may be.
     """
-    inflater = decompressobj()
+    inflater = zlib.decompressobj()
     try:
         data = inflater.decompress(payload, limit_bytes)
-    except ZlibError as error:
+    except zlib.error as error:
         raise DamagedStore("A record's payload cannot be decompressed. The record was not used.") from error
     if not inflater.eof:
         raise DamagedStore(

@@ -25,8 +25,8 @@ from hypothesis import strategies as st
 from django_keyspace.backend import codec as codec_module
 from django_keyspace.backend.codec import Codec, Unreadable
 from django_keyspace.conf import make_config
-from django_keyspace.exceptions import CannotSerialize, ValueTooLarge
-from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, pack_header
+from django_keyspace.exceptions import CannotSerialize, DamagedStore, ValueTooLarge
+from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, inflate, pack_header
 
 NATIVE = {str: Tag.TEXT, bytes: Tag.BYTES, int: Tag.INTEGER, float: Tag.FLOAT, bool: Tag.BOOLEAN}
 
@@ -380,3 +380,13 @@ def test_many_records_are_decoded_as_each_alone(options: dict[str, Any]) -> None
     found = one.decode_many(range(len(records)), records)
     assert list(found) == list(range(len(values)))
     assert all(same(found[number], value) for number, value in enumerate(values))
+
+
+@pytest.mark.parametrize("size", [100, 16_384, 65_536, 100_001])
+@pytest.mark.parametrize("level", [1, 9])
+def test_a_value_of_exactly_the_limit_is_decompressed(size: int, level: int) -> None:
+    _, _, stored = codec(compressor="zlib", compress_min_bytes=10, compress_level=level).encode(b"x" * size)
+    assert inflate(stored, size) == b"x" * size
+    for payload, limit in ((stored, size - 1), (stored[:-2], size), (stored[:-2] + b"??", size), (b"no zlib", size)):
+        with pytest.raises(DamagedStore):
+            inflate(payload, limit)

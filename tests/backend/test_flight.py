@@ -6,6 +6,7 @@ import asyncio
 import datetime
 import sys
 import threading
+import time
 import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -225,6 +226,40 @@ def test_hits_and_misses_are_counted_once_per_call(local: KeyspaceCache) -> None
         assert (counters.hits - before[0], counters.misses - before[1]) == (2, 1)
 
 
+@pytest.mark.parametrize("is_stale", [False, True])
+@pytest.mark.parametrize(
+    ("write", "left"),
+    [
+        (("set", "k", "newer"), "newer"),
+        (("delete", "k"), None),
+        (("prune", "k"), None),
+        (("clear",), None),
+        (("touch", "k", 0), None),
+        (("has_key", "k"), "computed"),
+    ],
+    ids=str,
+)
+def test_a_write_during_the_computation_wins(
+    cache: KeyspaceCache, is_stale: bool, write: Any, left: str | None
+) -> None:
+    def compute() -> str:
+        assert cache.has_key("k") is is_stale
+        getattr(cache, write[0])(*write[1:])
+        return "computed"
+
+    if is_stale:
+        cache.set("k", "stale", 300)
+    assert cache.get_or_set("k", compute, stale_timeout=600) == "computed"
+    assert (cache.get("k"), cache.keys()) == (left, ["k"] if left else [])
+
+
+def test_waiting_ends_under_frozen_time(local: KeyspaceCache, monkeypatch: pytest.MonkeyPatch) -> None:
+    local.set("flight:k", "another caller", None)
+    now_s = time.monotonic()
+    monkeypatch.setattr(time, "monotonic", lambda: now_s)
+    assert local.get_or_set("k", "made", lock=0.01) == asyncio.run(local.aget_or_set("k", "made", lock=0.01)) == "made"
+
+
 def test_a_record_that_cannot_be_read_is_replaced(store_folder: Path, local: KeyspaceCache) -> None:
     KeyspaceCache(str(store_folder), {"OPTIONS": {"serializer": "json"}}).set("k", [1])
     assert local.get_or_set("k", [2], lock=True) == [2] == local.get("k")
@@ -265,7 +300,7 @@ class Zone(datetime.tzinfo):
     """A time zone of the site's own."""
 
 
-@pytest.mark.parametrize("value", [object(), Text("x"), print, int, bytearray(b"x"), [object()], {"a": Text("x")}])
+@pytest.mark.parametrize("value", [object(), Text("x"), print, bytearray(b"x"), [object()], {"a": Text("x")}])
 def test_other_arguments_need_a_key(local: KeyspaceCache, value: Any) -> None:
     function = local.memoize(prefix="f")(lambda argument: 1)
     with pytest.raises(InvalidArgument, match="key="):

@@ -1,0 +1,223 @@
+"""Expands the one call of a cache method into the operations that the store needs.
+
+Only the client knows which records it can load and what ``MAX_ENTRIES`` is, and the store compares bytes without decompressing
+them. The planner accounts for all three, the same way in direct calls, batches and atomic blocks.
+
+Besides the store's operations it accepts ``("delete_range", ...)`` with the arguments of
+:func:`~django_keyspace.operations.range_scans.delete_range`, and a ``cas`` whose condition is ``("equal", key, python_object)``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
+from operator import itemgetter
+from typing import Any, Final
+
+from django_keyspace.backend.codec import Codec, Unreadable
+from django_keyspace.exceptions import NotANumber, WrongType, error_from_code
+from django_keyspace.operations import BLOCKS, Call, Value, created_keys
+from django_keyspace.operations.range_scans import delete_range
+from django_keyspace.operations.steps import Steps
+from django_keyspace.protocol.frames import OK
+from django_keyspace.store.record import HEADER_BYTES, unchanged
+
+_UPDATES: Final = frozenset({"incr", "incr_float", "append"})
+PLANNED: Final = _UPDATES | BLOCKS | {"set", "set_many", "cas", "touch", "rename", "ttl", "script", "delete_range"}
+"""All other operations go to the store as they are."""
+_CAS_ATTEMPTS_MAX: Final = 100
+_UNUSED_KEY: Final = b"\xff"
+"""Not UTF-8, so no cache has this key."""
+
+_Expansion = tuple[list[Call], Callable[[list[Any]], Any]]
+"""The operations for one call of a block, and the function that makes the call's answer from theirs."""
+_LAST: Final = itemgetter(-1)
+
+
+def latest_records(database: int, keys: list[bytes]) -> Steps[list[bytes | None]]:
+    """Read records that decide about a write: safely, whatever the alias's ``consistency`` is."""
+    records: list[bytes | None] = (yield "at", "safe", 0, None, ("get_many", database, keys))[0] if keys else []
+    return records
+
+
+class Planner:
+    """Plans the calls of one cache.
+
+    Arguments:
+        codec, database: those of the alias.
+        entry_limit: ``(MAX_ENTRIES, CULL_FREQUENCY)``, or None for no limit.
+    """
+
+    def __init__(self, codec: Codec, database: int, entry_limit: tuple[int, int] | None) -> None:
+        self._codec = codec
+        self._database = database
+        self._entry_limit = entry_limit
+
+    def steps(self, call: Call) -> Steps[Any]:
+        """Return the steps that carry out a call and return its answer."""
+        name = call[0]
+        if name in BLOCKS:
+            return self._block(call)
+        if name == "delete_range":
+            return delete_range(*call[1:])
+        if name == "ttl":
+            return self._ttl(call)
+        if name == "cas":
+            return self._cas(call)
+        if name == "script":
+            return self._script(call)
+        if name in _UPDATES or (name == "set" and call[5] == "absent"):
+            return self._write_or_discard(call)
+        return self._discard_and_write(call) if _depends_on_record(call) else self._write(call)
+
+    # ------------------------------------------------------------------------------------------- single calls
+
+    def _cull(self, keys: list[bytes]) -> Call | None:
+        """Return the operation that makes room for new keys, if there are any and the alias has a limit."""
+        return ("cull", self._database, keys, *self._entry_limit) if keys and self._entry_limit else None
+
+    def _write(self, call: Call) -> Steps[Any]:
+        cull = self._cull(created_keys(call)) if self._entry_limit else None
+        if cull is None:
+            return (yield call)
+        return _last_result((yield "batch", [cull, call]))
+
+    def _script(self, call: Call) -> Steps[Any]:
+        if cull := self._cull([_UNUSED_KEY]):  # the script's keys are not known beforehand
+            yield "batch", [cull]
+        return (yield call)
+
+    def _discard_unreadable(self, keys: list[bytes]) -> Steps[dict[bytes, bytes]]:
+        """Delete the records that count as missing, unless they change meanwhile. Returns the other records."""
+        kept, deletes = {}, []
+        for key, record in zip(keys, (yield from latest_records(self._database, keys)), strict=True):
+            if record is None:
+                continue
+            if self._codec.counts_as_missing(record):
+                deletes.append(("cas", self._database, unchanged(key, record), None, None))
+            else:
+                kept[key] = record
+        if deletes:
+            yield "batch", deletes
+        return kept
+
+    def _discard_and_write(self, call: Call) -> Steps[Any]:
+        yield from self._discard_unreadable([call[2]])
+        return (yield from self._write(call))
+
+    def _write_or_discard(self, call: Call) -> Steps[Any]:
+        """Do a write that an unreadable record would make fail. Only a failure costs a read."""
+        try:
+            answer = yield from self._write(call)
+        except (NotANumber, WrongType):
+            return (yield from self._discard_and_write(call))
+        if answer is False and not (yield from self._discard_unreadable([call[2]])):
+            return (yield from self._write(call))
+        return answer
+
+    def _ttl(self, call: Call) -> Steps[int | None]:
+        return None if self._codec.counts_as_missing((yield "get", *call[1:])) else (yield call)
+
+    def _cas(self, call: Call) -> Steps[tuple[bool, bytes | None]]:
+        """Compare in the store if it can. Otherwise compare here, and swap if the record is still the same."""
+        _, database, condition, value, expire = call
+        swapped, key = False, condition[1]
+        if condition[0] == "equal":
+            (record,) = yield from latest_records(database, [key])
+        else:
+            swapped, record = yield from self._write(call)
+        for _ in range(_CAS_ATTEMPTS_MAX):
+            if swapped or not self._holds(condition, record):
+                break
+            swapped, record = yield from self._write(("cas", database, unchanged(key, record), value, expire))
+        return swapped, record
+
+    def _holds(self, condition: Sequence[Any], record: bytes | None) -> bool:
+        if condition[0] == "absent":
+            return self._codec.counts_as_missing(record)
+        if record is None or condition[0] == "revision":
+            return False
+        if condition[0] == "value":
+            return self._codec.content(_value_of(record)) == condition[2:]
+        try:
+            return bool(self._codec.decode(record) == condition[2])
+        except Unreadable:
+            return False
+
+    # ------------------------------------------------------------------------------------------- blocks
+
+    def _block(self, block: Call) -> Steps[Any]:
+        """A block cannot react to an answer, so the records on which it depends are read first."""
+        calls = block[-1]
+        conditions = [condition for _, condition in block[1]] if block[0] == "atomic" else []
+        swaps = [call[2] for call in calls if call[0] == "cas"]
+        keys = {condition[1] for condition in conditions + swaps if condition[0] != "revision"}
+        keys.update(call[2] for call in calls if _depends_on_record(call))
+        records = yield from self._discard_unreadable(list(keys))
+        # The payloads that each compared value has now, or may get within the block.
+        forms: dict[object, set[bytes]] = {swap[2:]: {swap[3]} for swap in swaps if swap[0] == "value"}
+        if forms:
+            for value in (*map(_value_of, records.values()), *_written_values(calls)):
+                forms.get(self._codec.content(value), set()).add(value[2])
+        expansions = [self._expand(call, forms) for call in calls]
+        operations = [operation for parts, _ in expansions for operation in parts]
+        if block[0] == "batch":
+            answers = iter((yield "batch", operations))
+            return [_merged(merge, list(islice(answers, len(parts)))) for parts, merge in expansions]
+        stored = [(self._database, self._as_stored(condition, records.get(condition[1]))) for condition in conditions]
+        done, results = yield "atomic", stored, operations
+        if not done:
+            return done, results
+        answers = iter(results)
+        return done, [merge(list(islice(answers, len(parts)))) for parts, merge in expansions]
+
+    def _as_stored(self, condition: Sequence[Any], record: bytes | None) -> Sequence[Any]:
+        if condition[0] == "value" and record is not None and self._holds(condition, record):
+            return (*condition[:3], record[HEADER_BYTES:])
+        return condition
+
+    def _expand(self, call: Call, forms: dict[object, set[bytes]]) -> _Expansion:
+        if call[0] == "ttl":
+            is_missing = self._codec.counts_as_missing
+            return [("get", *call[1:]), call], lambda answers: None if is_missing(answers[0]) else answers[1]
+        if call[0] == "cas" and call[2][0] == "value":
+            # A second swap can only succeed if the new value equals the old one.
+            swaps = [(*call[:2], (*call[2][:3], payload), *call[3:]) for payload in forms[call[2][2:]]]
+            return swaps, lambda answers: max(answers, key=itemgetter(0))
+        cull = self._cull(created_keys(call)) if self._entry_limit else None
+        if cull is None:
+            return [call], _LAST
+        if call[0] in _UPDATES:  # inside the inner batch, their errors would not abort an atomic block
+            return [("batch", [cull]), call], _LAST
+        return [("batch", [cull, call])], lambda answers: _last_result(answers[0])
+
+
+def _depends_on_record(call: Call) -> bool:
+    """Return whether a write other than ``cas`` acts differently if its key exists."""
+    return call[5] != "always" if call[0] == "set" else call[0] in _UPDATES or call[0] in ("touch", "rename")
+
+
+def _value_of(record: bytes) -> Value:
+    return record[0], record[1], record[HEADER_BYTES:]
+
+
+def _written_values(calls: Sequence[Call]) -> Iterator[Value]:
+    for call in calls:
+        if call[0] == "set_many":
+            yield from (value for _, value in call[2])
+        elif call[0] in ("set", "cas") and call[3] is not None:
+            yield call[3]
+
+
+def _last_result(answers: Sequence[tuple[str, Any]]) -> Any:
+    status, result = answers[-1]
+    if status != OK:
+        raise error_from_code(status, result)
+    return result
+
+
+def _merged(merge: Callable[[list[Any]], Any], answers: list[tuple[str, Any]]) -> tuple[str, Any]:
+    for answer in answers:
+        if answer[0] != OK:
+            return answer
+    return OK, merge([result for _, result in answers])

@@ -1,0 +1,86 @@
+"""Keeps verified and decompressed payloads in the process, so that each record is unpacked only once.
+
+The store is still asked on every read. A payload is reused only if the store has the same record, so it is never stale.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import OrderedDict
+from typing import Final
+
+Address = tuple[object, bytes]
+"""The codec that has accepted a record, and the record's key."""
+Payload = bytes | memoryview
+
+_ENTRY_BYTES: Final = 700
+"""The Python objects of an entry, without their data."""
+_ADMISSION_INTERVAL: Final = 31
+"""A full cache takes one of this many records: popular ones soon get in, while a scan displaces little and costs little."""
+
+
+class ReadCache:
+    """Drops the least recently used entries beyond ``max_bytes``.
+
+    It has no lock, because a signal handler may read the cache at any line. An interrupt can only make ``used_bytes`` too high.
+    """
+
+    def __init__(self, max_bytes: int) -> None:
+        self.used_bytes = 0
+        self._max_bytes = max_bytes
+        self._entries: OrderedDict[Address, tuple[bytes, Payload, int]] = OrderedDict()
+        self._refused = 0
+
+    def record(self, address: Address) -> bytes | None:
+        """Return the record that was last read at an address, if it is still held."""
+        entry = self._entries.get(address)
+        return None if entry is None else entry[0]
+
+    def payload(self, address: Address, record: bytes) -> Payload | None:
+        """Return the payload of exactly this record, or None."""
+        entry = self._entries.get(address)
+        if entry is not None:
+            try:
+                if entry[0] == record:
+                    self._entries.move_to_end(address)
+                    return entry[1]
+                self._release(self._entries.pop(address)[2])
+            except KeyError:  # another thread has dropped it
+                pass
+        return None
+
+    def offer(self, address: Address, record: bytes, payload: Payload) -> None:
+        """Keep a payload if there is room, or if it is this record's turn."""
+        size_bytes = _ENTRY_BYTES + len(address[1]) + len(record) + (len(payload) if type(payload) is bytes else 0)
+        if self.used_bytes + size_bytes > self._max_bytes:
+            self._refused += 1
+            if self._refused % _ADMISSION_INTERVAL or 2 * size_bytes > self._max_bytes:
+                return
+            self.shrink(self._max_bytes - size_bytes)
+        entry = (record, payload, size_bytes)
+        self.used_bytes += size_bytes
+        if self._entries.setdefault(address, entry) is not entry:
+            self._release(size_bytes)
+
+    def shrink(self, size_bytes: int) -> None:
+        """Drop entries until at most this many bytes are used."""
+        with contextlib.suppress(KeyError):
+            while self.used_bytes > size_bytes:
+                self._release(self._entries.popitem(last=False)[1][2])
+
+    def _release(self, size_bytes: int) -> None:
+        self.used_bytes -= size_bytes
+
+
+_by_size: dict[int, ReadCache] = {}
+
+
+def shared_read_cache(max_bytes: int) -> ReadCache:
+    """Return the process's cache for all aliases with this ``read_cache_bytes``."""
+    return _by_size.setdefault(max_bytes, ReadCache(max_bytes))
+
+
+def clear_read_caches() -> None:
+    """Forget every payload, because the signing keys have changed."""
+    for cache in list(_by_size.values()):
+        cache.shrink(0)

@@ -1,0 +1,231 @@
+"""``on_error="miss"``: no value that a failed write has outdated comes back after the outage."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.contrib.sessions.backends.cache import SessionStore
+from django.core.cache import caches
+
+from django_keyspace.backend import KeyspaceCache, pending_deletes
+from django_keyspace.exceptions import KeyspaceError, LockTimeout
+from django_keyspace.testing import RunningNode, running_node
+from tests.backend.lines import Interrupted, at_line, interrupt
+
+
+@pytest.fixture
+def node() -> Iterator[RunningNode]:
+    with running_node() as found:
+        yield found
+
+
+@pytest.fixture
+def _no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leave the deletes to the test's own calls."""
+    monkeypatch.setattr(pending_deletes, "_retry", lambda reference: None)
+
+
+def cache_of(node: RunningNode, **options: Any) -> KeyspaceCache:
+    # Not the time of the readers below: aliases with the same options share a circuit breaker.
+    return KeyspaceCache(node.location, {"OPTIONS": {"timeout_ms": 30_000, "on_error": "miss"} | options})
+
+
+def in_block(block: Any, name: str, *arguments: Any) -> None:
+    with contextlib.suppress(KeyspaceError), block:
+        getattr(block, name)(*arguments)
+
+
+DELETES: dict[str, Callable[[KeyspaceCache], object]] = {
+    "delete": lambda cache: cache.delete("delete"),
+    "delete_many": lambda cache: cache.delete_many(["delete_many"]),
+    "pop": lambda cache: cache.pop("pop"),
+    "set": lambda cache: cache.set("set", "new", 0),
+    "touch": lambda cache: cache.touch("touch", 0),
+    "prune": lambda cache: cache.prune("prune"),
+    "pattern": lambda cache: cache.delete_pattern("*ttern"),
+    "overwrite": lambda cache: cache.set("overwrite", "new"),
+    "bulk": lambda cache: cache.set_bulk({"bulk": "new"}),
+    "cas": lambda cache: cache.cas("cas", ["an object"], "new"),
+    "rename": lambda cache: cache.rename("source", "rename"),
+    "batch": lambda cache: in_block(cache.batch(), "append", "batch", "new"),
+    "atomic": lambda cache: in_block(cache.atomic(), "incr", "atomic"),
+}
+"""Ways to outdate the key of the same name."""
+
+
+def ask_until_answered(cache: KeyspaceCache) -> None:
+    """An outage is over for a client when one of its calls has been answered."""
+    while not cache.set("answered", 1):
+        pass
+
+
+@pytest.mark.parametrize("consistency", ["safe", "session"])
+def test_deletes_are_carried_out_before_the_next_read(node: RunningNode, consistency: str) -> None:
+    cache = cache_of(node, consistency=consistency)
+    reader = KeyspaceCache(node.location, {"OPTIONS": {"timeout_ms": 20_000}})
+    cache.set_many(dict.fromkeys([*DELETES, "other"], "old"), None)
+    node.stop()
+    for delete in DELETES.values():
+        assert not delete(cache)
+    node.start()
+    while cache.get("other") is None:
+        assert cache.get_many(DELETES) == {}
+    assert reader.get_many([*DELETES, "other"]) == {"other": "old"}
+    node.stop()
+    cache.clear()
+    node.start()
+    ask_until_answered(cache)
+    assert reader.get("other") is None
+
+
+def test_deletes_are_carried_out_for_other_processes(node: RunningNode) -> None:
+    """Nothing is asked of the cache that has deleted."""
+    cache = cache_of(node)
+    reader = KeyspaceCache(node.location, {"OPTIONS": {"timeout_ms": 20_000}})
+    cache.set("k", "old", None)
+    node.stop()
+    cache.delete("k")
+    node.start()
+    while reader.get("k") is not None:
+        pass
+    assert cache.get("k") is None
+
+
+async def test_the_same_in_a_loop(node: RunningNode) -> None:
+    cache = cache_of(node)
+    await cache.aset("k", "old", None)
+    node.stop()
+    assert not await cache.adelete("k")
+    node.start()
+    while cache.last_status.name == "NOSERVICE":
+        assert await cache.aget("k") is None
+    assert await cache.aget("k") is None
+
+
+def test_who_logged_out_during_an_outage_stays_logged_out(node: RunningNode, settings: Any) -> None:
+    options = {"timeout_ms": 20_000, "on_error": "miss"}
+    settings.CACHES = {
+        "default": {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": node.location, "OPTIONS": options}
+    }
+    session = SessionStore()
+    session["user"] = 7
+    session.create()
+    key = session.session_key
+    assert SessionStore(key)["user"] == 7
+    node.stop()
+    session.flush()
+    node.start()
+    ask_until_answered(caches["default"])
+    assert "user" not in SessionStore(key)
+
+
+def test_a_value_that_is_set_after_the_delete_stays(node: RunningNode) -> None:
+    cache = cache_of(node)
+    cache.set("k", "old", None)
+    node.stop()
+    cache.delete("k")
+    node.start()
+    while not cache.set("k", "new", None):
+        pass
+    assert cache.get("k") == "new"
+
+
+@contextlib.contextmanager
+def failing_writes(cache: KeyspaceCache) -> Iterator[None]:
+    def fail(*call: Any) -> None:
+        raise LockTimeout("The writer is frozen.")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cache._runtime.invalidations.engine, "write", fail)
+        yield
+
+
+def folder_cache(folder: Path, **options: Any) -> KeyspaceCache:
+    return KeyspaceCache(str(folder), {"OPTIONS": {"on_error": "miss", **options}})
+
+
+def test_a_value_that_does_not_fit_invalidates_the_old_one(store_folder: Path) -> None:
+    cache = folder_cache(store_folder, max_bytes=2**20, compressor=None)
+    assert cache.set("k", "old") and not cache.set("k", bytes(2**21))
+    assert cache.get("k") is None
+
+
+@pytest.mark.usefixtures("_no_retries")
+def test_other_keys_and_other_processes_locks_are_left_alone(store_folder: Path) -> None:
+    cache = folder_cache(store_folder)
+    cache.set_many({"k": "old", "guard": "theirs"})
+    with cache.lock("job"), failing_writes(cache):
+        assert not cache.set("k", "new") and not cache.add("guard", "ours")
+        with pytest.raises(LockTimeout):
+            cache.lock("job").acquire()
+        assert (cache.get("k"), cache.get("guard")) == (None, "theirs")
+    assert cache.get_many(["k", "guard"]) == {"guard": "theirs"}
+
+
+@pytest.mark.usefixtures("_no_retries")
+def test_non_evictable_records_go_only_if_they_were_deleted(store_folder: Path) -> None:
+    cache = folder_cache(store_folder, evictable=False)
+    cache.set_many(dict.fromkeys(DELETES, "old"))
+    with failing_writes(cache):
+        for write in DELETES.values():
+            write(cache)
+    assert DELETES.keys() - cache.keys() == {"delete", "delete_many", "pop", "set", "touch"}
+
+
+@pytest.mark.parametrize(("evictable", "left"), [(True, []), (False, ["d", "e", "f"])])
+@pytest.mark.usefixtures("_no_retries")
+def test_past_the_bound_a_cache_is_cleared(
+    store_folder: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    evictable: bool,
+    left: list[str],
+) -> None:
+    monkeypatch.setattr(pending_deletes, "DELETES_MAX", 3)
+    cache = folder_cache(store_folder, evictable=evictable)
+    cache.set_many(dict.fromkeys("abcdef", "old"))
+    with failing_writes(cache), caplog.at_level(logging.ERROR, "django_keyspace"):
+        cache.delete_many("abcde")
+    assert "More than 3 invalidations" in caplog.text
+    assert cache.keys() == left
+
+
+def test_no_call_overtakes_deletes_that_are_under_way(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache = folder_cache(store_folder)
+    cache.set_many({"a": "old", "b": "old"})
+    engine, started, finish = cache._runtime.invalidations, threading.Event(), threading.Event()
+    write = engine.engine.write
+    monkeypatch.setattr(engine.engine, "write", lambda *call: started.set() or (finish.wait(60) and write(*call)))
+    engine.remember(("delete", 0, b":1:a"))
+    with ThreadPoolExecutor(1) as pool:
+        sending = pool.submit(cache.get, "a")
+        assert started.wait(60)
+        assert cache.get("a") is None and not cache.set("b", "new")
+        finish.set()
+        assert sending.result() is None
+    ask_until_answered(cache)
+    assert cache.keys() == ["answered"]
+
+
+@pytest.mark.usefixtures("_no_retries")
+def test_an_interrupt_at_any_line_loses_no_delete(node: RunningNode) -> None:
+    cache = cache_of(node)
+    deletes = cache._runtime.invalidations
+    number, line = 0, None
+    while line is None or line.left <= 0:
+        number += 1
+        assert cache.set("k", "old", None)
+        deletes.remember(("delete", 0, cache._key("k", None)))
+        with at_line(number, interrupt) as line:
+            try:
+                cache.get("other")
+            except Interrupted:
+                pass
+        assert cache.get("k") is None

@@ -1,0 +1,121 @@
+"""A process unpacks a record once, and a node does not resend it. Neither may ever give a stale or shared value."""
+
+from __future__ import annotations
+
+import asyncio
+import tracemalloc
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend.read_cache import ReadCache, shared_read_cache
+from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.operations import UNCHANGED, Limits, check_call
+from django_keyspace.store.record import HEADER_BYTES
+from django_keyspace.testing import running_node
+
+PAGE = "<p>text</p>" * 2000
+on_node = pytest.mark.parametrize("location", [pytest.param("node", marks=pytest.mark.node)], indirect=True)
+
+
+@pytest.mark.parametrize("compressor", [None, "zlib"])
+def test_every_read_is_current_and_a_new_object(location: str, compressor: str | None, settings: Any) -> None:
+    cache, writer = KeyspaceCache(location, {}), KeyspaceCache(location, {"OPTIONS": {"compressor": compressor}})
+    for number in range(3):
+        writer.set("k", [PAGE, number])
+        cache.get("k").clear()
+        assert cache.get("k") == asyncio.run(cache.aget("k")) == cache.get_many(["k"])["k"] == [PAGE, number]
+    assert KeyspaceCache(location, {"OPTIONS": {"serializer": "json"}}).get("k") is None
+    old_key, settings.SECRET_KEY = settings.SECRET_KEY, "another key"
+    assert cache.get("k") is None
+    settings.SECRET_KEY_FALLBACKS = [old_key]
+    assert cache.get("k") == [PAGE, 2]
+    writer.clear()
+    assert cache.get("k") is None
+
+
+def test_a_changed_payload_under_a_known_signature_is_refused(cache: KeyspaceCache) -> None:
+    cache.set("k", [PAGE])
+    assert cache.get("k") == [PAGE]
+    record = cache._do("get", 0, b":1:k")
+    cache._do(
+        "set", 0, b":1:k", (record[0], record[1], record[HEADER_BYTES:].replace(b"text", b"evil")), None, "always"
+    )
+    assert cache.get("k") is None
+
+
+@pytest.mark.parametrize("compressor", [None, "zlib"])
+@pytest.mark.parametrize(("size", "keys"), [(10, 1000), (20_000, 50)])
+def test_memory_is_bounded(store_folder: Path, compressor: str | None, size: int, keys: int) -> None:
+    cache = KeyspaceCache(str(store_folder), {"OPTIONS": {"read_cache_bytes": 200_000, "compressor": compressor}})
+    cache.set_many({number: ["x" * size] for number in range(keys)})
+    shared_read_cache(200_000).shrink(0)
+    tracemalloc.start()
+    try:
+        assert all(cache.get(number % keys) for number in range(2 * keys))
+        traces = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/django_keyspace/*")]).traces
+    finally:
+        tracemalloc.stop()
+    assert 80_000 < sum(trace.size for trace in traces) < 220_000
+
+
+def test_a_popular_record_gets_into_a_full_cache_and_survives_a_scan() -> None:
+    cache = ReadCache(10_000)
+
+    def read(key: bytes) -> bool:
+        is_hit = cache.payload((None, key), b"record") is not None
+        if not is_hit:
+            cache.offer((None, key), b"record", b"payload")
+        return is_hit
+
+    assert not any(read(b"old %d" % number) for number in range(100))
+    hits = [read(b"scan %d" % number) or read(b"popular") for number in range(1000)]
+    assert all(hits[100:]) and cache.used_bytes <= 10_000
+
+
+@on_node
+@pytest.mark.parametrize("consistency", ["safe", "dirty"])
+@pytest.mark.parametrize("value", [PAGE, [PAGE]], ids=["text", "pickle"])
+def test_a_node_does_not_resend_a_held_value(location: str, consistency: str, value: object) -> None:
+    cache = KeyspaceCache(location, {"OPTIONS": {"consistency": consistency}})
+    cache.set("k", value)
+    do, answers = cache._do, []
+    cache._do = cache._read = lambda *call: answers.append(do(*call)) or answers[-1]
+    assert [cache.get("k") for _ in range(3)] == [value] * 3
+    assert len(answers[0]) > len(PAGE) and answers[1:] == [UNCHANGED] * 2
+
+
+@on_node
+def test_a_node_that_refuses_conditional_reads_is_asked_only_once(cache: KeyspaceCache) -> None:
+    cache.set("k", [PAGE])
+    do, refused = cache._do, []
+
+    def old_node(*call: Any) -> Any:
+        if len(call) == 4:
+            refused.append(call)
+            raise InvalidArgument("Operation get takes database, key; 3 arguments came.")
+        return do(*call)
+
+    cache._do = old_node
+    assert [cache.get("k") for _ in range(4)] == [[PAGE]] * 4 and len(refused) == 1
+
+
+def test_a_conditional_read_never_enters_the_log() -> None:
+    call = ("get", 0, b"k", b"held")
+    check_call(call, Limits())
+    for wrong in (("batch", [call]), ("atomic", [], [call]), (*call[:3], "text")):
+        with pytest.raises(InvalidArgument):
+            check_call(wrong, Limits())
+
+
+@pytest.mark.node
+def test_an_emptied_node_that_repeats_a_revision_gives_its_own_value(store_folder: Path) -> None:
+    address = "127.0.0.1:0"
+    for name in "ab":
+        with running_node(listen=address) as node:
+            address, cache = node.location.split("/")[2], KeyspaceCache(node.location, {})
+            cache.set_many({"pickle": [PAGE, name], "text": PAGE + name}, None)
+            assert (cache.get("pickle"), cache.get("text")) == ([PAGE, name], PAGE + name)
+            cache.shutdown()

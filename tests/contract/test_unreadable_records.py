@@ -1,0 +1,71 @@
+"""An unreadable cache record counts as missing. A non-evictable one is never overwritten for that reason."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from django_keyspace.exceptions import ConditionFailed, NotANumber
+from tests.contract.faces import Face
+
+pytestmark = pytest.mark.contract
+MakeFace = Callable[..., Face]
+
+CALLS: dict[str, Callable[[Any, str], Any]] = {
+    "has_key": lambda cache, key: cache.has_key(key),
+    "ttl": lambda cache, key: cache.ttl(key),
+    "length": lambda cache, key: cache.length(key),
+    "get_with_revision": lambda cache, key: cache.get_with_revision(key),
+    "add": lambda cache, key: cache.add(key, "new"),
+    "replace": lambda cache, key: cache.replace(key, "new"),
+    "touch": lambda cache, key: cache.touch(key),
+    "incr": lambda cache, key: cache.incr(key, default=0),
+    "append": lambda cache, key: cache.append(key, "new"),
+    "cas": lambda cache, key: cache.cas(key, None, "new"),
+    "rename": lambda cache, key: cache.rename(key, "elsewhere"),
+}
+
+
+@pytest.mark.parametrize("form", ["direct", "batch", "atomic"])
+def test_methods_answer_as_for_a_missing_key(face: Face, settings: Any, form: str) -> None:
+    face.set_many({name: ["old"] for name in CALLS})
+    settings.SECRET_KEY = "another key"
+    for name, call in CALLS.items():
+        if form == "direct":
+            found = call(face, name)
+        else:
+            with face.block(form) as block:
+                reply = call(block, name)
+            found = reply.result
+        assert (found, face.get(name)) == (call(face, f"no-{name}"), face.get(f"no-{name}")), name
+
+
+def test_reads_leave_the_record_to_processes_that_can_load_it(make_face: MakeFace) -> None:
+    old, new = make_face(serializer="json"), make_face()
+    old.set("k", ["old"])
+    assert (new.get("k"), new.has_key("k"), new.ttl("k"), old.get("k")) == (None, False, 0, ["old"])
+    assert new.get_or_set("k", ["new"]) == ["new"] == new.get("k")
+
+
+def test_a_non_evictable_record_survives_and_is_reported(
+    make_face: MakeFace, settings: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    durable = make_face(evictable=False)
+    durable.set("k", ["order"])
+    old_key, settings.SECRET_KEY = settings.SECRET_KEY, "another key"
+    for face in (durable, make_face()):
+        assert face.has_key("k") and not face.add("k", "new") and not face.cas("k", None, "new")
+        assert not face.cas("k", None, "new", revision=face.get_with_revision("k")[1])
+        for options in ({}, {"lock": True}, {"stale_timeout": 60}):
+            assert face.get_or_set("k", "new", **options) == "new"
+        with pytest.raises(NotANumber):
+            face.incr("k", default=0)
+        with pytest.raises(ConditionFailed), face.block("atomic") as block:
+            block.require_absent("k")
+    errors = [entry.message for entry in caplog.records if entry.levelno == logging.ERROR]
+    assert errors and all("SECRET_KEY_FALLBACKS" in error and "keyspace_resign" in error for error in errors)
+    settings.SECRET_KEY_FALLBACKS = [old_key]
+    assert durable.get("k") == ["order"]
