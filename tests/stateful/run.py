@@ -1,0 +1,346 @@
+"""One seeded run. A read must return the model's value, or a miss after an eviction or a failed write."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import tempfile
+from collections.abc import Collection
+from dataclasses import make_dataclass
+from functools import partial
+from random import Random
+from typing import Any, NamedTuple
+
+from django.test import override_settings
+
+from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend.alias import forget_runtimes
+from django_keyspace.backend.batch import METHODS as BLOCK_METHODS
+from django_keyspace.exceptions import ConditionFailed, KeyspaceError, LocalError
+from django_keyspace.store import forget_store, open_store
+from django_keyspace.testing import RunningNode, running_node
+from tests.stateful.model import HOUR, NATIVE, Model
+from tests.waiting import await_condition
+
+KEYS = ["a:1", "a:2", "a:3", "b:1", "b:2"]
+MAX_BYTES = 2**21
+MAX_ENTRIES = 20
+METHODS = sorted(
+    {name for name, _ in inspect.getmembers(Model, inspect.isfunction) if name[0] != "_"} - {"copy", "holds"}
+)
+"""The methods that are called with random arguments."""
+_FREQUENT = ["set", "set", "set_many", "add", "cas", "get", "get_or_set"] * 4
+ACTIONS = {
+    "call": 50, "block": 25, "compute": 6, "memoize": 3, "move_version": 2,
+    "fill": 1, "outage": 1, "change_secret": 1, "rename_class": 1, "change_compressor": 2,
+}  # fmt: skip
+"""Methods of :class:`Run`, with their weights."""
+
+
+class TenantCache(KeyspaceCache):
+    def make_key(self, key: Any, version: Any = None) -> str:
+        return super().make_key(f"tenant|{key}", version)
+
+    def get(self, key: Any, default: Any = None, version: Any = None) -> Any:
+        return super().get(key, default, version)
+
+
+class Call(NamedTuple):
+    name: str
+    args: list[Any]
+    kwargs: dict[str, Any]
+
+    def on(self, target: Any, prefix: str = "") -> Any:
+        return getattr(target, prefix + self.name)(*self.args, **self.kwargs)
+
+    def __repr__(self) -> str:
+        return f"{self.name}({', '.join(f'{argument!r:.50}' for argument in [*self.args, *self.kwargs.items()])})"
+
+
+def outcome(function: Any, *args: Any) -> Any:
+    """Return the result of a call, or the class of the error with which the cache refuses it."""
+    try:
+        return function(*args)
+    except LocalError as error:
+        return type(error)
+
+
+class Run:
+    """A cache with drawn options, and its model."""
+
+    def __init__(self, seed: int, location: str, node: RunningNode | None, stack: contextlib.ExitStack) -> None:
+        self.random = Random(seed)
+        self.location, self.node, self.stack = location, node, stack
+        self.wait = stack.enter_context(asyncio.Runner()).run
+        self.model = Model()
+        choice = self.random.choice
+        self.backend = choice([KeyspaceCache, TenantCache])
+        self.params = {"KEY_PREFIX": choice(["", "site"]), "VERSION": choice([1, 7]), "TIMEOUT": HOUR}
+        self.options: dict[str, Any] = {
+            "serializer": choice(["pickle", "pickle", "json", "msgpack"]),
+            "on_error": choice(["raise", "miss", "miss"]),
+            "timeout_ms": 60_000,
+            **choice([{}, {"MAX_ENTRIES": MAX_ENTRIES}]),
+            **({} if node else {"max_bytes": MAX_BYTES, "durability": "none"}),
+        }
+        self.history = [f"{self.backend.__name__} {self.params} {self.options}"]
+        self.define_class()
+        stack.callback(lambda: globals().pop(self.pickled_class.__name__))
+        self.change_compressor()
+
+    # Drawing
+
+    def value(self) -> Any:
+        number = self.random.randrange(10**6)
+        page = f"<li>{number}</li>" * 300
+        values = [number, number + 0.5, f"text {number}", page, page, page.encode(), {"n": number}, [page]]
+        if self.options["serializer"] == "pickle":
+            values += [self.pickled_class(number), self.pickled_class(page)]
+        return self.random.choice(values)
+
+    def compared(self, model: Model, key: str, in_block: bool) -> Any:
+        value = self.random.choice([model.get(key), model.get(key), self.value(), None])
+        return None if in_block and type(value) not in NATIVE else value
+
+    def draw(self, model: Model, names: Collection[str] = METHODS, *, in_block: bool = False) -> Call:
+        choice = self.random.choice
+        name, key = choice([name for name in METHODS + _FREQUENT if name in names]), choice(KEYS)
+        arguments = {
+            "key": key,
+            "new_key": choice(KEYS),
+            "keys": self.random.sample(KEYS, 2),
+            "value": self.value(),
+            "new": self.value(),
+            "old": self.compared(model, key, in_block),
+            "data": {key: self.value(), choice(KEYS): self.value()},
+            "timeout": choice([HOUR, HOUR, 2 * HOUR, None, 0]),
+            "delta": 0.5 if name in ("incr_float", "incr_double") else 3,
+            "text": "more",
+            "prefix": choice(["a:", "b:", key]),
+            "pattern": "^.:[12]" if name == "match_regex" else choice(["a:*", "?:1"]),
+        }
+        parameters = ["key"] if name == "persist" else inspect.signature(getattr(model, name)).parameters
+        kwargs = {"default": choice([None, 0])} if "default" in parameters else {}
+        return Call(name, [arguments[word] for word in parameters if word != "default"], kwargs)
+
+    # Calling and comparing
+
+    def send(self, call: Call) -> Any:
+        is_async = self.random.random() < 0.4
+        self.history.append(f"{'await ' * is_async}{call}")
+        return self.wait(call.on(self.cache, "a")) if is_async else call.on(self.cache)
+
+    def send_block(self, kind: str, calls: list[Call]) -> list[Any]:
+        async def send_async() -> None:
+            async with block:
+                pass
+
+        block, is_async = getattr(self.cache, kind)(), self.random.random() < 0.4
+        self.history.append(f"{'async ' * is_async}{kind} {calls}")
+        for call in calls:
+            call.on(block)
+        if is_async:
+            self.wait(send_async())
+        else:
+            with block:
+                pass
+        return [outcome(getattr, reply, "result") for reply in block.replies]
+
+    def compare(self, call: Call, found: Any, expected: Any) -> None:
+        if call.name in ("ttl", "pttl") and found:
+            found = round(found / (1000 if call.name == "pttl" else 1) / HOUR) * HOUR
+        if call.name == "length" and self.options["compressor"] == "zlib":  # then it is the compressed size
+            found, expected = found is None, expected is None
+        assert found == expected, f"{call} returned {found!r:.200}, not {expected!r:.200}"
+
+    def check(self, may_miss: Collection[str] = ()) -> None:
+        found = self.cache.get_many(KEYS)
+        self.model.delete_many([key for key in may_miss if key not in found])
+        for key in KEYS:
+            assert self.model.holds(key, found.get(key)), (
+                f"{key} is {found.get(key)!r:.80}, not {self.model.get(key)!r:.80}"
+            )
+        if self.model.unreadable:
+            self.model.unreadable &= set(self.cache.keys("?:?")) - set(found)
+
+    # Actions
+
+    def call(self) -> None:
+        call = self.draw(self.model)
+        self.compare(call, outcome(self.send, call), outcome(call.on, self.model))
+
+    def block(self) -> None:
+        kind, after = self.random.choice(["batch", "atomic"]), self.model.copy()
+        calls, expected, conditions, errors = [], [], [], []
+        for _ in range(self.random.randint(1, 4)):
+            calls.append(self.draw(after, BLOCK_METHODS, in_block=True))
+            expected.append(outcome(calls[-1].on, after))
+        if kind == "atomic":
+            key = self.random.choice(KEYS)
+            value = self.compared(self.model, key, in_block=True)
+            equals = Call("require_absent", [key], {}) if value is None else Call("require_value", [key, value], {})
+            conditions, holds = self.random.choice(
+                [
+                    ([], True),
+                    ([equals], self.model.holds(key, value)),
+                    ([Call("require_present", [key], {})], key in self.model.values),
+                ]
+            )
+            errors = [result for result in expected if isinstance(result, type)] if holds else [ConditionFailed]
+        found = outcome(self.send_block, kind, conditions + calls)
+        if errors or isinstance(found, type):
+            assert [found] == errors[:1], f"the block gave {found!r:.200}, not {errors[:1]}"
+            return
+        self.model = after
+        for row in zip(calls, found, expected, strict=True):
+            self.compare(*row)
+
+    def compute(self) -> None:
+        """Compute a missing or stale value in single flight, while another write may land."""
+        key, value = self.random.choice(KEYS), self.value()
+        write = self.random.choice(
+            [
+                None,
+                None,
+                Call("set", [key, self.value()], {}),
+                Call("delete", [key], {}),
+                Call("prune", [key[:2]], {}),
+                Call("delete_pattern", [f"?{key[1:]}"], {}),
+                Call("clear", [], {}),
+            ]
+        )
+
+        def compute() -> Any:
+            self.history.append(f"  meanwhile {write}")
+            if write:
+                write.on(self.cache)
+            return value
+
+        stale_s = self.random.choice([0, 2 * HOUR])
+        call = Call("get_or_set", [key, compute], {"stale_timeout": stale_s} if stale_s else {"lock": 600})
+        left_s = self.model.ttl(key)
+        is_fresh = left_s is None or left_s > stale_s
+        self.compare(call, self.send(call), self.model.get(key) if is_fresh else value)
+        if not is_fresh:
+            (write or Call("set", [key, value, HOUR + stale_s], {})).on(self.model)
+
+    def memoize(self) -> None:
+        results = [self.value()]
+        function = self.cache.memoize(prefix="memo", lock=self.random.choice([None, 600]))(lambda text: results[-1])
+        argument = self.random.choice(["short", "long " * 50])
+        assert function(argument) == results[0]
+        results.append(self.value())
+        assert function(argument) == results[0]
+        assert function.invalidate(argument)
+        assert function(argument) == results[1]
+        assert function.invalidate_all() == 1
+
+    def move_version(self) -> None:
+        key, version = self.random.choice(KEYS), self.params["VERSION"]
+        has_moved = outcome(self.send, Call("incr_version", [key], {})) == version + 1
+        assert has_moved == self.model.has_key(key) and self.cache.get(key) is None
+        if has_moved:
+            assert self.send(Call("decr_version", [key], {"version": version + 1})) == version
+
+    def fill(self) -> None:
+        """Go past the store's limit, which evicts and turns automatic compression on. Then make room again."""
+        if "MAX_ENTRIES" in self.options:
+            name, args, kwargs = self.random.choice(
+                [
+                    ("add", [1], {}),
+                    ("incr", [], {"default": 0}),
+                    ("incr_float", [], {"default": 0}),
+                    ("append", ["x"], {}),
+                    ("cas", [None, 1], {}),
+                ]
+            )
+            calls = [Call(name, [f"fill-{number}", *args], kwargs) for number in range(MAX_ENTRIES + 5)]
+            self.send_somehow(calls)
+            assert self.cache.count() <= MAX_ENTRIES, f"{name} ignores MAX_ENTRIES"
+        else:
+            for number in range(110):
+                self.cache.set(f"fill-{number}", self.random.randbytes(MAX_BYTES // 100))
+        self.cache.prune("fill-")
+        self.check(may_miss=KEYS)
+
+    def send_somehow(self, calls: list[Call]) -> None:
+        kind = self.random.choice(["batch", "atomic", None])
+        if kind and all(call.name in BLOCK_METHODS for call in calls):
+            self.send_block(kind, calls)
+        else:
+            for call in calls:
+                self.send(call)
+
+    def outage(self) -> None:
+        """With ``on_error="miss"``, values that a failed write would have changed must be gone. Others that it names may be."""
+        if self.node is None:
+            return
+        self.node.stop()
+        named = set()
+        for _ in range(3):
+            call = self.draw(self.model, in_block=True)
+            with contextlib.suppress(KeyspaceError):
+                self.send_somehow([call])
+            if self.options["on_error"] == "miss":
+                after = self.model.copy()
+                outcome(call.on, after)
+                self.model.delete_many([key for key in KEYS if not after.holds(key, self.model.get(key))])
+                named |= {key for key in KEYS if repr(key) in repr(call.args)}
+        self.node.start()
+        await_condition(self.is_answered)
+        self.check(may_miss=named)
+
+    def is_answered(self) -> bool:
+        with contextlib.suppress(KeyspaceError):
+            return bool(self.cache.status() and self.wait(self.cache.astatus()))
+        return False
+
+    def change_secret(self) -> None:
+        self.stack.enter_context(override_settings(SECRET_KEY=self.random.randbytes(25).hex()))
+        if self.options["serializer"] == "pickle":
+            self.lose(dict, list, self.pickled_class)
+
+    def rename_class(self) -> None:
+        self.lose(globals().pop(self.pickled_class.__name__))
+        self.define_class()
+
+    def define_class(self) -> None:
+        name = f"Menu{len(self.history)}"
+        self.pickled_class = globals()[name] = make_dataclass(name, ["content"])
+        self.pickled_class.__module__ = __name__
+
+    def lose(self, *types: type) -> None:
+        keys = [key for key, value in self.model.values.items() if type(value) in types]
+        self.model.delete_many(keys)
+        self.model.unreadable |= set(keys)
+
+    def change_compressor(self) -> None:
+        change = {
+            "compressor": self.random.choice(["auto", "auto", "zlib", None]),
+            "compress_level": self.random.choice([1, 6]),
+        }
+        self.history.append(str(change))
+        self.options = self.options | change
+        self.cache = self.backend(self.location, self.params | {"OPTIONS": self.options})
+        self.stack.callback(self.cache.shutdown)
+
+
+def run(seed: int, *, on_node: bool, steps: int = 300) -> None:
+    """Do one run. An error gets a note with the seed and the last calls."""
+    with contextlib.ExitStack() as stack:
+        stack.callback(forget_runtimes)
+        node = stack.enter_context(running_node(max_bytes=MAX_BYTES)) if on_node else None
+        location = node.location if node else stack.enter_context(tempfile.TemporaryDirectory())
+        state = Run(seed, location, node, stack)
+        if node is None:
+            stack.callback(partial(forget_store, open_store(location)))
+        try:
+            for action in state.random.choices(list(ACTIONS), list(ACTIONS.values()), k=steps):
+                state.history.append(f"# {action}")
+                getattr(state, action)()
+                state.check()
+        except Exception as error:
+            command = f"python -m tests.stateful --seed {seed}{' --node' * on_node}"
+            error.add_note("\n".join([command, state.history[0], *state.history[-12:]]))
+            raise
