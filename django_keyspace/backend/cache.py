@@ -29,7 +29,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_keyspace.backend.alias import get_runtime
 from django_keyspace.backend.bulk_commands import BulkMethods
-from django_keyspace.backend.codec import FINGERPRINT_BYTES, Unreadable
+from django_keyspace.backend.codec import Unreadable
 from django_keyspace.backend.commands import ExtraMethods
 from django_keyspace.backend.dirty_reads import DirtyMethods
 from django_keyspace.backend.django_redis_names import REPLACED, RedisNames
@@ -48,6 +48,7 @@ from django_keyspace.exceptions import ConfigurationError, InvalidArgument, Keys
 from django_keyspace.operations import INT64_MAX, INT64_MIN, UNCHANGED, Call, Expire
 from django_keyspace.operations.steps import Steps, arun_steps, run_steps
 from django_keyspace.status_codes import Status, status_of_answer, status_of_error
+from django_keyspace.store.record import FINGERPRINT_BYTES
 from django_keyspace.units import checked_int64
 
 _SUCCESS, _FAILED = Status.SUCCESS, Status.FAILED

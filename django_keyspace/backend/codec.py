@@ -39,6 +39,7 @@ from django_keyspace.exceptions import CannotSerialize, DamagedStore
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
 from django_keyspace.rate_limited_log import RateLimitedLog
 from django_keyspace.store.record import HEADER_BYTES, NATIVE_TAGS, Flag, Tag, content_of, deadline_of, inflate
+from django_keyspace.store.record import SIGNATURE_BYTES as SIGNATURE_BYTES
 
 try:
     from isal.isal_zlib import compress as igzip
@@ -48,10 +49,7 @@ except ImportError:  # there is no wheel for this processor
 logger = logging.getLogger("django_keyspace.codec")
 security_logger = logging.getLogger("django.security.django_keyspace")
 
-SIGNATURE_BYTES: Final = 16
 _SIGNED_FROM: Final = HEADER_BYTES + SIGNATURE_BYTES
-FINGERPRINT_BYTES: Final = _SIGNED_FROM
-"""The header and the signature: these identify a record for which :meth:`Codec.held_record` vouches."""
 _HELD_BYTES_MIN: Final = 8192
 """A shorter record is sent again faster than it is asked about."""
 _COMPRESSED: Final = int(Flag.COMPRESSED)

@@ -1,6 +1,6 @@
 """Keeps verified and decompressed payloads in the process, so that each record is unpacked only once.
 
-The store is still asked on every read. A payload is reused only if the store has the same record, so it is never stale.
+The store is still asked on every read. A payload is reused only if the store has the same bytes, so it is never stale.
 """
 
 from __future__ import annotations
@@ -8,6 +8,8 @@ from __future__ import annotations
 import contextlib
 from collections import OrderedDict
 from typing import Final
+
+from django_keyspace.store.record import HEADER_BYTES, same_signature
 
 Address = tuple[object, bytes]
 """The codec that has accepted a record, and the record's key."""
@@ -37,11 +39,11 @@ class ReadCache:
         return None if entry is None else entry[0]
 
     def payload(self, address: Address, record: bytes) -> Payload | None:
-        """Return the payload of exactly this record, or None."""
+        """Return the payload of this record, or None if it is not held."""
         entry = self._entries.get(address)
         if entry is not None:
             try:
-                if entry[0] == record:
+                if entry[0] == record or _same_signed_value(entry[0], record):
                     self._entries.move_to_end(address)
                     return entry[1]
                 self._release(self._entries.pop(address)[2])
@@ -70,6 +72,13 @@ class ReadCache:
 
     def _release(self, size_bytes: int) -> None:
         self.used_bytes -= size_bytes
+
+
+def _same_signed_value(held: bytes, record: bytes) -> bool:
+    """Return whether a record was only touched, or written again with the same value."""
+    return (
+        len(held) == len(record) and same_signature(held, record) and record.endswith(memoryview(held)[HEADER_BYTES:])
+    )
 
 
 _by_size: dict[int, ReadCache] = {}

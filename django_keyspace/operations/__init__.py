@@ -70,7 +70,7 @@ Call = tuple[Any, ...]
 """An operation in flight: ``(name, *arguments)``."""
 
 UNCHANGED: Final = b""
-"""The answer to ``("get", database, key, held)`` if the record begins with ``held``. No record is empty."""
+"""The answer to ``("get", database, key, held)`` if the record matches the fingerprint ``held``. No record is empty."""
 
 RecordDeadline = Literal["keep", "set", "none"]
 Overlay = Literal["keep", "set", "drop"]

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from django_keyspace.exceptions import KeyspaceError, TooStale
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES, UNCHANGED
 from django_keyspace.store import search
-from django_keyspace.store.record import HEADER_BYTES, deadline_of, revision_of
+from django_keyspace.store.record import HEADER_BYTES, deadline_of, revision_of, same_signature
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
@@ -25,7 +25,7 @@ PAGE_BYTES_MAX: Final = 1024 * 1024
 
 
 def get(txn: Any, store: Environment, now_ms: int, database: int, key: bytes, held: bytes = b"") -> bytes | None:
-    """Return the record under a key, or None; ``UNCHANGED`` if it begins with the bytes that the client holds."""
+    """Return the record under a key, or None; ``UNCHANGED`` if it matches the fingerprint ``held``."""
     record: bytes | None = txn.get(key, None, store.databases[database])
     usage = store.usage
     if record is not None:
@@ -34,7 +34,7 @@ def get(txn: Any, store: Environment, now_ms: int, database: int, key: bytes, he
             usage.hits += 1
             if usage.scores is not None:
                 usage.note_read(database, key)
-            return UNCHANGED if held and record.startswith(held) else record
+            return UNCHANGED if held and (record.startswith(held) or same_signature(held, record)) else record
     usage.misses += 1
     return None
 

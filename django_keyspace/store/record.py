@@ -75,6 +75,11 @@ META_KEY: Final = b"\0keyspace"
 
 _HEADER = struct.Struct("<BBIQQI")
 HEADER_BYTES: Final = _HEADER.size
+SIGNATURE_BYTES: Final = 16
+FINGERPRINT_BYTES: Final = HEADER_BYTES + SIGNATURE_BYTES
+"""The header and the signature: what a client sends of a record that it holds."""
+_SIGNED: Final = int(Flag.SIGNED)
+_signed_content_of = struct.Struct(f"<BBI20x{SIGNATURE_BYTES}s").unpack_from
 pack_header = _HEADER.pack
 """``pack_header(tag, flags, checksum, revision, deadline_ms, bucket)``: a record is this and its payload."""
 unpack_header = _HEADER.unpack_from
@@ -97,6 +102,12 @@ def unchanged(key: bytes, record: bytes | None) -> tuple[Any, ...]:
     Read, decide, and write under this condition: so a change that takes more than one operation is atomic.
     """
     return ("absent", key) if record is None else ("revision", key, revision_of(record)[0])
+
+
+def same_signature(one: bytes, other: bytes) -> bool:
+    """Return whether two records, or their fingerprints, are signed and have the same type, flags, checksum and signature."""
+    is_signed = len(one) >= FINGERPRINT_BYTES <= len(other) and one[1] & _SIGNED
+    return bool(is_signed) and _signed_content_of(one) == _signed_content_of(other)
 
 
 def with_deadline(record: bytes, revision: int, deadline_ms: int, bucket: int) -> bytes:

@@ -85,6 +85,8 @@ def test_a_node_does_not_resend_a_held_value(location: str, consistency: str, va
     cache._do = cache._read = lambda *call: answers.append(do(*call)) or answers[-1]
     assert [cache.get("k") for _ in range(3)] == [value] * 3
     assert len(answers[0]) > len(PAGE) and answers[1:] == [UNCHANGED] * 2
+    cache.touch("k", 600)
+    assert cache.get("k") == value and (answers[-1] == UNCHANGED) is (value is not PAGE), "a signature outlasts a touch"
 
 
 @on_node
