@@ -1,0 +1,86 @@
+"""A cluster founded by an earlier release is upgraded node by node, under sites of both releases."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from django_keyspace import __version__, node_process
+from django_keyspace.testing import running_cluster
+from django_keyspace.testing.cluster import await_found
+from tests.earlier_releases import RELEASES, release_source
+from tests.operators.conftest import run
+
+from .conftest import SECRET
+from .releases import OURS
+from .test_releases import digests, hand_over, restart, writing
+
+pytestmark = [pytest.mark.node, pytest.mark.slow, pytest.mark.timeout(300)]
+
+SITE = """
+import sys, django
+from django.conf import settings
+options = {"timeout_ms": 60_000, "leader_timeout_ms": 60_000}
+entry = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": sys.argv[1], "OPTIONS": options}
+settings.configure(SECRET_KEY="x" * 50, CACHES={"default": entry})
+django.setup()
+from django.core.cache import cache
+from django.db import models
+from django_keyspace import kv
+
+class Visit(kv.Model):
+    page = models.CharField(max_length=9)
+    class Meta:
+        app_label, indexes = "shop", ["page"]
+
+with cache.lock("visit") as lock:
+    tokens = [*cache.get("tokens", []), lock.token]
+    cache.set("tokens", tokens, 3600)
+assert tokens == sorted(set(tokens))
+Visit.objects.create(page="home")
+cache.set_many({f"news:{number}": "text " * 500 for number in range(20)})
+assert cache.append("news:1", "more") == 2504 and cache.add("news:new", [1])
+assert cache.get_or_set("news:slow", lambda: {1}) == {1}
+assert cache.prune("news:") == 22
+print(len(tokens), cache.incr("visits", default=0), Visit.objects.filter(page="home").count())
+"""
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_rolling_upgrade(release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    earlier, visits = release_source(release, tmp_path), count(1)
+    monkeypatch.setattr(node_process, "PACKAGE_ROOT", earlier)
+    monkeypatch.setenv("KEYSPACE_SECRET", SECRET)
+
+    def visit() -> None:
+        for root in (earlier, OURS):
+            command, environment = (
+                [sys.executable, "-P", "-c", SITE, cluster.location],
+                node_process.node_environment(root),
+            )
+            done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+            assert done.stdout.split() == [str(next(visits))] * 3, done.stderr
+
+    def status() -> str:
+        return run("keyspace_status", "--location", cluster.location, "--timeout", 20_000).out
+
+    with running_cluster(3, secret=SECRET) as cluster:
+        with writing(cluster.location, ours=OURS) as writers:
+            restart(cluster, "n1", OURS)
+            assert f"different releases: 0.1.0, {__version__}" in status()
+            for leader in ("n2", "n1"):
+                hand_over(cluster, leader)
+                visit()
+            result = writers["ours"].end()
+        assert result["counted"] and not result["errors"]
+        assert await_found(lambda: len(digests(cluster)) == 1 or None), "both releases apply the log alike"
+        restart(cluster, "n1", earlier)  # a downgrade is possible until the upgrade is complete
+        for name in cluster.nodes:
+            restart(cluster, name, OURS)
+        visit()
+        assert "0.1.0" not in status()
+        assert await_found(lambda: len(digests(cluster)) == 1 or None)
