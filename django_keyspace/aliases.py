@@ -7,10 +7,12 @@ from typing import Any, cast
 
 from django.conf import settings
 from django.core.cache import caches
+from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from django_keyspace.backend.cache import KeyspaceCache
-from django_keyspace.conf import Config
+from django_keyspace.backend.settings import native_options
+from django_keyspace.conf import Config, make_config
 from django_keyspace.exceptions import ConfigurationError
 
 
@@ -53,3 +55,12 @@ def alias_config(alias: str) -> Config:
         ConfigurationError: see :func:`keyspace_cache`.
     """
     return keyspace_cache(alias)._runtime.config
+
+
+def entry_config(alias: str) -> Config | None:
+    """Return the settings in an alias's entry without creating its cache, or None if they are invalid."""
+    entry: Mapping[str, Any] = settings.CACHES[alias]
+    try:
+        return make_config(entry.get("LOCATION", ""), native_options(entry))
+    except (ConfigurationError, ImproperlyConfigured, ImportError):
+        return None

@@ -1,4 +1,7 @@
-"""System checks of what people type into ``CACHES`` and ``KEYSPACE``: values that would be misread and names that are ignored."""
+"""System checks of what people type into ``CACHES`` and ``KEYSPACE``: values that would be misread and names that are ignored.
+
+All are warnings, whatever their ids: a site with such settings runs, and an error would stop ``migrate``.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from django.conf import settings
-from django.core.checks import CheckMessage, Error, Warning
+from django.core.checks import CheckMessage, Warning
 
 from django_keyspace.conf import OPTIONS, Config, timeout_problem
 from django_keyspace.quoting import shown
@@ -18,14 +21,14 @@ _SETTING_NAMES: Final = ("SCRIPTS", "NODE")
 
 
 def check_entry(alias: str, entry: Mapping[str, Any], config: Config) -> Iterator[CheckMessage]:
-    """Check what stands in an alias's entry beside ``OPTIONS``."""
+    """Check the keys of an alias's entry other than ``OPTIONS``."""
     timeout = entry.get("TIMEOUT")
     problem = timeout_problem(timeout)
     if problem is not None:
-        yield Error(f"CACHES[{alias!r}]: {problem}", id="keyspace.E006")
+        yield Warning(f"CACHES[{alias!r}]: {problem}", hint="The cache uses 300 seconds instead.", id="keyspace.E006")
     if not config.evictable and "TIMEOUT" not in entry and "timeout" not in entry:
         yield Warning(
-            f"CACHES[{alias!r}] keeps records that must not be lost, but they expire after 300 seconds, the default TIMEOUT.",
+            f"CACHES[{alias!r}] is not evictable, but its records expire after 300 seconds, the default TIMEOUT.",
             hint='Set "TIMEOUT": None, or the number of seconds that you want.',
             id="keyspace.W009",
         )
@@ -52,15 +55,15 @@ def check_names() -> Iterator[CheckMessage]:
             yield _ignored(f"settings.{name}", f'Write KEYSPACE = {{"{rest}": ...}}.')
     found = getattr(settings, "KEYSPACE", {})
     if not isinstance(found, Mapping):
-        yield Error(
-            f"settings.KEYSPACE is a dict with {' and '.join(_SETTING_NAMES)}, not {shown(found, 80)}.",
+        yield Warning(
+            f"settings.KEYSPACE must be a dict with {' and '.join(_SETTING_NAMES)}, not {shown(found, 80)}.",
             id="keyspace.E007",
         )
         return
     for name in found:
         if name not in _SETTING_NAMES:
             meant = _meant(name, _SETTING_NAMES)
-            remedy = f"Write {meant!r}." if meant else f"Known are {' and '.join(_SETTING_NAMES)}."
+            remedy = f"Write {meant!r}." if meant else f"Valid keys are {' and '.join(_SETTING_NAMES)}."
             yield _ignored(f"settings.KEYSPACE[{shown(name, 80)}]", remedy)
 
 

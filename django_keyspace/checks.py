@@ -14,7 +14,8 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Error, Info, Tags, Warning, register
 from django.core.exceptions import ImproperlyConfigured
 
-from django_keyspace.aliases import keyspace_aliases
+from django_keyspace.aliases import entry_config, keyspace_aliases
+from django_keyspace.backend.settings import native_options
 from django_keyspace.check_settings import check_entry, check_names
 from django_keyspace.conf import Config, make_config
 from django_keyspace.exceptions import ConfigurationError
@@ -29,6 +30,10 @@ NETWORK_FILESYSTEMS: Final = frozenset(
 _MODEL_PROBLEMS: Final = {"unordered": "keyspace.E103", "null-key": "keyspace.E104"}
 """The ids of what is found when a model's class is made."""
 _SESSION_ENGINES: Final = frozenset({"django.contrib.sessions.backends.cache"})
+_POWER_CUT: Final = {
+    "interval": "With durability 'interval', a power cut loses about the last second of writes.",
+    "none": "With durability 'none', the store refuses to open after a power cut.",
+}
 
 
 @register(Tags.caches)
@@ -39,7 +44,7 @@ def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     for alias in keyspace_aliases():
         entry: dict[str, Any] = settings.CACHES[alias]
         try:
-            config = make_config(entry.get("LOCATION", ""), entry.get("OPTIONS") or {})
+            config = make_config(entry.get("LOCATION", ""), native_options(entry))
         except (ConfigurationError, ImproperlyConfigured, ImportError) as error:
             messages.append(Error(printable(f"CACHES[{alias!r}]: {error}"), id="keyspace.E001"))
             continue
@@ -56,20 +61,19 @@ def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
 def _check_options(alias: str, entry: dict[str, Any], config: Config) -> Iterator[CheckMessage]:
     if config.serializer == "pickle" and not config.signed:
         yield Warning(
-            f"CACHES[{alias!r}] reads unsigned pickles: whoever can write to the store can run code in this site.",
+            f"CACHES[{alias!r}] reads unsigned pickles: anyone who can write to the store can run code in this site.",
             hint="Remove OPTIONS['signed'], or use the serializer 'json' or 'msgpack'.",
             id="keyspace.W001",
         )
     if entry.get("KEY_FUNCTION") and config.reverse_key_function is None:
         yield Warning(
             f"CACHES[{alias!r}] has a KEY_FUNCTION but no reverse_key_function: its keys cannot be listed or pruned.",
-            hint="Give OPTIONS['reverse_key_function'], which makes the user's key from a full key.",
+            hint="Set OPTIONS['reverse_key_function'] to a function that turns a stored key back into the site's key.",
             id="keyspace.W002",
         )
     if not config.evictable and not config.is_remote and config.store.durability != "commit":
         yield Warning(
-            f"CACHES[{alias!r}] keeps records that must not be lost, with durability {config.store.durability!r}: after a "
-            "power cut the store refuses to open.",
+            f"CACHES[{alias!r}] is not evictable. {_POWER_CUT[config.store.durability]}",
             hint="Set OPTIONS['durability'] = 'commit'.",
             id="keyspace.W003",
         )
@@ -86,7 +90,7 @@ def _check_options(alias: str, entry: dict[str, Any], config: Config) -> Iterato
     if config.on_error == "miss" and alias == getattr(settings, "SESSION_CACHE_ALIAS", None):
         if settings.SESSION_ENGINE in _SESSION_ENGINES:
             yield Warning(
-                f"CACHES[{alias!r}] holds the sessions and has on_error='miss': an outage logs everybody out silently.",
+                f"CACHES[{alias!r}] holds the sessions and has on_error='miss': an outage silently logs all users out.",
                 hint="Use on_error='raise' for sessions, or the engine django.contrib.sessions.backends.cached_db.",
                 id="keyspace.W004",
             )
@@ -95,14 +99,14 @@ def _check_options(alias: str, entry: dict[str, Any], config: Config) -> Iterato
 def _check_replica(alias: str, config: Config, place: str) -> Iterator[CheckMessage]:
     if config.consistency in ("safe", "lease") and len(parse_location(config.location).endpoints) > 1:
         yield Info(
-            f"CACHES[{alias!r}] has a replica and consistency {config.consistency!r}: of a cluster, only dirty_get and the other "
-            "dirty reads are answered there.",
+            f"CACHES[{alias!r}] has a replica and consistency {config.consistency!r}: in a cluster, only dirty_get and the other "
+            "dirty reads use the replica.",
             hint="Set OPTIONS['consistency'] to 'session' or 'dirty' for other reads.",
             id="keyspace.I001",
         )
     if place != "auto" and not os.access(place, os.X_OK if os.path.isdir(place) else os.W_OK):
         yield Warning(
-            f"CACHES[{alias!r}]: the replica {place} is not there, or this user may not use it: all reads go over the network.",
+            f"CACHES[{alias!r}]: the replica {place} is missing or not accessible to this user: all reads go over the network.",
             hint="Name the data folder of a node on this host; run both as one user, or give the node --replica-group.",
             id="keyspace.W007",
         )
@@ -119,7 +123,7 @@ def _check_folder(alias: str, config: Config) -> Iterator[CheckMessage]:
         # A folder that is not there yet is made by the site's user, who need not be the one who builds an image or migrates.
         level = Error if is_there else Warning
         yield level(
-            f"CACHES[{alias!r}]: LOCATION {folder} cannot be written by this user: {parent} belongs to another one.",
+            f"CACHES[{alias!r}]: LOCATION {folder} is not writable: this user has no write permission for {parent}.",
             hint="Choose another folder, or correct the owner and permissions.",
             id="keyspace.E003",
         )
@@ -128,7 +132,7 @@ def _check_folder(alias: str, config: Config) -> Iterator[CheckMessage]:
         yield Error(
             f"CACHES[{alias!r}]: LOCATION {folder} is on a network filesystem ({filesystem}), where LMDB's locks and memory "
             "map do not work.",
-            hint="Use a local disk; several hosts share a node (LOCATION = 'keyspace://HOST:PORT/0').",
+            hint="Use a local disk. To share a cache between hosts, run a node (LOCATION = 'keyspace://HOST:PORT/0').",
             id="keyspace.E004",
         )
     yield from _check_room(alias, config)
@@ -165,7 +169,7 @@ def _check_shared_folders(configs: dict[str, Config]) -> Iterator[CheckMessage]:
         other, other_config = first.setdefault(path, (alias, config))
         if other_config.store != config.store:
             yield Error(
-                f"CACHES[{alias!r}] and CACHES[{other!r}] use the folder {path} with different options of the store.",
+                f"CACHES[{alias!r}] and CACHES[{other!r}] use the folder {path} with different store options.",
                 hint="Give both the same durability, max_bytes, map_bytes, databases and value_bytes_max.",
                 id="keyspace.E005",
             )
@@ -177,7 +181,7 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     from django_keyspace.kv.registry import get_models
 
     labels = None if app_configs is None else {config.label for config in app_configs}
-    ours = {alias: settings.CACHES[alias] for alias in keyspace_aliases()}
+    ours = {alias: entry_config(alias) for alias in keyspace_aliases()}
     messages: list[CheckMessage] = []
     places: dict[tuple[Any, ...], Any] = {}
     used: dict[str, Any] = {}
@@ -192,17 +196,17 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
             if is_asked_for:
                 messages.append(_alias_error(model))
             continue
-        config = _config_of(ours[meta.using])
+        config = ours[meta.using]
         if config is None:
             continue  # check_aliases says why
         path = config.location if config.is_remote else os.path.realpath(config.location)
-        other = places.setdefault((path, config.database, meta.prefix), model)
+        other = places.setdefault((path, config.database, config.model_prefix, meta.prefix), model)
         if is_asked_for and other is not model:
             messages.append(
                 Error(
                     f"{meta.label} ({meta.using!r}) and {other._meta.label} ({other._meta.using!r}) keep their objects under the "
                     f"prefix {meta.prefix!r} in one database, where they would overwrite each other.",
-                    hint="Give one another Meta.prefix, or the aliases different databases.",
+                    hint="Change Meta.prefix of one model, or give the aliases different databases.",
                     obj=model,
                     id="keyspace.E101",
                 )
@@ -210,13 +214,6 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
         if is_asked_for and not config.is_remote and config.store.durability != "commit":
             used.setdefault(meta.using, (model, config.store.durability))
     return messages + [_durability_warning(alias, *found) for alias, found in used.items()]
-
-
-def _config_of(entry: dict[str, Any]) -> Config | None:
-    try:
-        return make_config(entry.get("LOCATION", ""), entry.get("OPTIONS") or {})
-    except (ConfigurationError, ImproperlyConfigured, ImportError):
-        return None
 
 
 def _alias_error(model: Any) -> CheckMessage:
@@ -233,9 +230,8 @@ def _alias_error(model: Any) -> CheckMessage:
 
 def _durability_warning(alias: str, model: Any, durability: str) -> CheckMessage:
     return Warning(
-        f"CACHES[{alias!r}] holds objects of {model._meta.label}, with durability {durability!r}: after a power cut the store "
-        "refuses to open.",
-        hint="Set OPTIONS['durability'] = 'commit', or silence the check if the objects can be made again.",
+        f"CACHES[{alias!r}] holds objects of {model._meta.label}. {_POWER_CUT[durability]}",
+        hint="Set OPTIONS['durability'] = 'commit', or silence the check if that is acceptable.",
         id="keyspace.W101",
     )
 

@@ -20,8 +20,8 @@ class Chart:
     Attributes:
         title: what it shows.
         lines: the points of each unbroken part, as ``polyline`` takes them.
-        latest: the last value, for people.
-        begin, end: what time the chart covers, for people.
+        latest: the last value, for display.
+        begin, end: what time the chart covers, for display.
     """
 
     title: str
@@ -61,7 +61,7 @@ def fill(history: Sequence[dict[str, int]]) -> list[tuple[int, float]]:
 
 
 def hit_ratio(history: Sequence[dict[str, int]]) -> list[tuple[int, float]]:
-    """The share of reads that found something, between one line and the next. A counter that began anew is left out."""
+    """The share of reads that found something, between one line and the next. A counter that was reset is left out."""
     points = []
     for before, after in pairwise(history):
         hits, misses = after["hits"] - before["hits"], after["misses"] - before["misses"]

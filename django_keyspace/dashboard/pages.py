@@ -25,7 +25,7 @@ from django_keyspace.dashboard.masking import display
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.keys import Keys
 from django_keyspace.management.tables import plain, size
-from django_keyspace.management.value_display import Shown
+from django_keyspace.management.value_display import DisplayedValue
 
 VALUE_CHARACTERS: Final = 10_000
 SHORT_CHARACTERS: Final = 80
@@ -210,6 +210,6 @@ def _keys_of(alias: str) -> Keys:
     return Keys(sources.target_of(alias), keyspace_cache(alias))
 
 
-def _value(shown: Shown, characters_max: int) -> str:
+def _value(shown: DisplayedValue, characters_max: int) -> str:
     # Mask a longer text than is shown: an id that is cut in two would not be recognized.
     return display(shown.text(characters_max * 4), characters_max)

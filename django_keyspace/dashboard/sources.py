@@ -57,8 +57,8 @@ def overview(alias: str) -> dict[str, Any]:
 
 
 def figures_of_alias(target: Target) -> dict[str, Any]:
-    """Figures of a store, with texts for people."""
-    figures: dict[str, Any] = target.engine.execute("status")
+    """Figures of a store, with texts for display."""
+    figures = target.status()
     used, most, ratio = figures["used_bytes"], figures["max_bytes"], figures.get("hit_ratio")
     return {
         "where": plain(target.name),

@@ -44,7 +44,8 @@ class _Utility(ManagementUtility):
     def fetch_command(self, subcommand: str) -> BaseCommand:
         if subcommand not in COMMANDS:
             sys.stderr.write(
-                f"{subcommand!r} is none of {', '.join(COMMANDS)}. Other commands need a site: use its manage.py.\n"
+                f"Unknown command {subcommand!r}. Choose from {', '.join(COMMANDS)}. Other commands need a site: use its "
+                "manage.py.\n"
             )
             sys.exit(2)
         return super().fetch_command(subcommand)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from time import monotonic
 from typing import Any, Final, Protocol
@@ -38,7 +38,7 @@ from django_keyspace.protocol.security import Security
 from django_keyspace.store import Store
 
 ATTEMPTS_MAX: Final = 5
-"""A copy gives way when its store needs its quiet; then it is begun anew."""
+"""A store cancels a copy when it needs exclusive access, for example to grow its map."""
 PIECE_TIMEOUT_MS: Final = 30_000
 CATCH_UP_TIMEOUT_MS: Final = 60_000
 ALONE: Final = "alone"
@@ -49,7 +49,7 @@ class Source(Protocol):
 
     Attributes:
         kind: ``folder``, ``node`` or ``cluster``.
-        name: which folder or node is read, for people.
+        name: which folder or node is read, for display.
     """
 
     kind: str
@@ -73,7 +73,7 @@ class FolderSource:
         """See :meth:`Source.copy`."""
         with copy_store(self._store) as copy:
             if copy.facts is None:
-                raise StorageError("The copy was given up, because the store needed its quiet.")
+                raise StorageError("The backup was cancelled because the store needed exclusive access. Try again.")
             yield copy.facts, iter(copy)
 
 
@@ -122,7 +122,7 @@ def _pieces(connection: BlockingConnection, copy: int) -> Iterator[bytes]:
             return
         data = piece[CRC_BYTES:]
         if crc32(data).to_bytes(CRC_BYTES, "big") != piece[:CRC_BYTES]:
-            raise ProtocolError(f"Piece {number} of the copy was changed on its way.")
+            raise ProtocolError(f"Chunk {number} of the backup was corrupted in transit. Try again.")
         yield data
 
 
@@ -139,7 +139,7 @@ def source_of(target: Target, member: str | None = None, *, may_be_stale: bool =
     """
     if target.store is not None:
         if member:
-            raise ConfigurationError(f"{target.name} is a folder: there is no node {member!r:.80} in it.")
+            raise ConfigurationError(f"--node does not apply to {target.name}, which is a folder.")
         return FolderSource(target.store)
     place = target.place
     if place is None:
@@ -153,7 +153,7 @@ def source_of(target: Target, member: str | None = None, *, may_be_stale: bool =
         try:
             index = target.engine.execute("at", "safe", 0, None, ("exists", 0, b"backup"))[1]
         except NoLeader as error:
-            raise NoLeader(f"{error} To back up what {chosen.name} has all the same, use --stale.") from error
+            raise NoLeader(f"{error} Use --stale to back up {chosen.name} anyway.") from error
         _await_index(place, chosen, index)
     return NodeSource("cluster", chosen.name, chosen.endpoint, place.security)
 
@@ -164,10 +164,10 @@ def _choose(answers: Answers, member: str | None) -> Answer:
     if member:
         found = next((answer for answer in answers.answers if member in (answer.name, answer.member_id)), None)
         if found is None:
-            names = ", ".join(answer.name for answer in there) or "none that answers"
-            raise ConfigurationError(f"There is no node {member!r:.80}; there are {names}. Nothing was written.")
+            names = ", ".join(answer.name for answer in there) or "none"
+            raise ConfigurationError(f"There is no node {member!r:.80}. Reachable nodes: {names}.")
         if found.status is None:
-            raise found.error or NoConnection(f"Node {member} does not answer.")
+            raise found.error or NoConnection(f"Node {member} is unreachable.")
         return found
     if not there:
         raise next((answer.error for answer in answers.answers if answer.error), NoConnection("No node answers."))
@@ -197,13 +197,16 @@ class Backup:
     read_from: str
 
 
-def make_backup(source: Source, path: str, begun: Callable[[int], Callable[[int], None]]) -> Backup:
+def make_backup(
+    source: Source, path: str, begun: Callable[[int], Callable[[int], None]], site: Description | None = None
+) -> Backup:
     """Write a backup, and read it back.
 
     Arguments:
         source: what to copy.
         path: the file; an earlier backup of that name is replaced once this one is whole.
         begun: called at each beginning with about how many bytes there will be; returns what is told of each piece's length.
+        site: the part of the description that the settings supply: database and aliases.
     Raises:
         ConfigurationError: nothing can be written there.
         KeyspaceError: there is no backup; an earlier one is still there.
@@ -211,20 +214,20 @@ def make_backup(source: Source, path: str, begun: Callable[[int], Callable[[int]
     require_target(path)
     for attempt in range(1, ATTEMPTS_MAX + 1):
         try:
-            return _attempt(source, path, begun)
+            return _attempt(source, path, begun, site or Description())
         except (NoSpace, DiskFailed):
             raise
         except StorageError:
             if attempt == ATTEMPTS_MAX:
                 raise
-    raise StorageError("No copy came to its end.")
+    raise StorageError("Every attempt to copy the store was interrupted. Try again.")
 
 
-def _attempt(source: Source, path: str, begun: Callable[[int], Callable[[int], None]]) -> Backup:
+def _attempt(source: Source, path: str, begun: Callable[[int], Callable[[int], None]], site: Description) -> Backup:
     made_at = datetime.now(UTC).isoformat(timespec="seconds")
     with source.copy() as (facts, pieces):
         known = {name: facts[name] for name in Description.__dataclass_fields__ if name in facts}
-        description = Description(release=__version__, source=source.kind, made_at=made_at, **known)
+        description = replace(site, release=__version__, source=source.kind, made_at=made_at, **known)
         advance = begun(description.used_bytes)
         writer = BackupWriter(path, description)
         try:

@@ -22,8 +22,10 @@ from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotReader, 
 from django_keyspace.store.file_ownership import give_to_owner
 
 FORMAT: Final = 1
+SUFFIX: Final = ".keyspace"
+"""Ends the names of the files that ``--all`` writes and reads."""
 _DESCRIPTION_BEGINS: Final = b"{"
-"""So begins no page of a store."""
+"""No LMDB file begins with this byte."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +44,8 @@ class Description:
         model_records_by_database: records of key-value models, by database.
         expiries: deadlines that hang on names of keys.
         used_bytes: bytes of the store's pages that held data.
+        database: the database that the alias or URL named, if any. The backup holds all databases.
+        aliases: the site's aliases that used the store, each with its database.
     """
 
     format: int = FORMAT
@@ -55,11 +59,14 @@ class Description:
     model_records_by_database: list[int] = field(default_factory=list)
     expiries: int = 0
     used_bytes: int = 0
+    database: int | None = None
+    aliases: dict[str, int] = field(default_factory=dict)
 
     @property
-    def databases(self) -> int:
-        """Return the number of databases."""
-        return len(self.records_by_database)
+    def used_databases(self) -> list[int]:
+        """The numbers of the databases that hold anything."""
+        counts = zip(self.records_by_database, self.model_records_by_database, strict=True)
+        return [number for number, (records, models) in enumerate(counts) if records or models]
 
     @property
     def model_records(self) -> int:
@@ -72,7 +79,7 @@ class Description:
 
     @classmethod
     def from_bytes(cls, data: bytes, name: str) -> Description:
-        """The reverse.
+        """Parse a description.
 
         Raises:
             ForeignStore: it is of a newer release.
@@ -92,10 +99,10 @@ class Description:
 
 
 def content_of(description: Description) -> str:
-    """Return the content of a backup as text for people."""
+    """Return the content of a backup as text for display."""
     parts = [counted(description.records, "record")]
-    parts += [counted(description.model_records, "record of models")] if description.model_records else []
-    parts += [counted(description.expiries, "expiry of keys")] if description.expiries else []
+    parts += [counted(description.model_records, "record for models")] if description.model_records else []
+    parts += [counted(description.expiries, "expiry on keys")] if description.expiries else []
     return ", ".join(parts)
 
 
@@ -153,12 +160,13 @@ def require_target(path: str) -> None:
     """
     folder = os.path.dirname(os.path.realpath(path))
     if not os.path.isdir(folder):
-        raise ConfigurationError(f"There is no folder {folder}. Nothing was written. Make it first.")
+        raise ConfigurationError(f"The folder {folder} does not exist. Nothing was written. Create it first.")
     if os.path.isdir(path):
-        raise ConfigurationError(f"{path} is a folder. Nothing was written. Name a file in it.")
+        raise ConfigurationError(f"{path} is a folder. Nothing was written. Name a file in it, or use --all.")
     if os.path.exists(path) and not os.path.isfile(path):
         raise ConfigurationError(
-            f"{path} is a pipe or a device. Nothing was written. Name a file: a backup is read back."
+            f"{path} is a pipe or a device. Nothing was written. Name a regular file, so that the backup can be "
+            "verified."
         )
     if os.path.exists(path) and os.path.getsize(path):
         try:
@@ -166,7 +174,7 @@ def require_target(path: str) -> None:
                 pass
         except (DamagedSnapshot, DiskFailed, ForeignStore) as error:
             raise ConfigurationError(
-                f"{path} is there already, and it is no backup that could be replaced. Nothing was written. Choose another name."
+                f"{path} exists and is not a backup. Nothing was written. Choose another name."
             ) from error
 
 

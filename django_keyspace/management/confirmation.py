@@ -10,7 +10,9 @@ from django.core.management.base import CommandError
 
 def add_yes_argument(parser: ArgumentParser) -> None:
     """The flag that answers the question beforehand, also by the name that Django's own commands give it."""
-    parser.add_argument("--yes", "--no-input", "--noinput", dest="yes", action="store_true", help="Do not ask.")
+    parser.add_argument(
+        "--yes", "--no-input", "--noinput", dest="yes", action="store_true", help="Do not ask for confirmation."
+    )
 
 
 def confirm(what: str, *, yes: bool) -> None:
@@ -26,7 +28,7 @@ def confirm(what: str, *, yes: bool) -> None:
         return
     has_terminal = sys.stdin is not None and sys.stdin.isatty()
     if has_terminal:  # not on standard output: that may be read by a program
-        sys.stderr.write(f"{what}\nType 'yes' to go on: ")
+        sys.stderr.write(f"{what}\nType 'yes' to continue: ")
         sys.stderr.flush()
     try:
         answer = input().strip().lower()
@@ -34,5 +36,5 @@ def confirm(what: str, *, yes: bool) -> None:
         answer = ""
     if answer != "yes":
         raise CommandError(
-            "Nothing was changed." if has_terminal else f"{what} Nothing was changed: --yes agrees to it."
+            "Nothing was changed." if has_terminal else f"{what} Nothing was changed. Add --yes to confirm."
         )

@@ -1,6 +1,6 @@
-"""One answer for monitoring: is it well, or how bad is it?
+"""The verdict of ``keyspace_status --check``.
 
-The codes are those that Nagios, Icinga and their kin take from a check's exit code.
+The exit codes follow Nagios and Icinga.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def _alone(status: dict[str, Any]) -> Verdict:
 
 def health_of_store(name: str, records: int, free_bytes: int) -> Verdict:
     """Return the health of a store without a cluster. It could be read, so only a full disk can end its writes."""
-    sentence = f"{name}; {counted(records, 'record')}; {size(free_bytes)} of the disk free"
+    sentence = f"{name}; {counted(records, 'record')}; {size(free_bytes)} free on disk"
     if free_bytes < DISK_FREE_BYTES_MIN:
         return Verdict(Health.WARNING, f"{sentence}: a full disk stops writes.")
     return Verdict(Health.OK, f"{sentence}.")

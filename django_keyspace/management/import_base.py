@@ -37,11 +37,11 @@ class Row:
 
 @dataclass(slots=True)
 class Page:
-    """Some records, what was left out, and where to go on.
+    """Some records, what was left out, and where to resume.
 
     Attributes:
         rows: records to import.
-        mark: pass it to :meth:`Source.pages` to go on after this page; None after the last one.
+        mark: pass it to :meth:`Source.pages` to resume after this page; None after the last one.
         looked_at: how many keys of the server this page stands for.
         skipped: how many were left out, by reason.
     """
@@ -85,8 +85,8 @@ def said_plainly(parts: SplitResult) -> Iterator[None]:
     except Exception as error:  # each library has a tree of its own, and lets the system's errors through
         address = parts.netloc.rpartition("@")[2] or parts.path
         raise TransportError(
-            f"{parts.scheme}://{address} could not be read: {type(error).__name__}: {printable(error, 500)}. What was imported "
-            "so far stays. Check the server and run the command again: with --mark it goes on where it stopped."
+            f"{parts.scheme}://{address} could not be read: {type(error).__name__}: {printable(error, 500)}. Records "
+            "imported so far are kept. Check the server and run the command again; with --mark, it resumes."
         ) from error
 
 
@@ -95,7 +95,7 @@ def address_of(parts: SplitResult, port: int) -> tuple[str, int]:
     try:
         return parts.hostname or "127.0.0.1", parts.port or port
     except ValueError as error:
-        raise ConfigurationError(f"{shown(parts.geturl())} has no usable port: {error}.") from error
+        raise ConfigurationError(f"{shown(parts.geturl())} has an invalid port: {error}.") from error
 
 
 def database_of(parts: SplitResult) -> int:
@@ -103,7 +103,7 @@ def database_of(parts: SplitResult) -> int:
     text = parts.path.strip("/") or "0"
     if not text.isascii() or not text.isdigit():
         raise ConfigurationError(
-            f"{shown(parts.geturl())} names the database {shown(text, 40)}: a number is wanted, as in .../0."
+            f"The database in {shown(parts.geturl())} must be a number, as in .../0, not {shown(text, 40)}."
         )
     return int(text)
 
@@ -144,7 +144,7 @@ class Stream:
         self._socket.close()
 
 
-class KeysFirst:
+class KeyListingSource:
     """A source that lists all keys at once. They are sorted, and the mark is the last key of a page."""
 
     request_keys = PAGE_KEYS

@@ -17,16 +17,16 @@ from urllib.parse import SplitResult, unquote_to_bytes
 from django_keyspace.exceptions import TransportError
 from django_keyspace.management.import_base import (
     CONNECT_TIMEOUT_S,
-    KeysFirst,
+    KeyListingSource,
     Page,
     Row,
     Stream,
     address_of,
     database_of,
 )
+from django_keyspace.store.kyoto.expiry import NEVER_S
 
 PORT: Final = 1978
-_KYOTO_NEVER_S: Final = 2**40 - 1
 _KYOTO_GET_BULK: Final = b"\xba"
 _TOKYO_MGET, _TOKYO_KEYS, _TOKYO_COUNT = b"\xc8\x31", b"\xc8\x58", b"\xc8\x80"
 _REQUEST_KEYS: Final = 100
@@ -39,7 +39,7 @@ _DECODERS: Final[dict[str, Callable[[bytes], bytes]]] = {
 }
 
 
-class KyotoSource(KeysFirst):
+class KyotoSource(KeyListingSource):
     """Reads one database of a Kyoto Tycoon."""
 
     request_keys = _REQUEST_KEYS
@@ -84,14 +84,14 @@ class KyotoSource(KeysFirst):
             _, key_bytes, value_bytes, expires_s = unpack("!HIIq", self._stream.read(18))
             key, value = self._stream.read(key_bytes), self._stream.read(value_bytes)
             # A key is dead once the clock's second is greater than the one that it was given.
-            yield Row(key, value, (expires_s + 1) * 1000 if expires_s < _KYOTO_NEVER_S else None)
+            yield Row(key, value, (expires_s + 1) * 1000 if expires_s < NEVER_S else None)
 
     def close(self) -> None:
         """End the connection."""
         self._stream.close()
 
 
-class TokyoSource(KeysFirst):
+class TokyoSource(KeyListingSource):
     """Reads a Tokyo Tyrant, which knows no expiry."""
 
     request_keys = _REQUEST_KEYS

@@ -10,7 +10,7 @@ from typing import Final
 from urllib.parse import SplitResult, unquote_to_bytes
 
 from django_keyspace.exceptions import TransportError
-from django_keyspace.management.import_base import KeysFirst, Page, Row, Stream, address_of
+from django_keyspace.management.import_base import KeyListingSource, Page, Row, Stream, address_of
 
 PORT: Final = 11211
 _KEY_BYTES_MAX: Final = 250
@@ -19,7 +19,7 @@ _ZLIB, _TEXT, _BOOLEAN = 8, 16, 2**31 + 2
 """Flags of python-memcached, pylibmc and pymemcache."""
 
 
-class MemcachedSource(KeysFirst):
+class MemcachedSource(KeyListingSource):
     """Reads the items that ``lru_crawler metadump`` lists (1.4.31 or newer)."""
 
     def __init__(self, url: str, parts: SplitResult) -> None:
@@ -29,7 +29,7 @@ class MemcachedSource(KeysFirst):
         self._stream.send(b"version\r\n")
         answer = self._stream.line()
         if not answer.startswith(b"VERSION"):
-            raise TransportError(f"This is no memcached: it answers {answer!r:.80}. Nothing was imported.")
+            raise TransportError(f"The server is not memcached: it replied {answer!r:.80}. Check the address.")
         self._deadlines_ms: dict[bytes, int | None] = {}
 
     def _all_keys(self) -> list[bytes]:
@@ -42,7 +42,7 @@ class MemcachedSource(KeysFirst):
                 if b"key" not in fields:
                     raise TransportError(
                         f"memcached does not list its keys: {line.decode('ascii', 'replace').strip()}. Nothing was imported. "
-                        "It takes release 1.4.31 or newer, and lists them to one client at a time."
+                        "Listing requires version 1.4.31 or newer, and works for one client at a time."
                     )
                 expires_s = int(fields[b"exp"])
                 self._deadlines_ms[unquote_to_bytes(fields[b"key"])] = expires_s * 1000 if expires_s > 0 else None

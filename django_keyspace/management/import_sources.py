@@ -1,6 +1,6 @@
 """Where ``manage.py keyspace_import`` reads from: the live servers whose place a store takes.
 
-A source yields pages of records, each with a mark; given a mark, it goes on after that page. What a server counts as a deadline
+A source yields pages of records, each with a mark; given a mark, it resumes after that page. What a server counts as a deadline
 becomes milliseconds since the epoch.
 """
 
@@ -46,12 +46,12 @@ def open_source(url: str) -> Source:
     try:
         parts = urlsplit(url)
     except ValueError as error:
-        raise ConfigurationError(f"{shown(url)} is no URL: {error}.") from error
+        raise ConfigurationError(f"{shown(url)} is not a valid URL: {error}.") from error
     source = SOURCES.get(parts.scheme)
     if source is None:
         known = ", ".join(f"{scheme}://" for scheme in SOURCES)
         raise ConfigurationError(
-            f"{shown(url)} is no source to import from. Known are {known}, with host, port and database."
+            f"Cannot import from {shown(url)}. Use one of {known}, followed by host, port and database."
         )
     with said_plainly(parts):
         return source(url, parts)
@@ -62,8 +62,7 @@ def _library(name: str, distribution: str) -> Any:
         return import_module(name)
     except ImportError:
         raise ConfigurationError(
-            f"This source is read with the Python library {distribution}, which is not installed. Nothing was imported. "
-            f"Install it: pip install {distribution}"
+            f"This source requires the Python package {distribution}. Install it: pip install {distribution}"
         ) from None
 
 

@@ -40,7 +40,7 @@ _TRUSTING: Final = Codec(Config("", is_remote=False, store=StoreOptions(value_by
 """Loads pickles that this site did not sign."""
 
 
-class LeftOut(Exception):
+class SkippedRecord(Exception):
     """A value that is not imported. Its text is the reason, for the count."""
 
 
@@ -62,7 +62,7 @@ def as_json(payload: bytes) -> Any:
     try:
         return json.loads(payload)
     except (ValueError, RecursionError) as error:
-        raise InvalidArgument(f"it is no JSON: {error}.") from error
+        raise InvalidArgument(f"invalid JSON: {error}.") from error
 
 
 def as_msgpack(payload: bytes) -> Any:
@@ -70,7 +70,7 @@ def as_msgpack(payload: bytes) -> Any:
     try:
         return msgpack.unpackb(payload, raw=False, strict_map_key=False)
     except Exception as error:  # the library has many
-        raise InvalidArgument(f"it is no msgpack: {error}.") from error
+        raise InvalidArgument(f"invalid msgpack: {error}.") from error
 
 
 VALUES: Final[dict[str, Callable[[bytes], Any]]] = {
@@ -92,7 +92,7 @@ def value_of(row: Row, values: str, *, trusts_pickles: bool, is_djangos: bool = 
         trusts_pickles: whether pickles may be loaded.
         is_djangos: whether a cache backend of Django wrote it. In Redis they store no plain text: text is JSON of a serializer.
     Raises:
-        LeftOut: it must not be imported, or cannot.
+        SkippedRecord: it must not be imported, or cannot.
         InvalidArgument, UnicodeDecodeError: it is not what ``values`` says.
     """
     if values in ("text", "bytes"):
@@ -131,7 +131,7 @@ def _session(payload: bytes) -> dict[str, Any]:
             continue
         if isinstance(found, dict):
             return found
-    raise LeftOut(SESSION)
+    raise SkippedRecord(SESSION)
 
 
 def is_pickle(payload: bytes) -> bool:
@@ -151,12 +151,12 @@ def is_pickle(payload: bytes) -> bool:
 
 def _unpickled(payload: bytes, trusts_pickles: bool) -> Any:
     if not trusts_pickles:
-        raise LeftOut(PICKLED)
+        raise SkippedRecord(PICKLED)
     header = pack_header(int(Tag.PICKLE), 0, zlib.crc32(payload), 0, 0, 0)
     try:
         return _TRUSTING.decode(header + payload)
     except Unreadable as error:
-        raise LeftOut(UNREADABLE) from error
+        raise SkippedRecord(UNREADABLE) from error
 
 
 def _with_library(name: str, payload: bytes) -> bytes:
@@ -185,5 +185,5 @@ def _unpacked(payload: bytes) -> bytes:
             try:
                 return decompress(payload)
             except Exception as error:  # each library has its own
-                logger.debug("A value that looks compressed is taken as it is: %r", error)
+                logger.debug("Importing a value unchanged that looks compressed but cannot be decompressed: %r", error)
     return payload

@@ -12,7 +12,7 @@ from typing import Final
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.exceptions import KeyspaceError, NoSpace
 from django_keyspace.management.import_base import Page, Row
-from django_keyspace.management.import_values import LeftOut, value_of
+from django_keyspace.management.import_values import SkippedRecord, value_of
 from django_keyspace.operations import Call, Value, check_key
 from django_keyspace.quoting import shown
 from django_keyspace.store.record import Flag
@@ -38,7 +38,7 @@ def common_head(keys: Iterable[bytes]) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Manner:
+class ImportOptions:
     """The way in which records are written. See the flags of the command."""
 
     strip: str = ""
@@ -55,17 +55,17 @@ class Importer:
 
     Arguments:
         cache: the alias to write to.
-        manner: how.
+        options: how keys and values are converted.
 
     Attributes:
         imported: how many records were written, or would be.
         left_out: how many were not, by reason.
-        named: some of those that were refused or left out, for people.
+        named: some of those that were refused or left out, for display.
     """
 
-    def __init__(self, cache: KeyspaceCache, manner: Manner) -> None:
-        self._cache, self._manner = cache, manner
-        self._prefix = manner.strip.encode()
+    def __init__(self, cache: KeyspaceCache, options: ImportOptions) -> None:
+        self._cache, self._options = cache, options
+        self._prefix = options.strip.encode()
         self._is_djangos = bool(_DJANGO_HEAD.fullmatch(self._prefix))
         self._sample: list[bytes] = []
         self._lasting = 0
@@ -77,7 +77,7 @@ class Importer:
         """Write a page. Raises :class:`KeyspaceError` if the store is full or out of reach."""
         self.left_out.update(page.skipped)
         for calls, rows in self._batches(page):
-            if self._manner.dry_run:
+            if self._options.dry_run:
                 self.imported += len(calls)
             else:
                 self._write(calls, rows)
@@ -101,7 +101,7 @@ class Importer:
         calls: list[Call] = []
         rows: list[Row] = []
         size = 0
-        presence = "absent" if self._manner.keeps_existing else "always"
+        presence = "absent" if self._options.keeps_existing else "always"
         for row in page.rows:
             if not row.key.startswith(self._prefix):
                 self.left_out["without the prefix"] += 1
@@ -124,7 +124,7 @@ class Importer:
         """Return the key and the value to store, or None if the record is left out."""
         try:
             return self._key(row.key[len(self._prefix) :]), self._value(row)
-        except LeftOut as left_out:
+        except SkippedRecord as left_out:
             self._leave_out(row, str(left_out), "")
         except KeyspaceError as error:
             self._leave_out(row, "refused", str(error))
@@ -134,22 +134,22 @@ class Importer:
         return None
 
     def _key(self, key: bytes) -> bytes:
-        if not self._manner.raw:
-            return self._cache._key(key.decode(), self._manner.key_version)
+        if not self._options.raw:
+            return self._cache._key(key.decode(), self._options.key_version)
         check_key("key", key)
         return key
 
     def _value(self, row: Row) -> Value:
         # Clients of the raw records unpickle for themselves.
-        values = "bytes" if self._manner.raw and self._manner.values == "auto" and row.value[:1] == b"\x80" else None
+        values = "bytes" if self._options.raw and self._options.values == "auto" and row.value[:1] == b"\x80" else None
         value = value_of(
             row,
-            values or self._manner.values,
-            trusts_pickles=self._manner.trusts_pickles,
+            values or self._options.values,
+            trusts_pickles=self._options.trusts_pickles,
             is_djangos=self._is_djangos,
         )
         tag, flags, encoded = self._cache._encode(value)
-        return (tag, flags & ~Flag.EVICTABLE if self._manner.raw else flags, encoded)
+        return (tag, flags & ~Flag.EVICTABLE if self._options.raw else flags, encoded)
 
     def _write(self, calls: list[Call], rows: Iterable[Row]) -> None:
         answers = self._cache._execute(("batch", calls))

@@ -13,9 +13,9 @@ from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.codec import Codec, Unreadable
 from django_keyspace.conf import Config, make_config
 from django_keyspace.exceptions import InvalidArgument, InvalidKey
-from django_keyspace.management.record_pages import pages
+from django_keyspace.management.record_pages import Database
 from django_keyspace.management.targets import Target, target_from
-from django_keyspace.management.value_display import NOT_READ, Shown, show
+from django_keyspace.management.value_display import NOT_READ, DisplayedValue, show
 from django_keyspace.operations import Value, check_key
 from django_keyspace.operations.range_scans import RangeCount
 
@@ -26,7 +26,7 @@ TYPES: Final[dict[str, Callable[[str], Any]]] = {
     "bytes": os.fsencode,
     "boolean": lambda text: {"true": True, "false": False}[text.lower()],
 }
-"""What a value of the command line becomes, by the word of ``--type``."""
+"""Converters for the choices of ``--type``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class Row:
     """A key of a listing and its record."""
 
     key: str
-    shown: Shown
+    shown: DisplayedValue
 
 
 class Keys:
@@ -76,8 +76,8 @@ class Keys:
             return self._cache._encode(value)
         return Codec(_STORED).encode(value)
 
-    def show(self, record: bytes, now_ms: int) -> Shown:
-        """A record for people and programs."""
+    def show(self, record: bytes, now_ms: int) -> DisplayedValue:
+        """A record for display."""
         return show(record, now_ms, None if self._cache is None else self._decode)
 
     def _decode(self, record: bytes) -> Any:
@@ -94,11 +94,11 @@ class Keys:
         """The store's clock."""
         return int(self._do("status")["log_time_ms"])
 
-    def get(self, key: str) -> Shown | None:
+    def get(self, key: str) -> DisplayedValue | None:
         """Return the value of a key."""
         return self.read(self.stored(key), self.now_ms())
 
-    def read(self, stored: bytes, now_ms: int) -> Shown | None:
+    def read(self, stored: bytes, now_ms: int) -> DisplayedValue | None:
         """Return the value of a stored key."""
         record = self._do("get", self.database, stored)
         return None if record is None else self.show(record, now_ms)
@@ -106,9 +106,8 @@ class Keys:
     def rows(self, prefix: str) -> Iterator[Row]:
         """Keys that begin with a prefix, in order, and their records."""
         now_ms = self.now_ms()
-        for page in pages(self._do, self.database, self.stored_prefix(prefix)):
-            for key, record in page:
-                yield Row(self.named(key), self.show(record, now_ms))
+        for key, record in Database(self._do, self.database).rows(self.stored_prefix(prefix)):
+            yield Row(self.named(key), self.show(record, now_ms))
 
     def count(self, prefix: str) -> int:
         """Return the number of keys that begin with a prefix."""
@@ -119,7 +118,7 @@ class Keys:
 
 
 _STORED: Final[Config] = make_config(os.devnull, {"evictable": False, "serializer": "json"})
-"""How values of the command line are stored where no site's settings say it."""
+"""The codec's settings with ``--location``."""
 
 
 def _encoded(text: str) -> bytes:
@@ -133,7 +132,7 @@ def _encoded(text: str) -> bytes:
 def add_database_argument(parser: ArgumentParser) -> None:
     """The flag that names a database of the store."""
     parser.add_argument(
-        "--database", type=int, metavar="N", help="Number of the database (default: that of the alias or the location)."
+        "--database", type=int, metavar="N", help="Database number (default: that of the alias or the location)."
     )
 
 
@@ -149,8 +148,6 @@ def keys_from(options: Mapping[str, Any], *, may_be_new: bool = False) -> Keys:
     if database is not None:
         most = len(target.engine.execute("status")["records_by_database"])
         if not 0 <= database < most:
-            raise InvalidArgument(
-                f"There is no database {database}: there are {most}, numbered from 0. Nothing was changed."
-            )
+            raise InvalidArgument(f"There is no database {database}. The databases are 0 to {most - 1}.")
     cache = None if options.get("location") else keyspace_cache(options.get("using") or "default")
     return Keys(target, cache, database)

@@ -1,4 +1,4 @@
-"""A picture of a running cluster that is drawn anew each second: in place on a terminal, elsewhere as lines."""
+"""A table of a running cluster that is redrawn each second: in place on a terminal, elsewhere as lines."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Rates:
         return f"{reads:,.0f}", f"{writes:,.0f}"
 
 
-class Picture:
+class LiveTable:
     """The table of a cluster's nodes, in a ``with``.
 
     Arguments:
@@ -63,7 +63,7 @@ class Picture:
         self._stack.close()
 
     def show(self, answers: Answers, processes: Mapping[str, str], now_s: float | None = None) -> None:
-        """Draw it anew.
+        """Redraw it.
 
         Arguments:
             answers: what the nodes say.

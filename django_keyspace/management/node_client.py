@@ -1,4 +1,4 @@
-"""What the commands about nodes share: where the nodes are, how they are asked, and what they answered."""
+"""Finds the nodes that a command names, and sends them administrative requests."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ LOOK_AGAIN_S: Final = 0.2
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Nodes to ask, and what to show to them.
+    """The addresses of nodes, with their credentials.
 
     Attributes:
         endpoints: their addresses.
@@ -50,20 +50,31 @@ class Place:
 def add_place_arguments(parser: ArgumentParser) -> None:
     """The flags that say which nodes are meant."""
     parser.add_argument(
-        "--using", "--alias", dest="using", metavar="ALIAS", help='Alias of CACHES with the nodes (default: "default").'
+        "--using", "--alias", dest="using", metavar="ALIAS", help='Alias in CACHES to use (default: "default").'
     )
     parser.add_argument(
         "--location",
         metavar="URL",
-        help="The nodes, instead of an alias: keyspace://HOST:PORT,HOST:PORT. One of a cluster is enough, if it answers.",
+        help="Nodes to use instead of an alias: keyspace://HOST:PORT,HOST:PORT. One reachable member is enough.",
     )
-    parser.add_argument(
-        "--secret-file", metavar="FILE", help="With --location: the file with the secret, if the environment has none."
+    add_security_arguments(parser)
+    add_timeout_argument(parser)
+
+
+def add_security_arguments(parser: ArgumentParser) -> None:
+    """Add the flags for the nodes' secret and TLS."""
+    flag = parser.add_argument
+    flag(
+        "--secret-file",
+        metavar="FILE",
+        help="With a location: file with the nodes' secret, instead of the environment.",
     )
-    for name, what in (("ca", "authorities"), ("cert", "own certificate"), ("key", "key of it")):
-        parser.add_argument(
-            f"--tls-{name}", metavar="FILE", help=f"With --location keyspaces://...: file with the {what}."
-        )
+    for name, what in (("ca", "CA certificates"), ("cert", "client certificate"), ("key", "client's private key")):
+        flag(f"--tls-{name}", metavar="FILE", help=f"With a keyspaces:// location: file with the {what}.")
+
+
+def add_timeout_argument(parser: ArgumentParser) -> None:
+    """Add ``--timeout``."""
     parser.add_argument(
         "--timeout",
         type=int,
@@ -112,8 +123,8 @@ def _place_of_alias(options: Mapping[str, Any]) -> Place:
     alias, config = options.get("using") or "default", config_from(options)
     if not config.is_remote:
         raise NotSupported(
-            f"The store of the alias {alias!r} is the folder {config.location}, in the processes of the site: there are no "
-            "nodes. cache.status() has its figures. For a cluster, set LOCATION to keyspace://HOST:PORT,HOST:PORT,HOST:PORT/0."
+            f"The alias {alias!r} uses the folder {config.location}, so there are no nodes. Use keyspace_status for "
+            "its health, or name nodes with --location keyspace://HOST:PORT."
         )
     return Place(parse_location(config.location).endpoints, config.security, config.location)
 
@@ -171,7 +182,7 @@ def _name_the_silent(found: Answers, members: Iterable[dict[str, Any]]) -> None:
 
 
 def ask_leader(place: Place, name: str, *arguments: Any, timeout_ms: int, patience_ms: int = 10_000) -> Any:
-    """Have the leader do something: find it, and find it again if it leads no more.
+    """Send a request to the leader, following changes of leadership.
 
     Arguments:
         place: the nodes.

@@ -16,7 +16,7 @@ PATIENCE_MS: Final = 120_000
 
 def older_node(name: str) -> NotSupported:
     """The error for a node that does not know a request of this release."""
-    return NotSupported(f"Node {name} is of an older release that cannot do this. Upgrade the node, and try again.")
+    return NotSupported(f"Node {name} runs an older release that cannot do this. Upgrade the node, and try again.")
 
 
 def ask_reports(place: Place, subject: str, window_ms: int = 0) -> tuple[dict[str, list[Any]], list[str]]:

@@ -28,7 +28,7 @@ def users_of(folder: str) -> list[dict[str, Any]]:
         NotSupported: the system does not tell.
     """
     if not (_PROC / "self" / "fd").is_dir():
-        raise NotSupported("Which processes use a folder can be told on Linux only.")
+        raise NotSupported("Listing the processes that use a folder requires Linux.")
     data = os.stat(os.path.join(folder, DATA_FILE))
     uptime_s = float((_PROC / "uptime").read_text().split()[0])
     found = []
@@ -55,7 +55,7 @@ def _has_open(process: int, file: tuple[int, int]) -> bool:
             if (found.st_dev, found.st_ino) == file:
                 return True
     except OSError:
-        pass  # the process has ended, or belongs to somebody else
+        pass  # the process has ended, or belongs to another user
     return False
 
 

@@ -1,4 +1,4 @@
-"""How far a long command is: one line that is drawn anew on a terminal, a line now and then in a log."""
+"""Progress reporting: one line that is redrawn on a terminal, a line now and then in a log."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ class Progress:
         stream: where to write: a command's ``stderr``.
         verb: what is being done, such as ``Imported``.
         noun: what is counted, such as ``records``.
-        total: how many there will be, or None if nobody knows.
-        done: how many there are already, for work that goes on where it stopped.
+        total: how many there will be, or None if unknown.
+        done: how many there are already, for work that resumes where it stopped.
         quiet: write nothing.
     """
 

@@ -1,14 +1,15 @@
-"""Copying records from one store to another, whatever each of them is: a folder, a node or a cluster."""
+"""Reads and writes raw records in pages, in a folder, a node or a cluster."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, error_from_code
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, Call
 from django_keyspace.operations.range_scans import RangeScan
-from django_keyspace.store.record import HEADER_BYTES, Flag, unpack_header
+from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, payload_of, unchanged, unpack_header
 
 BATCH_BYTES_MAX: Final = 1024 * 1024
 _OVERLAID: Final = int(Flag.OVERLAID)
@@ -17,55 +18,82 @@ Execute = Callable[..., Any]
 """Carries out an operation: ``execute(name, *arguments)``."""
 
 
-def pages(read: Execute, database: int, prefix: bytes = b"", after: bytes = b"") -> Iterator[list[tuple[bytes, bytes]]]:
-    """The live records of a database in order of their keys, in pages.
+@dataclass(frozen=True, slots=True)
+class Database:
+    """One numbered database of a store, or its models."""
 
-    Arguments:
-        read: of the store.
-        database: its number.
-        prefix: only keys that begin so.
-        after: only keys behind this one.
-    """
-    scan = RangeScan(database, prefix, after, AFTER if after else False, with_values=True)
-    for call in scan:
-        if rows := scan.take(read(*call)):
-            yield rows
+    execute: Execute
+    number: int
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the record of a key."""
+        record: bytes | None = self.execute("get", self.number, key)
+        return record
+
+    def has_prefix(self, prefix: bytes) -> bool:
+        """Return True if a key begins with the prefix."""
+        scan = RangeScan(self.number, prefix, limit=1)
+        return any(scan.take(self.execute(*call)) for call in scan)
+
+    def pages(self, prefix: bytes = b"", after: bytes = b"") -> Iterator[list[tuple[bytes, bytes]]]:
+        """Yield pages of ``(key, record)`` with a prefix, in order, starting after a key."""
+        scan = RangeScan(self.number, prefix, after, AFTER if after else False, with_values=True)
+        for call in scan:
+            if rows := scan.take(self.execute(*call)):
+                yield rows
+
+    def rows(self, prefix: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        """Yield each ``(key, record)`` with a prefix, in order."""
+        for page in self.pages(prefix):
+            yield from page
+
+    def put(self, rows: Sequence[tuple[bytes, bytes]], *, keeps_existing: bool = False) -> int:
+        """Write records that were read elsewhere. Returns how many were stored."""
+        presence = "absent" if keeps_existing else "always"
+        return sum(write_all(self.execute, [call_for(self.number, key, record, presence) for key, record in rows]))
+
+    def raise_counter(self, key: bytes, least: int, flags: int = 0) -> None:
+        """Raise a counter to at least a value, creating it with these flags if necessary."""
+        while True:
+            record = self.get(key)
+            if record is not None and int(payload_of(record)) >= least:
+                return
+            if self.execute("cas", self.number, unchanged(key, record), (int(Tag.INTEGER), flags, b"%d" % least), None)[
+                0
+            ]:
+                return
 
 
 def call_for(database: int, key: bytes, record: bytes, presence: str = "always") -> Call:
-    """The write that makes the same record elsewhere: with its type, its flags and its deadline.
-
-    Arguments:
-        database: number of the database there.
-        key, record: what was read.
-        presence: ``absent`` leaves a record alone that is there.
-    """
+    """Return the write that recreates a record with its type, flags and deadline."""
     tag, flags, _, _, deadline_ms, _ = unpack_header(record)
     expire = ("at", deadline_ms) if deadline_ms else None
     return ("set", database, key, (tag, flags & ~_OVERLAID, record[HEADER_BYTES:]), expire, presence)
 
 
-def write_all(write: Execute, calls: Sequence[Call]) -> None:
-    """Do writes, in portions that no node finds too large.
+def write_all(write: Execute, calls: Sequence[Call]) -> list[Any]:
+    """Send writes in batches of bounded size, and return their results.
 
     Raises:
         KeyspaceError: the first one that was refused; those before it are done.
     """
+    results = []
     portion: list[Call] = []
     size_bytes = 0
     for call in calls:
-        added = len(call[3][2]) if call[0] == "set" else 0
+        added = len(call[3][2]) if call[0] in ("set", "cas") else 0
         if portion and (size_bytes + added > BATCH_BYTES_MAX or len(portion) >= PAGE_ROWS_MAX):
-            _write(write, portion)
+            results += _write(write, portion)
             portion, size_bytes = [], 0
         portion.append(call)
         size_bytes += added
-    if portion:
-        _write(write, portion)
+    return results + _write(write, portion) if portion else results
 
 
-def _write(write: Execute, calls: Sequence[Call]) -> None:
-    for call, (word, answer) in zip(calls, write("batch", list(calls)), strict=True):
+def _write(write: Execute, calls: Sequence[Call]) -> list[Any]:
+    answers = write("batch", list(calls))
+    for call, (word, answer) in zip(calls, answers, strict=True):
         if word != "ok":
             error: KeyspaceError = error_from_code(word, answer)
             raise type(error)(f"Key {call[2]!r:.100} was not written: {answer}")
+    return [answer for _, answer in answers]

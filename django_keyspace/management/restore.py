@@ -1,34 +1,39 @@
-"""Restoring a backup: as a store of its own, as the first member of a new cluster, or into a store that is used."""
+"""Turns a backup into a new store, or into the first member of a new cluster."""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from django_keyspace.exceptions import ConfigurationError, DamagedSnapshot, KeyspaceError
+from django_keyspace.client.embedded import EmbeddedEngine
+from django_keyspace.exceptions import ConfigurationError, KeyspaceError
+from django_keyspace.management.backup import FolderSource
 from django_keyspace.management.backup_file import Description, open_backup
-from django_keyspace.management.record_pages import Execute, call_for, pages, write_all
-from django_keyspace.management.targets import open_folder
+from django_keyspace.management.object_copy import SEQUENCE
+from django_keyspace.management.record_pages import Database
+from django_keyspace.management.targets import Target, open_folder
 from django_keyspace.node.identity import Identity, member_info, new_cluster_id, write_identity
 from django_keyspace.node.io.disk import NEW_SUFFIX, HostDisk
 from django_keyspace.node.journal import Batch, Journal
 from django_keyspace.node.raft import HardState, SnapshotMeta, make_membership
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
-from django_keyspace.operations import MODELS_BASE, Call
+from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store, forget_store
-from django_keyspace.store.environment import Environment
-from django_keyspace.store.expiry_by_name import entries
+from django_keyspace.store.clock import revision_floor
 from django_keyspace.store.file_ownership import give_to_owner, make_folders
 from django_keyspace.store.folder import DATA_FILE, LOCK_FILE, STATE_FILE, Folder, FolderState, boot_id
 
 _PARTIAL: Final = DATA_FILE + NEW_SUFFIX
 _LEFTOVERS: Final = {_PARTIAL, STATE_FILE, STATE_FILE + NEW_SUFFIX, LOCK_FILE}
-"""What an interrupted restore leaves. No store opens with it, and the next restore takes its place."""
+"""Files left by an interrupted restore. They do not open as a store, and the next restore replaces them."""
 _TERM: Final = 1
+SKIP_IDS_DEFAULT: Final = 1_000_000
+"""A backup does not know the ids that were handed out after it, so each model's sequence skips so many."""
 
 Advance = Callable[[int], None]
 
@@ -45,7 +50,7 @@ def describe(path: str, advance: Advance) -> Description | None:
     return description
 
 
-def restore_folder(path: str, data: str, advance: Advance) -> dict[str, Any]:
+def restore_folder(path: str, data: str, advance: Advance, skip_ids: int = 0) -> dict[str, Any]:
     """Make a store of a backup: good as ``LOCATION`` of a site, and as ``--data`` of a node that runs alone.
 
     Arguments:
@@ -61,8 +66,9 @@ def restore_folder(path: str, data: str, advance: Advance) -> dict[str, Any]:
     with open_backup(path) as (description, pieces):
         folder = Folder(os.path.abspath(data))
         folder.create()
-        # Until the data is complete, whoever opens the folder is told to restore it.
+        # Until the data is complete, the folder refuses to open.
         folder.state = FolderState(store_id=uuid.uuid4().hex, boot_id=boot_id(), keeps_records=True)
+        folder.state.revision_floor = revision_floor(description.log_ms if description else 0)
         folder.save()
         disk = HostDisk(folder.path)
         try:
@@ -76,8 +82,11 @@ def restore_folder(path: str, data: str, advance: Advance) -> dict[str, Any]:
         disk.sync_folder()
     store = open_folder(folder.path)
     try:
-        figures: dict[str, Any] = store.read("status")
-        _require_same(description, figures, path)
+        engine = EmbeddedEngine(store)
+        figures = Target(data, engine).status()
+        for number in range(len(figures["records_by_database"])):
+            for key, _ in Database(engine.execute, MODELS_BASE + number).rows(SEQUENCE):
+                store.write("incr", MODELS_BASE + number, key, skip_ids, None, None, 0)
         keeps = any(figures["kept_records_by_database"]) or any(figures["model_records_by_database"])
     finally:
         forget_store(store)
@@ -94,12 +103,13 @@ def _give_all_to_owner(data: str) -> None:
             give_to_owner(os.path.join(folder, name))
 
 
-def _require_same(description: Description | None, figures: dict[str, Any], path: str) -> None:
-    if description is not None and description.revision != figures["revision"]:
-        raise DamagedSnapshot(
-            f"{path} says that it is of revision {description.revision:,}, and its store is of {figures['revision']:,}. Use "
-            "another backup."
-        )
+def replacement_advice(folder: str) -> str:
+    """Return how to restore in place of a folder that holds a store, damaged or not."""
+    name, aside = shlex.quote(folder), shlex.quote(f"{os.path.normpath(folder)}.old")
+    return (
+        f"To replace the store, stop the processes that use it, move it aside (mv {name} {aside}), and restore with "
+        f"--data {name}. If it is damaged, keyspace_salvage recovers what is still readable."
+    )
 
 
 def _write_file(disk: HostDisk, name: str, pieces: Iterable[bytes], advance: Advance) -> None:
@@ -128,14 +138,19 @@ def require_empty(data: str) -> None:
         raise ConfigurationError(f"{data} is a file. Nothing was restored. Name a folder that does not exist yet.")
     names = set(os.listdir(data))
     if names and not (_PARTIAL in names and names <= _LEFTOVERS):
-        what = "is the data folder of a node" if "node.json" in names else "holds a store" if DATA_FILE in names else ""
-        raise ConfigurationError(
-            f"{data} {what or 'is not empty'}. Nothing was restored, and nothing there was changed. Name a folder that does not "
-            "exist yet; to write into a store that is used, name it with --location."
+        what = (
+            "is the data folder of a node"
+            if "node.json" in names
+            else "holds a store"
+            if names & {DATA_FILE, STATE_FILE}
+            else ""
         )
+        merge = f"{replacement_advice(data)} To merge the backup into a working store, use --location."
+        remedy = merge if what else "Name a new or empty folder."
+        raise ConfigurationError(f"{data} {what or 'is not empty'}. Nothing was restored. {remedy}")
 
 
-def restore_member(path: str, data: str, node: str, address: str, advance: Advance) -> Identity:
+def restore_member(path: str, data: str, node: str, address: str, advance: Advance, skip_ids: int = 0) -> Identity:
     """Make the data folder of a new cluster's first member. Other nodes join it with empty folders.
 
     Arguments:
@@ -150,102 +165,45 @@ def restore_member(path: str, data: str, node: str, address: str, advance: Advan
         KeyspaceError: the folder is used, the backup is not whole, or there is no room.
     """
     require_empty(data)
-    with open_backup(path) as (description, pieces):
+    with open_backup(path) as (description, _):
         if description is None:
             raise ConfigurationError(
-                f"{path} is a node's own snapshot. Make a new cluster of that node's folder with keyspace_recover."
+                f"{path} is a node's snapshot, not a backup. Run keyspace_recover on that node's data folder."
             )
-        make_folders(data)
-        disk = HostDisk(os.path.abspath(data))
-        identity = Identity(node).with_incarnation()
-        members = make_membership([identity.member_id], info={identity.member_id: member_info(node, address)})
-        identity = identity.in_cluster(new_cluster_id(), members).begun()
-        head = Snapshot(description.revision, _TERM, members, description.log_ms, identity.cluster)
-        try:
-            SnapshotStore(disk).build(head, _counted(pieces, advance))
-            journal = Journal.open(disk, bootstrap=SnapshotMeta(head.place, _TERM, members))
-            journal.append([Batch(HardState(_TERM, "", head.place))])
-            journal.close()
-        except BaseException:
-            for name in disk.list():
-                disk.remove(name)
-            raise
-        write_identity(disk, identity)  # from here on it is a node's
-        disk.sync_folder()
+    make_folders(data)
+    disk = HostDisk(os.path.abspath(data))
+    identity = Identity(node).with_incarnation()
+    members = make_membership([identity.member_id], info={identity.member_id: member_info(node, address)})
+    identity = identity.in_cluster(new_cluster_id(), members).begun()
+    try:
+        # By way of a store, whose raised revision becomes the first index of the log.
+        with unpacked(path, advance, skip_ids, disk.root) as store, FolderSource(store).copy() as (facts, pieces):
+            head = Snapshot(facts["revision"], _TERM, members, facts["log_ms"], identity.cluster)
+            SnapshotStore(disk).build(head, pieces)
+        journal = Journal.open(disk, bootstrap=SnapshotMeta(head.place, _TERM, members))
+        journal.append([Batch(HardState(_TERM, "", head.place))])
+        journal.close()
+    except BaseException:
+        for name in disk.list():
+            disk.remove(name)
+        raise
+    write_identity(disk, identity)  # last: this makes it a node's folder
+    disk.sync_folder()
     _give_all_to_owner(disk.root)
     return identity
 
 
-def _counted(pieces: Iterable[bytes], advance: Advance) -> Iterator[bytes]:
-    for piece in pieces:
-        advance(len(piece))
-        yield piece
-
-
 @contextlib.contextmanager
-def unpacked(path: str, advance: Advance) -> Iterator[Store]:
-    """The store of a backup, in a temporary folder beside it or where ``TMPDIR`` says.
+def unpacked(path: str, advance: Advance, skip_ids: int = 0, parent: str | None = None) -> Iterator[Store]:
+    """Unpack a backup into a temporary store, below ``parent`` or ``TMPDIR``.
 
     Raises:
         KeyspaceError: the backup is not whole, or there is no room.
     """
-    with TemporaryDirectory(prefix="keyspace-restore-") as folder:
-        restore_folder(path, folder, advance)
+    with TemporaryDirectory(prefix="keyspace-restore-", dir=parent) as folder:
+        restore_folder(path, folder, advance, skip_ids)
         store = open_folder(folder)
         try:
             yield store
         finally:
             forget_store(store)
-
-
-def databases_of(store: Store) -> list[int]:
-    """Numbers of the databases in which a store has anything: records, models or names' deadlines."""
-    figures = store.read("status")
-    both = zip(figures["records_by_database"], figures["model_records_by_database"], strict=True)
-
-    def has_expiries(number: int) -> bool:
-        return store.look("look for expiries", lambda txn, environment: any(entries(txn, environment, number)))
-
-    return [number for number, counts in enumerate(both) if any(counts) or has_expiries(number)]
-
-
-def restore_into(store: Store, write: Execute, databases: Iterable[int], advance: Advance) -> int:
-    """Write what a store has into another one that is used: records, models and names' deadlines.
-
-    Arguments:
-        store: the backup's.
-        write: carries operations out on the other one.
-        databases: numbers of the databases; their models go with them.
-        advance: told how many records were written.
-    Returns:
-        How many records there were.
-    """
-    number = 0
-    for database in databases:
-        for one in (database, MODELS_BASE + database):
-            for rows in pages(store.read, one):
-                write_all(write, [call_for(one, key, record) for key, record in rows])
-                advance(len(rows))
-                number += len(rows)
-            write_all(write, expiry_calls(store, one, one))
-    return number
-
-
-def expiry_calls(store: Store, database: int, into: int, prefix: bytes = b"") -> list[Call]:
-    """Writes that hang the deadlines of names on again. A record that has one gets back its own first.
-
-    Arguments:
-        store: where the names are.
-        database: the number of their database there.
-        into: the number of the database to write to.
-        prefix: only names that begin so.
-    """
-
-    def look(transaction: Any, environment: Environment) -> list[tuple[bytes, int, int]]:
-        return [entry for entry in entries(transaction, environment, database) if entry[0].startswith(prefix)]
-
-    calls: list[Call] = []
-    for key, deadline_ms, own_ms in store.look("look for expiries", look):
-        calls.append(("touch", into, key, ("at", own_ms) if own_ms else None))
-        calls.append(("set_expiry", into, key, ("at", deadline_ms)))
-    return calls

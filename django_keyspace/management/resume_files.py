@@ -39,7 +39,7 @@ class NoteFile:
         except (OSError, ValueError) as error:
             raise self.refusal(error) from error
         if not isinstance(noted, dict):
-            raise self.refusal("it has no names")
+            raise self.refusal("not a JSON object")
         return noted
 
     def refusal(self, why: object) -> CommandError:

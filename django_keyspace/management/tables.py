@@ -1,4 +1,4 @@
-"""Tables of text for terminals, logs and spreadsheets, and figures for people.
+"""Tables of text for terminals, logs and spreadsheets, and figures for display.
 
 What a table shows may come from anybody who can write a key. So every cell is plain text: escape sequences, line breaks and
 marks that turn the direction of writing are shown, not obeyed.
@@ -14,7 +14,7 @@ from typing import Final
 
 _STEPS: Final = ((86_400, "d"), (3_600, "h"), (60, "m"))
 _FORMULAS: Final = ("=", "+", "-", "@", "\t", "\r")
-"""Spreadsheets calculate cells that begin so."""
+"""Spreadsheets treat cells with these first characters as formulas."""
 
 
 def plain(text: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from argparse import ArgumentParser
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -10,15 +11,16 @@ from typing import Any, Final
 
 from django.core.management.base import CommandError
 
+from django_keyspace.aliases import entry_config, keyspace_aliases
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.client.remote import remote_engine
 from django_keyspace.conf import EMBEDDED_SCHEME
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoConnection
-from django_keyspace.management.node_client import Place, config_from, place_from
+from django_keyspace.management.node_client import Place, add_security_arguments, config_from, place_from
 from django_keyspace.node.data_folder import STORE_FOLDER
 from django_keyspace.node.identity import IDENTITY_FILE
 from django_keyspace.operations import DATABASES_DEFAULT
-from django_keyspace.protocol.addresses import SOCKET_FILE, parse_location
+from django_keyspace.protocol.addresses import SOCKET_FILE, is_remote, parse_location
 from django_keyspace.store import Store, StoreOptions, forget_store, open_store
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.folder import DATA_FILE, STATE_FILE
@@ -27,6 +29,10 @@ TIMEOUT_MS: Final = 10_000
 """How long an operation of a command may take, retries included."""
 _NO_LIMIT_BYTES: Final = 2**62
 """A command knows no ``max_bytes`` of the site: it must not evict what the site would keep."""
+
+
+class UnusedStore(CommandError):
+    """An alias names a folder that the site has not used yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +46,8 @@ class Target:
         place: the nodes; None for a folder.
         store: the folder's store; None for nodes.
         max_bytes: the limit of a folder's store, if a site's settings say it.
+        alias: the alias that named it, if any.
+        names_database: False for a folder or a URL without a number, which stand for the whole store.
     """
 
     name: str
@@ -48,12 +56,35 @@ class Target:
     place: Place | None = None
     store: Store | None = None
     max_bytes: int | None = None
+    alias: str | None = None
+    names_database: bool = False
+
+    def status(self) -> dict[str, Any]:
+        """Return the store's figures."""
+        figures: dict[str, Any] = self.engine.execute("status")
+        return figures
+
+    def record_counts(self) -> list[int]:
+        """Return the number of records in each database, including those of models."""
+        figures = self.status()
+        return list(map(sum, zip(figures["records_by_database"], figures["model_records_by_database"], strict=True)))
+
+    def aliases(self) -> dict[str, int]:
+        """Return the site's aliases that use this store, each with its database."""
+        found = {self.alias: self.database} if self.alias else {}
+        for alias in keyspace_aliases():
+            if (config := entry_config(alias)) and self._is_at(config.location):
+                found.setdefault(alias, config.database)
+        return found
+
+    def _is_at(self, location: str) -> bool:
+        if is_remote(location):
+            return self.place is not None and bool({*self.place.endpoints} & {*parse_location(location).endpoints})
+        return self.store is not None and self.store.path == os.path.realpath(location)
 
     def is_same_as(self, other: Target) -> bool:
         """Return True if both are the same folder, or have a node in common."""
-        if self.place is not None and other.place is not None:
-            return bool(set(self.place.endpoints) & set(other.place.endpoints))
-        return self.store is not None and self.store is other.store
+        return self._is_at(other.name)
 
 
 def set_example(parser: ArgumentParser, example: str) -> None:
@@ -63,7 +94,7 @@ def set_example(parser: ArgumentParser, example: str) -> None:
         parser: the command's.
         example: a whole command line behind ``manage.py``.
     """
-    without_site = "Without a site, python -m django_keyspace.management takes the place of manage.py."
+    without_site = "Without a site, use python -m django_keyspace.management instead of manage.py."
     parser.epilog = f"Example: manage.py {example} -- {without_site}"
 
 
@@ -76,26 +107,14 @@ def add_target_arguments(parser: ArgumentParser, example: str) -> None:
         "--using",
         dest="using",
         metavar="ALIAS",
-        help='The store of this alias of CACHES (default: "default").',
+        help='Alias in CACHES to use (default: "default").',
     )
     flag(
         "--location",
         metavar="LOCATION",
-        help="The store, instead of an alias: a folder, or nodes as keyspace://HOST:PORT,HOST:PORT/DATABASE.",
+        help="Store to use instead of an alias: a folder, or keyspace://HOST:PORT,HOST:PORT/DATABASE.",
     )
     add_security_arguments(parser)
-
-
-def add_security_arguments(parser: ArgumentParser) -> None:
-    """The flags that say what nodes want to see."""
-    flag = parser.add_argument
-    flag(
-        "--secret-file",
-        metavar="FILE",
-        help="For a location: file with the nodes' secret, if the environment has none.",
-    )
-    for name, what in (("ca", "authorities"), ("cert", "own certificate"), ("key", "key of it")):
-        flag(f"--tls-{name}", metavar="FILE", help=f"For a location keyspaces://...: file with the {what}.")
 
 
 def target_from(options: Mapping[str, Any], *, may_be_new: bool = False, makes_folder: bool = False) -> Target:
@@ -112,7 +131,9 @@ def target_from(options: Mapping[str, Any], *, may_be_new: bool = False, makes_f
     try:
         location = options.get("location")
         if not location:
-            return _target_of_alias(options, may_be_new)
+            return replace(
+                _target_of_alias(options, may_be_new), alias=options.get("using") or "default", names_database=True
+            )
         if options.get("using"):
             raise ConfigurationError("Give --location or an alias, not both.")
         path = folder_of(location)
@@ -141,8 +162,10 @@ def _target_of_alias(options: Mapping[str, Any], may_be_new: bool) -> Target:
     config = config_from(options)
     if config.is_remote:
         return replace(_target_of_nodes(options), database=config.database)
-    if not may_be_new:
-        require_store(config.location)
+    if not may_be_new and not os.path.exists(os.path.join(config.location, STATE_FILE)):
+        raise UnusedStore(
+            f"There is no store in {config.location} yet. The site creates it when it first uses this cache."
+        )
     store = open_store(config.location, config.store)
     return Target(
         config.location, EmbeddedEngine(store), config.database, store=store, max_bytes=config.store.max_bytes
@@ -152,7 +175,9 @@ def _target_of_alias(options: Mapping[str, Any], may_be_new: bool) -> Target:
 def _target_of_nodes(options: Mapping[str, Any]) -> Target:
     place = place_from(dict(options))
     engine = remote_engine(place.location, timeout_ms=TIMEOUT_MS, security=place.security)
-    return Target(place.location, engine, parse_location(place.location).database, place=place)
+    database = parse_location(place.location).database
+    is_named = bool(database or re.search(r"/0/?\s*$", place.location))
+    return Target(place.location, engine, database, place=place, names_database=is_named)
 
 
 def _target_of_folder(path: str, options: Mapping[str, Any]) -> Target:
@@ -174,8 +199,8 @@ def _target_of_data_folder(path: str, options: Mapping[str, Any]) -> Target:
         if _is_store(store):
             return _target_of_folder(store, options)
         raise ConfigurationError(
-            f"{path} is the data folder of a node of a cluster, and the node does not run. Start it, or name another member "
-            "with --location keyspace://HOST:PORT. If the cluster is lost, see keyspace_recover."
+            f"{path} belongs to a cluster member that is not running. Start it, or name another member with "
+            "--location keyspace://HOST:PORT. If the cluster is lost, see keyspace_recover."
         ) from error
     return target
 
@@ -191,11 +216,11 @@ def require_store(path: str) -> None:
         ConfigurationError: there is none.
     """
     if not _is_store(path):
-        raise ConfigurationError(f"There is no store in {path}. Nothing was changed. Look at the path.")
+        raise ConfigurationError(f"There is no store in {path}. Check the path, or name an alias with --alias.")
 
 
 def open_folder(path: str) -> Store:
-    """The store of a folder whose site's options are not known, with the databases that it has."""
+    """Open a folder without the site's options, with as many databases as it has."""
     try:
         probe = open_store(path, _options(1))
     except ConfigurationError:

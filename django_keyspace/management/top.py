@@ -1,4 +1,4 @@
-"""What a store holds and which keys are used most, of a folder or of all nodes of a place."""
+"""Collects the largest prefixes and most used keys of a folder or of nodes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def cache_sentences(figures: Mapping[str, Any]) -> list[str]:
     ratio, evicted, idle_s = (figures.get(name) for name in ("hit_ratio", "evicted", "evicted_idle_s"))
     sentences = [] if ratio is None else [f"{ratio:.1%} of reads found a record."]
     if evicted:
-        when = f", unused for {duration(idle_s * 1000)} before" if idle_s else ""
+        when = f" after {duration(idle_s * 1000)} idle" if idle_s else ""
         sentences.append(f"{counted(evicted, 'record')} evicted{when}.")
         if idle_s and idle_s < SHORT_IDLE_S:
             sentences.append("Raise max_bytes if visitors come back later than that.")

@@ -1,6 +1,6 @@
 """Records as people and programs read them: type, size, time left, and the value as text.
 
-Without a site's settings nothing is unpickled, since nobody knows whose pickle it is. What it would be is left out.
+Without a site's settings nothing is unpickled, because signatures cannot be verified.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _LOADERS: Final[dict[int, Callable[[bytes], Any]]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class DisplayedValue:
     """A record, decoded as far as it may be.
 
     Attributes:
@@ -55,7 +55,7 @@ class Shown:
 
     @property
     def left(self) -> str:
-        """For how long it is there, for people."""
+        """The time until expiry, for display."""
         return "never" if self.expires_ms is None else f"in {duration(self.expires_ms)}"
 
     @property
@@ -68,7 +68,7 @@ class Shown:
     def text(self, characters_max: int | None = None) -> str:
         """The value for a terminal, cut to so many characters if need be."""
         if self.value is NOT_READ:
-            return f"({self.kind}: not read here)"
+            return f"({self.kind}: not decoded)"
         value = self.value
         if isinstance(value, str):
             text = value
@@ -100,8 +100,8 @@ class Shown:
         return facts | {"value": value}
 
 
-def show(record: bytes, now_ms: int, decode: Callable[[bytes], Any] | None = None) -> Shown:
-    """Decode a record for people.
+def show(record: bytes, now_ms: int, decode: Callable[[bytes], Any] | None = None) -> DisplayedValue:
+    """Decode a record for display.
 
     Arguments:
         record: its bytes.
@@ -112,7 +112,7 @@ def show(record: bytes, now_ms: int, decode: Callable[[bytes], Any] | None = Non
     expires_ms = max(deadline_ms - now_ms, 0) if deadline_ms else None
     size_bytes = len(record) - HEADER_BYTES
     kind = _KINDS.get(tag, f"type {tag}")
-    return Shown(kind, size_bytes, expires_ms, bool(flags & Flag.EVICTABLE), (decode or _decode)(record))
+    return DisplayedValue(kind, size_bytes, expires_ms, bool(flags & Flag.EVICTABLE), (decode or _decode)(record))
 
 
 def _decode(record: bytes) -> Any:

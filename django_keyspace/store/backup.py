@@ -70,7 +70,7 @@ class StoreCopy:
         self._thread.join()
         if self._cancelled:
             raise StorageError(
-                f"The copy of {self._store.path} was given up, because the store needed its quiet. Copy it again."
+                f"The copy of {self._store.path} was cancelled because the store needed exclusive access. Try again."
             )
         if self._error is not None:
             raise self._error

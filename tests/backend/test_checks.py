@@ -154,10 +154,10 @@ def test_timeouts_of_an_alias(check: Any, tmp_path: Path, timeout: Any, seconds:
     [("1h", "write 3600"), ("None", "write None without quotes"), ("90 min", "write 5400"), ("soon", "not 'soon'"),
      (float("nan"), "not nan"), (True, "not True"), ("0.5", "write 0.5")],
 )  # fmt: skip
-def test_timeouts_that_are_refused_by_a_check(settings: Any, tmp_path: Path, timeout: Any, words: str) -> None:
+def test_invalid_timeouts_get_a_warning(settings: Any, tmp_path: Path, timeout: Any, words: str) -> None:
     settings.CACHES = {"default": {"BACKEND": BACKEND, "LOCATION": str(tmp_path / "store"), "TIMEOUT": timeout}}
     (message,) = checks.check_aliases()
-    assert message.id == "keyspace.E006" and words in message.msg
+    assert (message.id, message.level) == ("keyspace.E006", WARNING) and words in message.msg
     assert caches["default"].default_timeout == 300  # as with Django's own backends
 
 
@@ -183,7 +183,7 @@ def test_near_misses_of_the_setting(check: Any, settings: Any) -> None:
     settings.KEYSPACE = {"SCRIPT": "x"}
     assert check() == ["keyspace.W010"]
     settings.KEYSPACE = ["x"]
-    assert check() == ["keyspace.E007"]
+    assert check() == ["keyspace.E007"] and checks.check_aliases()[0].level == WARNING
     settings.KEYSPACE = {}
     settings.KEYSPACE_SCRIPTS = "x"
     assert check() == ["keyspace.W010"]

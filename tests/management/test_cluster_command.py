@@ -15,7 +15,7 @@ from django.core.management import call_command
 from django.core.management.base import CommandError, OutputWrapper
 
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.management.live_table import Picture
+from django_keyspace.management.live_table import LiveTable
 from django_keyspace.management.local_cluster import LocalCluster, make_plan
 from tests.management.fakes import alone, answers_of, status
 
@@ -68,7 +68,7 @@ class Terminal(io.StringIO):
 
 
 def show(stream: io.StringIO, *looks: tuple[float, Any]) -> str:
-    with Picture(OutputWrapper(stream), "the title") as picture:
+    with LiveTable(OutputWrapper(stream), "the title") as picture:
         for now_s, answers in looks:
             picture.show(answers, {"n1": "1001", "n2": "1002", "n3": "exit -9"}, now_s)
     return stream.getvalue()

@@ -100,7 +100,7 @@ def test_columns_of_the_status() -> None:
 def test_commands() -> None:
     pages = read("docs/cluster.md") + read("docs/operating.md")
     named = [code.split() for cells in table_rows(pages, "Command") for code in codes(cells[0])]
-    assert {words[0] for words in named} == {*COMMANDS, "keyspace_node"}
+    assert {words[0] for words in named} == {*COMMANDS, "keyspace_node", "keyspace_resign"}
     assert {words[1] for words in named if words[0] == "keyspace_members"} == set(ACTIONS)
 
 
@@ -120,7 +120,7 @@ def flags_of(name: str) -> set[str]:
 
 
 def test_flags() -> None:
-    known = set().union(*map(flags_of, (*COMMANDS, "keyspace_node")))
+    known = set().union(*map(flags_of, (*COMMANDS, "keyspace_node", "keyspace_resign")), {"--deploy"})
     text = read("docs/cluster.md") + read("docs/failures.md") + read("docs/operating.md")
     text = re.sub(r"(?:scripts/\w+|useradd|systemctl) [^`\n]*", "", text)  # those have flags of their own
     named = set(re.findall(r"(?<![\w-])(--[a-z][a-z-]+)", text))

@@ -112,13 +112,13 @@ def test_an_import_goes_on_where_it_stopped(cache, redis, tmp_path: Path) -> Non
     mark = tmp_path / "mark"
     source = f"redis://:secret@{redis.address}/0"
     redis.breaks_at = sorted(REDIS_RECORDS)[17]
-    with pytest.raises(CommandError, match="goes on where it stopped"):
+    with pytest.raises(CommandError, match="it resumes"):
         imported(source, mark=mark)
     noted = json.loads(mark.read_text())
     assert noted["mark"] == "14"
     assert "secret" not in noted["source"]
     redis.breaks_at, redis.scanned = None, []
-    assert "Going on behind the first 14 keys" in imported(source, mark=mark)
+    assert "Resuming after the first 14 keys" in imported(source, mark=mark)
     assert redis.scanned[0] == 14
     assert len(cache.keys()) == 24
     assert not mark.exists()
@@ -127,7 +127,7 @@ def test_an_import_goes_on_where_it_stopped(cache, redis, tmp_path: Path) -> Non
 def test_the_mark_of_another_source_is_refused(cache, redis, tmp_path: Path) -> None:
     mark = tmp_path / "mark"
     mark.write_text(json.dumps({"source": "redis://elsewhere/0", "mark": "5", "done": 5}))
-    with pytest.raises(CommandError, match="the mark of an import from redis://elsewhere/0"):
+    with pytest.raises(CommandError, match="belongs to an import from redis://elsewhere/0"):
         imported(f"redis://{redis.address}/0", mark=mark)
     mark.write_text("nonsense")
     with pytest.raises(CommandError, match="is no mark of an import"):
@@ -202,7 +202,7 @@ def test_redis_that_was_started_again_begins_anew(cache, redis, tmp_path: Path) 
     with pytest.raises(CommandError, match="with --key-version None, not 2"):
         imported(source, mark=mark, key_version=2)
     redis.breaks_at, redis.scanned, redis.run_id = None, [], b"second"
-    assert "the import begins anew" in imported(source, mark=mark)
+    assert "the import starts over" in imported(source, mark=mark)
     assert redis.scanned[0] == 0 and len(cache.keys()) == 24
 
 
@@ -260,13 +260,13 @@ def test_pickles_are_loaded_only_by_an_explicit_option(cache) -> None:
 def test_the_prefix_of_djangos_backends_is_found(cache, monkeypatch: pytest.MonkeyPatch) -> None:
     with serving(FakeRedis, DJANGOS) as server:
         source = f"redis://{server.address}/0"
-        assert "Take it off with --strip ':1:'" in imported(source)
+        assert "To remove it, use --strip ':1:'" in imported(source)
         assert cache.get(":1:number") == 7
         cache.clear()
         monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
         for answer, keys in (("", {"number"}), ("n", {":1:number"})):
             monkeypatch.setattr("builtins.input", lambda answer=answer: answer)
-            assert "Take it off, so that this site finds them?" in imported(source)
+            assert "Remove the prefix, so that this site finds them?" in imported(source)
             assert set(cache.keys("*number")) == keys
             cache.clear()
 
@@ -292,16 +292,16 @@ def test_from_another_store_of_this_package(cache, tmp_path: Path) -> None:
     other.shutdown()
     imported(str(tmp_path / "other"))
     assert cache.get("list") == [1, 2] and cache.ttl("list") > 0
-    with pytest.raises(CommandError, match="--strip is for other servers"):
+    with pytest.raises(CommandError, match="--strip does not apply"):
         imported(str(tmp_path / "other"), strip="x")
 
 
 @pytest.mark.parametrize(
     ("source", "options", "words"),
     [
-        ("http://127.0.0.1:1/0", {}, "no source to import from. Known are redis://"),
-        ("kyoto://127.0.0.1:1999/x", {}, "names the database 'x'"),
-        ("tokyo://127.0.0.1:port", {}, "no usable port"),
+        ("http://127.0.0.1:1/0", {}, "Use one of redis://"),
+        ("kyoto://127.0.0.1:1999/x", {}, "must be a number.* not 'x'"),
+        ("tokyo://127.0.0.1:port", {}, "invalid port"),
         ("redis://127.0.0.1:1/0", {}, "could not be read: ConnectionError"),
         ("redis://127.0.0.1:1/0", {"alias": "nowhere"}, "no alias 'nowhere' in CACHES"),
         ("redis://127.0.0.1:1/0", {"alias": "elsewhere"}, "not a KeyspaceCache"),

@@ -63,7 +63,7 @@ def test_list_without_a_leader_shows_what_the_longest_log_has(cluster: FakeClust
         "n2": status("n2", leader=None, leader_address=None, members=[member("n1", lag=None), member("n2")])
     }
     out, _, error = run("list")
-    assert error is None and "n2.00000002" in out and "! Nobody leads." in out
+    assert error is None and "n2.00000002" in out and "! There is no leader." in out
 
 
 def test_list_of_nobody(cluster: FakeCluster) -> None:
@@ -99,7 +99,7 @@ def test_promote_gives_up_and_says_how_far_it_came(cluster: FakeCluster) -> None
     _, _, error = run("promote", "n4", "--wait", "0")
     assert (
         error is not None
-        and "n4 is 50,000 entries behind after 0 s, and was not promoted. It does not answer the leader." in error
+        and "n4 is 50,000 entries behind after 0 s, and was not promoted. The leader cannot reach it." in error
     )
     assert cluster.asked == []
 
@@ -151,7 +151,7 @@ def test_add_of_a_node_that_does_not_come(cluster: FakeCluster) -> None:
 
 def test_remove(cluster: FakeCluster) -> None:
     out, _, error = run("remove", "n3")
-    assert error is None and out.startswith("n3 is no member any more. Stop it")
+    assert error is None and out.startswith("n3 is no longer a member. Stop it")
     assert cluster.asked == [("n1", "change_member", "remove", "n3")]
     assert [one["name"] for one in cluster.members()] == ["n1", "n2"]
     assert "! There are 2 voters" in out
@@ -186,7 +186,7 @@ def test_a_leader_that_leads_no_more_is_looked_for_again(cluster: FakeCluster, m
 
 def test_an_outcome_that_nobody_knows(cluster: FakeCluster) -> None:
     cluster.refusals = [DeadlineExceeded("The node did not answer in time.")]
-    assert "Nobody knows whether it was done: see keyspace_members list." in (run("remove", "n3")[2] or "")
+    assert "The outcome is unknown: check with keyspace_members list." in (run("remove", "n3")[2] or "")
 
 
 @pytest.mark.parametrize("target", ["n3", None])
@@ -206,7 +206,7 @@ def test_a_node_that_runs_alone(cluster: FakeCluster) -> None:
     cluster.statuses = {"n1": alone()}
     for arguments in (["list"], ["promote", "n1"], ["remove", "n1"], ["add", "n2"], ["transfer"]):
         _, _, error = run(*arguments, location="127.0.0.1:7001")
-        assert error is not None and "runs alone" in error and "Nothing was changed." in error, arguments
+        assert error is not None and "runs alone" in error and "keyspace_members create" in error, arguments
 
 
 def test_without_a_leader_nothing_is_changed(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -130,7 +130,7 @@ def test_the_nodes_of_an_alias(cluster: FakeCluster) -> None:
             "No alias in CACHES uses django-keyspace",
         ),
         (caches(LOCATION), ["--using", "default", "--location", LOCATION], "not both"),
-        (caches(LOCATION), ["--location", "redis://127.0.0.1"], "the scheme is none of"),
+        (caches(LOCATION), ["--location", "redis://127.0.0.1"], "the scheme Choose from"),
         (caches(LOCATION), ["--location", LOCATION, "--tls-ca", "ca.pem"], "write keyspaces:// in LOCATION"),
         (caches(LOCATION), ["--location", LOCATION, "--secret-file", "/does/not/exist"], "/does/not/exist"),
     ],
@@ -194,4 +194,4 @@ def test_only_the_commands_about_nodes_work_without_a_project(tmp_path: Path) ->
         text=True,
         timeout=60,
     )
-    assert done.returncode == 2 and "is none of keyspace_status" in done.stderr
+    assert done.returncode == 2 and "Choose from keyspace_status" in done.stderr

@@ -107,3 +107,9 @@ def place_of(kind: str, request: pytest.FixtureRequest, folder: Path) -> Iterato
 def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Place]:
     with place_of(request.param, request, tmp_path / "place") as found:
         yield found
+
+
+def alias_at(location: object, **options: Any) -> dict[str, Any]:
+    """An entry of CACHES whose records are never evicted, unless the options say otherwise."""
+    backend = "django_keyspace.backend.KeyspaceCache"
+    return {"BACKEND": backend, "LOCATION": str(location), "TIMEOUT": None, "OPTIONS": {"evictable": False, **options}}

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.exceptions import StorageError, UnknownOperation
 from django_keyspace.management import backup as backup_module
 from django_keyspace.management import node_reports
@@ -53,6 +54,7 @@ def contents(store: Any) -> dict[int, list[tuple[bytes, bytes]]]:
         database: [
             (key, record[:1] + bytes([record[1] & ~Flag.OVERLAID]) + record[26:])
             for key, record in store.read("list", database, b"", b"", False, True, 1000, True)[0]
+            if (database, key) != TOKEN_COUNTER
         ]
         for database in (0, 2, MODELS)
     }
@@ -288,7 +290,7 @@ def test_no_store_opens_half_restored(backup: Path, tmp_path: Path) -> None:
     killed = subprocess.run([sys.executable, "-c", script, str(backup), str(new)], check=False)
     assert killed.returncode == -signal.SIGKILL
     store = opened(new)
-    with pytest.raises(StorageError, match="Restore the folder from a backup"):
+    with pytest.raises(StorageError, match="Restore a backup"):
         store.read("status")
     forget_store(store)
     assert run("keyspace_restore", backup, "--data", new).error is None
@@ -332,7 +334,7 @@ def test_older_nodes_are_named(name: str, monkeypatch: pytest.MonkeyPatch, tmp_p
     with running_node(node_id="old") as node:
         words = ("--to", tmp_path / "b") if name == "keyspace_backup" else ()
         ran = run(name, "--location", node.location, *words)
-    assert ran.error is not None and "Node old is of an older release" in ran.error
+    assert ran.error is not None and "Node old runs an older release" in ran.error
 
 
 @pytest.mark.slow

@@ -70,17 +70,17 @@ def test_an_interrupted_copy_goes_on(folder: Place, tmp_path: Path, monkeypatch:
     words = (folder.location, new, "--mark", mark, "--json")
     write, left = record_pages._write, [2]
 
-    def breaks(*arguments: Any) -> None:
+    def breaks(*arguments: Any) -> Any:
         left[0] -= 1
         if left[0] < 0:
             raise NoConnection("The node has gone.")
-        write(*arguments)
+        return write(*arguments)
 
     monkeypatch.setattr(record_pages, "_write", breaks)
     ran = run("keyspace_copy", *words)
     assert ran.error is not None and f"--mark {mark}" in ran.error
     written: list[int] = []
-    monkeypatch.setattr(record_pages, "_write", lambda do, calls: (written.append(len(calls)), write(do, calls)))
+    monkeypatch.setattr(record_pages, "_write", lambda do, calls: written.append(len(calls)) or write(do, calls))
     ran = run("keyspace_copy", folder.location, new, "--mark", mark, "--prefix", "0")
     assert ran.error is not None and "another copy" in ran.error and not written
     assert run("keyspace_copy", *words).json["records"] == 2_500 and sum(written) == 500

@@ -63,7 +63,7 @@ def test_listing_counting_and_clearing(place: Place) -> None:
     assert (
         ran.error is not None
         and "1,000 records" in ran.error
-        and "1 record that caches never evict will stay" in ran.error
+        and "1 record that cannot be evicted will stay" in ran.error
     )
     assert run("keyspace_clear", "--database", 0, *at, "--yes").out == "1,000 records deleted.\n"
     assert place.has("kept")
@@ -92,7 +92,7 @@ def test_the_keys_of_a_site(site: Any, place: Place) -> None:
     assert run("keyspace_set", "note", "hi", "--timeout", "60").error is None and site.get("note") == "hi"
     assert [line.split()[0] for line in run("keyspace_keys", "").out.splitlines()] == ["key", "cart", "note"]
     stored = run("keyspace_keys", "shop:3:", "--location", place.location).out
-    assert "shop:3:cart" in stored and "not read here" in stored, "nobody knows whose pickle it is"
+    assert "shop:3:cart" in stored and "not decoded" in stored, "nobody knows whose pickle it is"
     assert run("keyspace_count").out == "2\n"
     assert run("keyspace_delete", "cart", "--yes").error is None and site.get("cart") is None
     for alias in ("other", "missing"):

@@ -1,49 +1,97 @@
-"""``manage.py keyspace_backup``: one consistent moment of everything that is stored, in a file, while writes go on."""
+"""``manage.py keyspace_backup``: writes consistent snapshots of stores in use."""
 
 from __future__ import annotations
 
 import json
+import os
 from argparse import ArgumentParser
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import asdict
 from typing import Any
+from urllib.parse import quote
 
 from django.core.management.base import BaseCommand, CommandError
 
+from django_keyspace.aliases import keyspace_aliases
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.backup import Backup, make_backup, source_of
-from django_keyspace.management.backup_file import content_of
+from django_keyspace.management.backup_file import SUFFIX, Description, content_of
 from django_keyspace.management.progress import Progress
 from django_keyspace.management.tables import size
-from django_keyspace.management.targets import add_target_arguments, target_from
+from django_keyspace.management.targets import Target, UnusedStore, add_target_arguments, target_from
+from django_keyspace.store.file_ownership import make_folders
 
 
 class Command(BaseCommand):
     """Copies a store while it is used."""
 
     help = (
-        "Back up a folder, a node or a cluster while it is used: all databases, models and expiries as they are at one "
-        "moment. Every write that was acknowledged before the command began is in it. The file is read back before it gets "
-        "its name. keyspace_restore reads it."
+        "Back up a folder, node or cluster while it is in use. The file is a verified, consistent copy of all its "
+        "databases, models and expiries, with every write acknowledged before the command began. Use --all to back up "
+        "every alias of the site."
     )
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         add_target_arguments(parser, "keyspace_backup --location keyspace://10.0.0.1:7080 --to /backup/shop.keyspace")
         flag = parser.add_argument
-        flag("--to", metavar="FILE", required=True, help="The file. An earlier backup there is replaced at the end.")
-        flag("--node", metavar="NAME", help="The node of a cluster to read from (default: a follower).")
+        flag(
+            "--to",
+            metavar="FILE",
+            required=True,
+            help="File to write; with --all, a folder. Replaces an earlier backup.",
+        )
+        flag("--all", action="store_true", help="Back up every alias in CACHES, one file per store.")
+        flag("--node", metavar="NAME", help="Cluster member to read from (default: a follower).")
         flag(
             "--stale",
             action="store_true",
-            help="Take what the node has, even if no node leads: the latest acknowledged writes may be missing.",
+            help="Back up even without a leader. The latest acknowledged writes may be missing.",
         )
-        flag("--json", action="store_true", help="The result as JSON.")
+        flag("--json", action="store_true", help="Print the result as JSON.")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Copy, verify, and say what there is."""
+        """Back up one store or all, and name the aliases that were left out."""
+        if options["all"]:
+            self._back_up_all(options)
+            return
+        backup = self._back_up(target_from(options), options["to"], options)
+        left_out = [alias for alias in keyspace_aliases() if alias not in backup.description.aliases]
+        if options["json"]:
+            self.stdout.write(json.dumps(as_json(backup) | {"aliases_left_out": left_out}, indent=2))
+        elif left_out and options["verbosity"]:
+            warning = f"Aliases not in this backup: {', '.join(left_out)}. Use --all to back up every alias."
+            self.stdout.write(self.style.WARNING(warning))
+
+    def _back_up_all(self, options: dict[str, Any]) -> None:
+        if options["using"] or options["location"] or options["node"]:
+            raise CommandError("--all cannot be combined with --alias, --location or --node.")
+        if not keyspace_aliases():
+            raise CommandError("No alias in CACHES uses django-keyspace. Run --all with the site's manage.py.")
+        try:
+            make_folders(options["to"])
+        except OSError as error:
+            raise CommandError(f"Cannot create the folder {options['to']}: {error.strerror}.") from error
+        backups: list[Backup] = []
+        failures = []
+        for alias in keyspace_aliases():
+            if any(alias in backup.description.aliases for backup in backups):
+                continue
+            path = os.path.join(options["to"], quote(alias, safe="") + SUFFIX)
+            try:
+                backups.append(self._back_up(target_from({"using": alias}), path, options))
+            except UnusedStore as error:
+                self.stderr.write(f"Skipped {alias}: {error}", self.style.WARNING)
+            except CommandError as error:  # one store's outage must not cost the others their backups
+                failures.append(f"The alias {alias!r} was not backed up: {error}")
+        if options["json"]:
+            self.stdout.write(json.dumps([as_json(backup) for backup in backups], indent=2))
+        if failures or not backups:
+            raise CommandError("\n".join(failures) or "No alias has a store yet. Nothing was backed up.")
+
+    def _back_up(self, target: Target, path: str, options: dict[str, Any]) -> Backup:
         quiet = options["json"] or not options["verbosity"]
         shown = ExitStack()
 
@@ -51,18 +99,16 @@ class Command(BaseCommand):
             progress = Progress(self.stderr, "Copied", "bytes", total=total_bytes, quiet=quiet)
             return shown.enter_context(progress).advance
 
-        target = target_from(options)
+        site = Description(database=target.database if target.names_database else None, aliases=target.aliases())
         try:
             source = source_of(target, options["node"], may_be_stale=options["stale"])
             with shown:
-                backup = make_backup(source, options["to"], begun)
+                backup = make_backup(source, path, begun, site)
         except KeyspaceError as error:
             raise CommandError(str(error)) from error
-        if options["json"]:
-            self.stdout.write(json.dumps(as_json(backup), indent=2))
-        elif options["verbosity"]:
-            for line in sentences(backup):
-                self.stdout.write(line)
+        if not quiet:
+            self.stdout.write("\n".join(sentences(backup)))
+        return backup
 
 
 def sentences(backup: Backup) -> list[str]:
@@ -70,7 +116,8 @@ def sentences(backup: Backup) -> list[str]:
     of = backup.description
     position = f"log position {of.revision:,}" if of.source == "cluster" else f"revision {of.revision:,}"
     return [
-        f"{backup.path}: {size(backup.size_bytes)}, verified.",
+        f"{backup.path}: {size(backup.size_bytes)}, verified."
+        + (f" Aliases: {', '.join(of.aliases)}." if of.aliases else ""),
         f"{content_of(of)}; {position}; read from {backup.read_from} at {of.made_at}.",
     ]
 

@@ -18,22 +18,19 @@ from django_keyspace.management.targets import add_target_arguments
 class Command(BaseCommand):
     """Deletes what a database holds."""
 
-    help = (
-        "Empty a database: the records that caches have written, or with --everything also those that are never evicted. Objects "
-        "of models stay. The command says how many records will go, and asks first."
-    )
+    help = "Delete the evictable records of a database, after confirmation. Objects of models are never deleted."
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         add_target_arguments(parser, "keyspace_clear --database 2")
-        parser.add_argument("--database", type=int, metavar="N", required=True, help="Number of the database.")
-        parser.add_argument("--everything", action="store_true", help="Also records that are never evicted.")
+        parser.add_argument("--database", type=int, metavar="N", required=True, help="Database to clear.")
+        parser.add_argument("--everything", action="store_true", help="Also delete non-evictable records.")
         add_yes_argument(parser)
-        parser.add_argument("--json", action="store_true", help="The result as JSON.")
+        parser.add_argument("--json", action="store_true", help="Print the result as JSON.")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Ask, clear, and say how many records there were."""
+        """Confirm, clear, and print the count."""
         try:
             keys = keys_from(options)
             do, database = keys.target.engine.execute, keys.database
@@ -41,7 +38,7 @@ class Command(BaseCommand):
             kept = 0 if options["everything"] else figures["kept_records_by_database"][database]
             number = figures["records_by_database"][database] - kept
             if number > 0:
-                stay = f" {counted(kept, 'record')} that caches never evict will stay." if kept else ""
+                stay = f" {counted(kept, 'record')} that cannot be evicted will stay." if kept else ""
                 what = (
                     f"{counted(number, 'record')} of database {database} of {keys.target.name} will be deleted.{stay}"
                 )

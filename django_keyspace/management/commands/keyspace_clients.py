@@ -24,22 +24,22 @@ class Command(BaseCommand):
     """Asks each node who is connected, or the system who has a folder open."""
 
     help = (
-        "Show who is connected to the nodes: address, host and process, settings module, calls a second, since when. Of a "
-        "folder: the processes of this host that have it open."
+        "List the clients connected to the nodes, with their address, process, settings module and call rate. "
+        "For a folder, list the processes on this host that have it open."
     )
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         add_target_arguments(parser, "keyspace_clients --location keyspace://10.0.0.1:7080")
         parser.add_argument(
             "--seconds",
             type=float,
             default=1.0,
             metavar="S",
-            help="For how long calls are counted, up to 60 (default: 1).",
+            help="Seconds to count calls for, at most 60 (default: 1).",
         )
-        parser.add_argument("--json", action="store_true", help="As JSON.")
+        parser.add_argument("--json", action="store_true", help="Print the result as JSON.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Watch, and show."""
@@ -93,7 +93,7 @@ class Command(BaseCommand):
 def window_of(seconds: float) -> int:
     """Milliseconds of ``--seconds``. Raises :class:`CommandError`."""
     if not 0 < seconds <= 60:
-        raise CommandError(f"--seconds is a number above 0, and 60 at most, not {seconds}.")
+        raise CommandError(f"--seconds must be greater than 0 and at most 60, not {seconds}.")
     return max(round(seconds * 1000), 1)
 
 

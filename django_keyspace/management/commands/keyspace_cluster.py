@@ -16,7 +16,7 @@ from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.commands.keyspace_status import as_json, status_lines
-from django_keyspace.management.live_table import Picture
+from django_keyspace.management.live_table import LiveTable
 from django_keyspace.management.local_cluster import ASK_TIMEOUT_MS, LocalCluster, make_plan
 from django_keyspace.management.node_client import ask_all
 
@@ -28,24 +28,27 @@ class Command(BaseCommand):
     """Starts the nodes as processes of its own; they end with it."""
 
     help = (
-        "Start the nodes of a cluster on this machine, for development, and show their roles, terms, lag and operations per "
-        "second until Ctrl-C, which stops all of them in good order. The next start with the same folder finds the same data."
+        "Run a development cluster on this machine and show each node's role, term, lag and call rate. Ctrl-C "
+        "shuts the nodes down cleanly. The data is kept for the next run."
     )
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         parser.add_argument(
-            "--nodes", type=int, metavar="N", help="How many (default: 3, or as many as the folder has)."
+            "--nodes", type=int, metavar="N", help="Number of nodes (default: 3, or as many as the folder has)."
         )
         parser.add_argument(
-            "--data", metavar="DIR", default=DATA_DEFAULT, help=f"The folder of all nodes (default: {DATA_DEFAULT})."
+            "--data",
+            metavar="DIR",
+            default=DATA_DEFAULT,
+            help=f"Folder for the data and logs of all nodes (default: {DATA_DEFAULT}).",
         )
         parser.add_argument(
             "--port",
             type=int,
             metavar="N",
-            help="Port of the first node; the others follow (default: 7080; 0: free ones).",
+            help="Port of the first node; the others use the next ports (default: 7080; 0 picks free ports).",
         )
         parser.add_argument(
             "--once", action="store_true", help="Start, wait for a leader, show the nodes, and stop them."
@@ -53,9 +56,9 @@ class Command(BaseCommand):
         parser.add_argument(
             "--json",
             action="store_true",
-            help="When there is a leader: one line of JSON, with location and nodes. No table.",
+            help="Once a leader is elected, print the location and nodes as one line of JSON instead of the table.",
         )
-        parser.add_argument("flags", nargs="*", metavar="-- FLAG", help="Behind --: more flags for every node.")
+        parser.add_argument("flags", nargs="*", metavar="-- FLAG", help="Flags after -- are passed to every node.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Start, show, and stop."""
@@ -91,14 +94,14 @@ class Command(BaseCommand):
 
     def _watch(self, cluster: LocalCluster, *, quiet: bool) -> None:
         title = f"{cluster.location}   Ctrl-C stops all nodes"
-        with Picture(self.stdout, title) as picture:
+        with LiveTable(self.stdout, title) as table:
             while True:
                 if not quiet:
                     processes = {
                         node.name: str(node.pid) if node.exit_code is None else f"exit {node.exit_code}"
                         for node in cluster.nodes
                     }
-                    picture.show(ask_all(cluster.place, ASK_TIMEOUT_MS), processes)
+                    table.show(ask_all(cluster.place, ASK_TIMEOUT_MS), processes)
                 sleep(INTERVAL_S)
 
     def _stop(self, cluster: LocalCluster, options: dict[str, Any]) -> None:

@@ -16,15 +16,15 @@ from django_keyspace.management.targets import add_target_arguments
 class Command(BaseCommand):
     """Counts keys."""
 
-    help = "Count the keys that begin with a prefix, or all keys of the database. Prints the number alone."
+    help = "Print the number of keys with a prefix, or of all keys in the database."
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         add_target_arguments(parser, "keyspace_count news:")
         parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="")
         add_database_argument(parser)
-        parser.add_argument("--json", action="store_true", help="As JSON.")
+        parser.add_argument("--json", action="store_true", help="Print the result as JSON.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Count."""

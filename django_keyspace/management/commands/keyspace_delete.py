@@ -18,23 +18,23 @@ from django_keyspace.management.targets import add_target_arguments
 class Command(BaseCommand):
     """Deletes keys, or all with a prefix."""
 
-    help = "Delete keys, or with --prefix all keys that begin so. The command says what will go, and asks first."
+    help = "Delete the named keys, or all keys with a prefix, after confirmation."
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         add_target_arguments(parser, "keyspace_delete news:1 news:2")
         parser.add_argument("keys", metavar="KEY", nargs="*")
-        parser.add_argument("--prefix", metavar="PREFIX", help="Delete all keys that begin so.")
+        parser.add_argument("--prefix", metavar="PREFIX", help="Delete all keys with this prefix.")
         add_database_argument(parser)
         add_yes_argument(parser)
-        parser.add_argument("--json", action="store_true", help="The result as JSON.")
+        parser.add_argument("--json", action="store_true", help="Print the result as JSON.")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Ask, delete, and say how many there were."""
+        """Confirm, delete, and print the count."""
         names, prefix = options["keys"], options["prefix"]
         if bool(names) == bool(prefix):
-            raise CommandError("Name the keys, or a prefix of one character or more. Nothing was changed.")
+            raise CommandError("Give either keys or a non-empty --prefix. Nothing was changed.")
         try:
             keys = keys_from(options)
             do, database = keys.target.engine.execute, keys.database

@@ -18,17 +18,17 @@ class Command(BaseCommand):
     """Reads one key."""
 
     help = (
-        "Show a record: type, size, time left, value. With --alias the key is the site's, with --location the stored one. The "
-        "exit code is 1 if there is none."
+        "Show a record's type, size, expiry and value. With --location, give the key as it is stored, such as "
+        ":1:news. Exits with code 1 if the key does not exist."
     )
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         add_target_arguments(parser, "keyspace_get news:1")
         parser.add_argument("key", metavar="KEY")
         add_database_argument(parser)
-        parser.add_argument("--json", action="store_true", help="As JSON.")
+        parser.add_argument("--json", action="store_true", help="Print the result as JSON.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Read, and show."""

@@ -19,7 +19,7 @@ from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.locations import find_place, holds_store
 from django_keyspace.management.import_sources import Page, Source, open_source
 from django_keyspace.management.import_values import PICKLED, VALUES
-from django_keyspace.management.import_writer import Importer, Manner, common_head
+from django_keyspace.management.import_writer import Importer, ImportOptions, common_head
 from django_keyspace.management.progress import Progress
 from django_keyspace.management.resume_files import NoteFile
 from django_keyspace.management.tables import counted
@@ -33,52 +33,52 @@ _FLAGS: Final = {
     "values": "--values",
     "alias": "--alias",
 }
-"""The flags that an import has to go on with as it began, by their names in a mark."""
+"""The flags that must not change when an import resumes, by their names in a mark."""
 
 
 class Command(BaseCommand):
     """Reads page by page; each page is written in one go, and then the mark is noted."""
 
     help = (
-        "Copy the records of a running server into a cache alias: redis://host:6379/0, rediss://..., memcached://host:11211, "
-        "kyoto://host:1978/0 or tokyo://host:1978. The server is only read. From a folder or node of this package, records come "
-        "with their types, as keyspace_copy copies them."
+        "Import records from a running server into a cache alias: redis://host:6379/0, rediss://..., "
+        "memcached://host:11211, kyoto://host:1978/0 or tokyo://host:1978. The source is not changed. A "
+        "django-keyspace folder or node is copied as by keyspace_copy."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         flag = parser.add_argument
         flag("source", help="URL of the server to read.")
         flag("--alias", default="default", help="Alias of CACHES to write to (default: default).")
         flag(
             "--raw",
             action="store_true",
-            help="Keep the keys as they are, without the alias's prefix and version, in records that are never evicted: "
-            "what the Keyspace and Kyoto clients read. Without it, records are the alias's own.",
+            help="Store keys without the alias's prefix and version, as non-evictable records for the Keyspace and Kyoto "
+            "clients.",
         )
         flag("--key-version", type=int, metavar="N", help="Version of the alias's keys (default: the alias's).")
         flag(
             "--strip",
             metavar="PREFIX",
-            help="Import only keys with this prefix, and take it off. Without it, the command looks for the prefix of Django's "
-            "backends, and asks.",
+            help="Import only keys with this prefix, and remove it. Without this flag, the command detects Django's "
+            "prefix and asks.",
         )
         flag(
             "--values",
             choices=sorted(VALUES),
             default="auto",
-            help="What values become; auto: int, text or bytes, and what Django's backends stored.",
+            help="How to decode values. auto recognizes integers, text, bytes and the formats of Django's backends.",
         )
         flag(
             "--trust-pickles",
             action="store_true",
-            help="Load pickled values, and store them signed with this site's key. Whoever can write to the source can run code "
-            "here by this. Without it, they are left out.",
+            help="Load pickled values instead of skipping them, and sign them with SECRET_KEY. Anyone who can write to "
+            "the source can then run code here.",
         )
-        flag("--keep-existing", action="store_true", help="Leave keys alone that are there already.")
-        flag("--mark", metavar="FILE", help="Note in this file how far it came, and go on from there.")
+        flag("--keep-existing", action="store_true", help="Skip keys that exist in the alias.")
+        flag("--mark", metavar="FILE", help="Save progress in this file, and resume from it.")
         flag("--dry-run", action="store_true", help="Read and count everything, write nothing.")
-        flag("--no-input", "--noinput", action="store_false", dest="interactive", help="Do not ask anything.")
+        flag("--no-input", "--noinput", action="store_false", dest="interactive", help="Do not prompt for input.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Import, and say what was imported and what was not."""
@@ -97,8 +97,8 @@ class Command(BaseCommand):
             marks = _Mark(source, options)
             if marks.says:
                 self.stderr.write(marks.says, str)
-            pages, manner = self._manner(source.pages(marks.last), marks, options)
-            importer = Importer(cache, manner)
+            pages, choices = self._choices(source.pages(marks.last), marks, options)
+            importer = Importer(cache, choices)
             self._import(source, pages, importer, marks, options)
             self._report(importer, options)
         except KeyspaceError as error:
@@ -107,9 +107,11 @@ class Command(BaseCommand):
         finally:
             source.close()
 
-    def _manner(self, pages: Iterator[Page], marks: _Mark, options: dict[str, Any]) -> tuple[Iterator[Page], Manner]:
+    def _choices(
+        self, pages: Iterator[Page], marks: _Mark, options: dict[str, Any]
+    ) -> tuple[Iterator[Page], ImportOptions]:
         """Return the pages, and how to write them. Asks about a prefix that most keys have."""
-        manner = Manner(
+        choices = ImportOptions(
             strip=marks.strip,
             key_version=options["key_version"],
             raw=options["raw"],
@@ -119,22 +121,22 @@ class Command(BaseCommand):
             dry_run=options["dry_run"],
         )
         if options["strip"] is not None or options["raw"] or marks.last is not None:
-            return pages, manner
+            return pages, choices
         first = next(pages, None)
         if first is None:
-            return pages, manner
+            return pages, choices
         head = common_head(row.key for row in first.rows)
         if head and self._takes_off(head, options["interactive"]):
-            manner = replace(manner, strip=head)
+            choices = replace(choices, strip=head)
             marks.strip = head
-        return itertools.chain([first], pages), manner
+        return itertools.chain([first], pages), choices
 
     def _takes_off(self, head: str, interactive: bool) -> bool:
         what = f"The keys begin with {head!r}, as Django's cache backends write them."
         if not interactive or sys.stdin is None or not sys.stdin.isatty():
-            self.stderr.write(f"{what} They keep it, as part of the names. Take it off with --strip {head!r}.", str)
+            self.stderr.write(f"{what} The prefix is kept. To remove it, use --strip {head!r}.", str)
             return False
-        self.stderr.write(f"{what} Take it off, so that this site finds them? [Y/n] ", str, ending="")
+        self.stderr.write(f"{what} Remove the prefix, so that this site finds them? [Y/n] ", str, ending="")
         self.stderr.flush()
         return input().strip().lower() in ("", "y", "yes")
 
@@ -172,8 +174,8 @@ class Command(BaseCommand):
         for name in ("strip", "key_version", "raw", "trust_pickles", "dry_run"):
             if options[name]:
                 raise CommandError(
-                    f"--{name.replace('_', '-')} is for other servers. Records of a keyspace store are copied as they are: see "
-                    "keyspace_copy."
+                    f"--{name.replace('_', '-')} does not apply to a django-keyspace source, whose records are copied "
+                    "unchanged. See keyspace_copy."
                 )
         cache = _cache(options["alias"])
         try:
@@ -206,7 +208,7 @@ class _Mark:
     """The progress of an import, in the file of ``--mark``.
 
     Attributes:
-        last: where the source goes on; None at the beginning.
+        last: where the source resumes; None at the beginning.
         done: how many keys were read before.
         strip: the prefix that is taken off.
         says: what the user should know about it.
@@ -223,7 +225,7 @@ class _Mark:
         if noted is not None:
             self._go_on(noted)
 
-    def _manner(self) -> dict[str, Any]:
+    def _choices(self) -> dict[str, Any]:
         return {name: self._options[name] for name in _FLAGS} | {"strip": self.strip}
 
     def _go_on(self, noted: dict[str, Any]) -> None:
@@ -231,24 +233,21 @@ class _Mark:
             from_source, last, done = noted["source"], str(noted["mark"]), int(noted["done"])
         except (ValueError, KeyError, TypeError) as error:
             raise self._notes.refusal(error) from error
-        remedy = "Nothing was imported. Name another file, or delete it to begin anew."
+        remedy = "Nothing was imported. Name another file, or delete it to start over."
         if from_source != self._source:
-            raise CommandError(f"{self._notes.path} is the mark of an import from {from_source}. {remedy}")
+            raise CommandError(f"{self._notes.path} belongs to an import from {from_source}. {remedy}")
         if self._options["strip"] is None:
             self.strip = noted.get("strip", "")
-        for name, value in self._manner().items():
+        for name, value in self._choices().items():
             if noted.get(name, value) != value:
                 raise CommandError(
-                    f"{self._notes.path} is the mark of an import with {_FLAGS[name]} {noted[name]!r}, not {value!r}. {remedy}"
+                    f"{self._notes.path} belongs to an import with {_FLAGS[name]} {noted[name]!r}, not {value!r}. {remedy}"
                 )
         if self._server is None or noted.get("server", "keys") != self._server:
-            self.says = (
-                "The server was started again since the import stopped, and lists its keys in another order: the import begins "
-                "anew."
-            )
+            self.says = "The server has restarted and lists its keys in a different order, so the import starts over."
             return
         self.last, self.done = last, done
-        self.says = f"Going on behind the first {done:,} keys, as {self._notes.path} says."
+        self.says = f"Resuming after the first {done:,} keys, from {self._notes.path}."
 
     def note(self, mark: str | None, done: int) -> None:
         """Write down how far it is; after the last page the file is deleted."""
@@ -256,5 +255,5 @@ class _Mark:
             self._notes.remove()
         elif self._notes:
             self._notes.write(
-                {"source": self._source, "server": self._server, "mark": mark, "done": done, **self._manner()}
+                {"source": self._source, "server": self._server, "mark": mark, "done": done, **self._choices()}
             )

@@ -22,11 +22,11 @@ VALUE_CHARACTERS_MAX: Final = 60
 class Command(BaseCommand):
     """Lists keys."""
 
-    help = "List the keys that begin with a prefix, in byte order, with type, size, time left and the beginning of the value."
+    help = "List the keys with a prefix in byte order, with their type, size, expiry and the start of the value."
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         add_target_arguments(parser, "keyspace_keys news: --limit 20")
         flag = parser.add_argument
         flag("prefix", metavar="PREFIX", nargs="?", default="")
@@ -35,25 +35,23 @@ class Command(BaseCommand):
             type=int,
             metavar="N",
             default=ROWS_DEFAULT,
-            help=f"At most so many (default: {ROWS_DEFAULT}); 0: all.",
+            help=f"Maximum number of keys, or 0 for all (default: {ROWS_DEFAULT}).",
         )
         add_database_argument(parser)
         form = parser.add_mutually_exclusive_group()
-        form.add_argument(
-            "--json", action="store_true", help="As JSON lines: one object for each key, with its whole value."
-        )
-        form.add_argument("--csv", action="store_true", help="For a spreadsheet, with whole values.")
+        form.add_argument("--json", action="store_true", help="Print one JSON object per line, with complete values.")
+        form.add_argument("--csv", action="store_true", help="Print CSV, with complete values.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """List, page by page."""
         limit = options["limit"]
         if limit < 0:
-            raise CommandError("--limit is 0, for all keys, or more.")
+            raise CommandError("--limit must be positive, or 0 for all keys.")
         try:
             rows = keys_from(options).rows(options["prefix"])
             self._write(islice(rows, limit or None), options)
             if limit and not options["json"] and not options["csv"] and next(rows, None) is not None:
-                self.stderr.write(f"There are more than {limit:,}: --limit 0 lists all.", str)
+                self.stderr.write("There are more keys. Use --limit 0 to list all.", str)
         except KeyspaceError as error:
             raise CommandError(str(error)) from error
 

@@ -1,4 +1,4 @@
-"""``manage.py keyspace_members``: who belongs to a cluster, and changes of that."""
+"""``manage.py keyspace_members``: lists and changes the members of a cluster."""
 
 from __future__ import annotations
 
@@ -39,21 +39,21 @@ CREATE_TIMEOUT_MS: Final = 3_600_000
 WAIT_S: Final = 600
 LOOK_AGAIN_S: Final = 0.2
 REFUSALS_S: Final = 10.0
-"""How long the leader may refuse what looks possible: it is new, or another change is under way."""
+"""How long to retry while the leader is new, or another change is under way."""
 
 
 class Command(BaseCommand):
     """Changes are done by the leader, one at a time; this command finds it, and returns when the change is committed."""
 
     help = (
-        "List, add, promote, move and remove the members of a cluster, and hand leadership over. A node joins by itself when it "
-        "is started with an empty folder and --join; it is a learner then, which gets everything and does not vote. A change "
-        "that would leave too few voters that answer is refused."
+        "List, add, promote, move and remove cluster members, or transfer leadership. A node started with --join "
+        "and an empty folder joins as a learner: it receives all data but does not vote. A change that would "
+        "leave too few reachable voters is refused."
     )
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
         for name, (help_text, _) in ACTIONS.items():
             action = actions.add_parser(name, help=help_text, description=help_text)
@@ -61,14 +61,16 @@ class Command(BaseCommand):
                 nargs = "?" if name == "transfer" else None
                 action.add_argument("member", metavar="NAME", nargs=nargs, help="The node's name, or its id.")
             if name == "list":
-                action.add_argument("--json", action="store_true", help="As JSON.")
+                action.add_argument("--json", action="store_true", help="Print the result as JSON.")
             if name == "move":
-                action.add_argument("address", metavar="HOST:PORT", help="Where clients and other nodes reach it.")
+                action.add_argument(
+                    "address", metavar="HOST:PORT", help="Address at which clients and other nodes reach the member."
+                )
                 action.add_argument(
                     "--data",
                     metavar="DIR",
-                    help="Without a leader: the data folder of that node, which must not run. It takes part at this address from "
-                    "its next start on.",
+                    help="If there is no leader: the data folder of the stopped member. It uses the new address from its next "
+                    "start.",
                 )
             if name in ("add", "promote"):
                 action.add_argument(
@@ -76,10 +78,10 @@ class Command(BaseCommand):
                     type=int,
                     metavar="S",
                     default=WAIT_S,
-                    help=f"Seconds to wait at most (default: {WAIT_S}).",
+                    help=f"Maximum time to wait, in seconds (default: {WAIT_S}).",
                 )
             if name == "add":
-                action.add_argument("--learner", action="store_true", help="Leave it a learner.")
+                action.add_argument("--learner", action="store_true", help="Do not promote the node to voter.")
             add_place_arguments(action)
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -108,7 +110,7 @@ class Command(BaseCommand):
         for line in member_lines(answers):
             self.stdout.write(line)
         if answers.leader is None:
-            self.stdout.write(self.style.WARNING("! Nobody leads. keyspace_status says why."))
+            self.stdout.write(self.style.WARNING("! There is no leader. Run keyspace_status to see why."))
 
     def create(self, place: Place, options: dict[str, Any]) -> None:
         """Make a node that runs alone the first member of a cluster."""
@@ -141,8 +143,8 @@ class Command(BaseCommand):
                 told = True
                 addresses = [member["address"] for member in known["members"] if member["address"]]
                 self.stderr.write(
-                    f"There is no member {name} yet. Type this on its host{_needs(place, options)}; it waits for that:\n"
-                    f"  {joining_command(name, addresses, options)}"
+                    f"There is no member {name} yet. Waiting for you to run this on its host{_needs(place, options)}:\n  "
+                    f"{joining_command(name, addresses, options)}"
                 )
             if monotonic() >= give_up_s:
                 raise CommandError(f"{name} has not joined within {options['wait']} s. Nothing was changed.")
@@ -176,7 +178,7 @@ class Command(BaseCommand):
         """Remove a member."""
         name = options["member"]
         self._ask(place, "change_member", "remove", name)
-        self._changed(place, options, f"{name} is no member any more. Stop it; its folder is of no further use.")
+        self._changed(place, options, f"{name} is no longer a member. Stop it; its data folder cannot be reused.")
 
     def move(self, place: Place, options: dict[str, Any]) -> None:
         """Write down the new address of a member."""
@@ -184,8 +186,10 @@ class Command(BaseCommand):
         try:
             self._ask(place, "move_member", name, address)
         except UnknownOperation as error:
-            raise CommandError("The leader's release knows no moves. Upgrade it first. Nothing was changed.") from error
-        self._changed(place, options, f"{name} is at {address} from now on. Start it there, if it does not run.")
+            raise CommandError(
+                "The leader's release cannot move members. Upgrade it first. Nothing was changed."
+            ) from error
+        self._changed(place, options, f"{name} is at {address} from now on. Start it there if it is not running.")
 
     def _move_folder(self, options: dict[str, Any]) -> None:
         """Say in a node's own folder that it was moved."""
@@ -199,11 +203,11 @@ class Command(BaseCommand):
         except KeyspaceError as error:
             raise CommandError(str(error)) from error
         self._say(
-            f"{options['member']} takes part at {address} from its next start on. Never start another copy of its folder."
+            f"{options['member']} will use {address} from its next start. Never start another copy of its folder."
         )
 
     def transfer(self, place: Place, options: dict[str, Any]) -> None:
-        """Have another node lead."""
+        """Transfer leadership."""
         self._ask(place, "transfer_leadership", options["member"])
         give_up_s = monotonic() + REFUSALS_S
         while (answers := ask_all(place, options["timeout"])).leader is None and monotonic() < give_up_s:
@@ -211,7 +215,7 @@ class Command(BaseCommand):
         leader = answers.leader
         if leader is None:
             raise CommandError(
-                "\n  ".join(["The old leader leads no more, and nobody has followed.", *why_no_leader(answers)])
+                "\n  ".join(["The leader has stepped down, but no new leader was elected.", *why_no_leader(answers)])
             )
         if options["member"] not in (None, leader.name, leader.member_id):
             raise CommandError(f"{leader.name} leads now, not {options['member']}: it was elected first. Try again.")
@@ -223,7 +227,7 @@ class Command(BaseCommand):
         try:
             ask_leader(place, name, *arguments, timeout_ms=CHANGE_TIMEOUT_MS)
         except DeadlineExceeded as error:
-            raise CommandError(f"{error} Nobody knows whether it was done: see keyspace_members list.") from error
+            raise CommandError(f"{error} The outcome is unknown: check with keyspace_members list.") from error
 
     def _wait_until_caught_up(self, place: Place, options: dict[str, Any], give_up_s: float) -> None:
         name = options["member"]
@@ -244,8 +248,8 @@ class Command(BaseCommand):
                 if monotonic() >= give_up_s:
                     raise CommandError(
                         f"{name} is {member['lag']:,} entries behind after {options['wait']} s, and was not promoted. "
-                        + ("It does not answer the leader. " if not member["is_connected"] else "")
-                        + "Nothing was changed. Look at its log; --wait gives it more time."
+                        + ("The leader cannot reach it. " if not member["is_connected"] else "")
+                        + "Nothing was changed. Check its log, or allow more time with --wait."
                     )
                 sleep(LOOK_AGAIN_S)
 
@@ -265,18 +269,18 @@ def _needs(place: Place, options: dict[str, Any]) -> str:
         ["the cluster's secret in KEYSPACE_SECRET_FILE"] if place.security.secret and not options["secret_file"] else []
     )
     if place.security.tls is not None and not (options["tls_cert"] and options["tls_key"]):
-        needs.append("its certificate by --tls-cert and --tls-key")
+        needs.append("its certificate in --tls-cert and --tls-key")
     return f", with {' and '.join(needs)}" if needs else ""
 
 
 ACTIONS: Final[dict[str, tuple[str, Callable[[Command, Place, dict[str, Any]], None]]]] = {
     "list": ("Show the members.", Command.list),
-    "create": ("Make a node that runs alone the first member of a cluster, while it serves.", Command.create),
-    "add": ("Wait until a node has joined and has caught up, and make a voter of it.", Command.add),
-    "promote": ("Make a voter of a learner, as soon as it has caught up.", Command.promote),
+    "create": ("Turn a single node into the first member of a cluster, without downtime.", Command.create),
+    "add": ("Wait for a node to join and catch up, then promote it to voter.", Command.add),
+    "promote": ("Promote a learner to voter once it has caught up.", Command.promote),
     "remove": ("Remove a member. Its id is never used again.", Command.remove),
     "move": ("Change the address of a member.", Command.move),
-    "transfer": ("Have another voter lead: NAME, or whoever has most of the log.", Command.transfer),
+    "transfer": ("Transfer leadership to NAME, or to the voter with the longest log.", Command.transfer),
 }
 
 
@@ -284,7 +288,7 @@ def open_folder(path: str, name: str) -> DataFolder:
     """Hold the data folder of a member that does not run. Raises :class:`KeyspaceError`."""
     identity = read_identity(HostDisk(path)) if os.path.isdir(path) else None
     if identity is None or not identity.cluster:
-        raise ConfigurationError(f"{path} is not the data folder of a member of a cluster. Nothing was changed.")
+        raise ConfigurationError(f"{path} is not the data folder of a cluster member. Nothing was changed.")
     return DataFolder(path, name)
 
 
@@ -304,8 +308,8 @@ def _of_leader(answers: Answers) -> dict[str, Any]:
 def _alone(answers: Answers) -> str:
     names = ", ".join(status["node"] for status in answers.statuses)
     return (
-        f"Node {names} runs alone: it is in no cluster. Nothing was changed. keyspace_members create makes it the first member "
-        "of one, with its data."
+        f"Node {names} runs alone, not in a cluster. Run keyspace_members create to turn it into one; it keeps "
+        "its data."
     )
 
 

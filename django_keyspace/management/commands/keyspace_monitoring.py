@@ -16,11 +16,11 @@ FILES: Final = {"alerts": "alerts.yml", "dashboard": "dashboard.json"}
 class Command(BaseCommand):
     """Prints one of the files that come with the package."""
 
-    help = "Print alert rules for Prometheus, or a dashboard for Grafana. Both read the nodes' page /metrics."
+    help = "Print Prometheus alert rules or a Grafana dashboard for the nodes' /metrics."
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         set_example(parser, "keyspace_monitoring alerts > /etc/prometheus/rules/keyspace.yml")
         parser.add_argument("what", choices=sorted(FILES))
 

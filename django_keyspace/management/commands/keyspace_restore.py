@@ -1,4 +1,4 @@
-"""``manage.py keyspace_restore``: a new store, a new cluster, or records for a store that is used, out of a backup."""
+"""``manage.py keyspace_restore``: restores a backup as a new store or cluster, or into a store in use."""
 
 from __future__ import annotations
 
@@ -8,66 +8,81 @@ import sys
 from argparse import ArgumentParser
 from contextlib import ExitStack
 from dataclasses import asdict
+from pathlib import Path
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
-from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.management.backup_file import content_of
+from django_keyspace.aliases import keyspace_aliases
+from django_keyspace.client.embedded import EmbeddedEngine
+from django_keyspace.exceptions import DamagedStore, KeyspaceError, UncleanStore
+from django_keyspace.management.backup_file import SUFFIX, Description, content_of, open_backup
 from django_keyspace.management.confirmation import add_yes_argument, confirm
+from django_keyspace.management.copy_plan import CopyPlan, choose_databases, plan_warnings, records_at_risk
 from django_keyspace.management.progress import Progress
+from django_keyspace.management.record_copy import MarkFile, RecordCopy
 from django_keyspace.management.restore import (
-    databases_of,
+    SKIP_IDS_DEFAULT,
     describe,
+    replacement_advice,
     restore_folder,
-    restore_into,
     restore_member,
     unpacked,
 )
-from django_keyspace.management.tables import counted
-from django_keyspace.management.targets import Target, add_target_arguments, target_from
+from django_keyspace.management.tables import counted, plain
+from django_keyspace.management.targets import Target, add_target_arguments, folder_of, target_from
 from django_keyspace.node.config import format_address, parse_listen
 from django_keyspace.node.suggested_commands import NODE_MODULE, adding_command
 from django_keyspace.protocol.security import is_loopback
 
+_OVERWRITES = "Keys that are in the backup will be overwritten; the others stay."
 Result = tuple[str, dict[str, Any]]
-"""What was done: for people, and for ``--json``."""
+"""A sentence to print, and the result for ``--json``."""
 
 
 class Command(BaseCommand):
-    """Reads a backup. Every byte of it is checked before anything counts."""
+    """Restores a backup after verifying it."""
 
     help = (
-        "Restore a backup. With --data: a new store in an empty folder, good as a site's LOCATION and as a node's --data. With "
-        "--data, --id and --advertise: the first member of a new cluster, which others join. With --location or --alias: the "
-        "records, written into a store that is used."
+        "Restore a backup. --data creates a new store, for a site's LOCATION or a node's --data; with --id and --advertise, "
+        "it creates the first member of a new cluster. --alias, --location and --all merge the records into stores in use."
     )
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         add_target_arguments(parser, "keyspace_restore /backup/shop.keyspace --data /var/lib/keyspace")
         flag = parser.add_argument
-        flag("file", metavar="FILE", help="The backup.")
-        flag("--data", metavar="DIR", help="The folder to make. It must not exist, or be empty.")
+        flag("file", metavar="FILE", help="The backup; with --all, the folder of backups.")
+        flag("--data", metavar="DIR", help="Folder for the new store. It must be new or empty.")
         flag("--id", metavar="NAME", help="With --data: name of the first node of a new cluster.")
-        flag("--advertise", metavar="HOST:PORT", help="With --id: where that node will be reached.")
-        flag("--database", type=int, metavar="N", help="With --location: only this database, with its models.")
-        flag("--check", action="store_true", help="Only check the file, and say what it has.")
+        flag("--advertise", metavar="HOST:PORT", help="With --id: the address at which that node will be reached.")
+        flag("--all", action="store_true", help="Restore every alias from a folder written by keyspace_backup --all.")
+        flag("--database", type=int, metavar="N", help="With --alias or --location: restore only this database.")
+        flag("--to-database", type=int, metavar="N", help="With --database: its number in the target.")
+        flag("--keep-existing", action="store_true", help="Restore only the keys and objects that the target lacks.")
+        flag(
+            "--skip-ids",
+            type=int,
+            default=SKIP_IDS_DEFAULT,
+            metavar="N",
+            help=f"Ids that each model skips, so that none issued since is reused (default: {SKIP_IDS_DEFAULT}).",
+        )
+        flag("--check", action="store_true", help="Verify the file and describe it, without restoring.")
         add_yes_argument(parser)
-        flag("--json", action="store_true", help="The result as JSON.")
+        flag("--json", action="store_true", help="Print the result as JSON.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Restore, and say what is there now."""
         goes_into = bool(options["location"] or options["using"])
-        if [bool(options["data"]), goes_into, options["check"]].count(True) != 1:
-            raise CommandError(
-                "Say with --data DIR, --location or --alias where the backup is to be restored; or look at it with --check."
-            )
+        if [bool(options["data"]), goes_into, options["all"], options["check"]].count(True) != 1:
+            raise CommandError("Give exactly one of --data DIR, --alias, --location, --all or --check.")
         if bool(options["id"]) != bool(options["advertise"]) or (options["id"] and not options["data"]):
             raise CommandError("A new cluster needs --data DIR, --id NAME and --advertise HOST:PORT.")
-        if options["database"] is not None and not goes_into:
-            raise CommandError("--database is for --location and --alias: a new store gets all databases.")
+        if (options["database"], options["to_database"]) != (None, None) and not goes_into:
+            raise CommandError("--database and --to-database require --alias or --location.")
+        if not 0 <= options["skip_ids"] <= 2**53:
+            raise CommandError("--skip-ids must be between 0 and 2**53.")
         try:
             sentence, result = self._check(options) if options["check"] else self._restore(options)
         except KeyspaceError as error:
@@ -76,6 +91,8 @@ class Command(BaseCommand):
             self.stdout.write(json.dumps(result, indent=2))
         elif options["verbosity"]:
             self.stdout.write(sentence)
+        for warning in () if options["json"] else result.get("warnings", ()):
+            self.stdout.write(self.style.WARNING(plain(warning)))
 
     def _progress(self, noun: str, options: dict[str, Any], verb: str = "Read") -> Progress:
         return Progress(self.stderr, verb, noun, quiet=options["json"] or not options["verbosity"])
@@ -85,21 +102,23 @@ class Command(BaseCommand):
         with self._progress("bytes", options) as progress:
             found = describe(file, progress.advance)
         if found is None:
-            return f"{file} is whole: a snapshot of a node, without a description.", {"file": file}
+            return f"{file} is intact. It is a node's snapshot, which has no description.", {"file": file}
         where = f"a {found.source}, revision {found.revision:,}, made at {found.made_at} by release {found.release}"
-        return f"{file} is whole: {content_of(found)}; of {where}.", {"file": file, **asdict(found)}
+        return f"{file} is intact: {content_of(found)} from {where}.", {"file": file, **asdict(found)}
 
     def _restore(self, options: dict[str, Any]) -> Result:
+        if options["all"]:
+            return self._restore_all(options)
         if not options["data"]:
-            return self._restore_into(target_from(options, may_be_new=True), options)
+            return self._restore_into(options)
         if options["id"]:
             return self._restore_member(options)
         data = options["data"]
         with self._progress("bytes", options) as progress:
-            figures = restore_folder(options["file"], data, progress.advance)
+            figures = restore_folder(options["file"], data, progress.advance, options["skip_ids"])
         models = sum(figures["model_records_by_database"])
         content = counted(figures["records"], "record") + (
-            f" and {counted(models, 'record of models')}" if models else ""
+            f" and {counted(models, 'record for models')}" if models else ""
         )
         facts = {"data": data, "records": figures["records"], "model_records": models, "revision": figures["revision"]}
         return f"{data} is a store with {content}. Use it as LOCATION of a site, or as --data of a node.", facts
@@ -108,7 +127,9 @@ class Command(BaseCommand):
         host, port = parse_listen(options["advertise"])
         data, address = options["data"], format_address(host, port)
         with self._progress("bytes", options) as progress:
-            identity = restore_member(options["file"], data, options["id"], address, progress.advance)
+            identity = restore_member(
+                options["file"], data, options["id"], address, progress.advance, options["skip_ids"]
+            )
         start = [
             sys.executable or "python",
             "-m",
@@ -124,38 +145,92 @@ class Command(BaseCommand):
         lines = (
             f"Cluster {identity.cluster} with the voter {identity.node} is in {data}.",
             f"Start it{needs}:\n  {shlex.join(start)}",
-            f"Then add another node, and so on:\n  {adding_command([identity.node], address, options)}",
+            f"Then add the other nodes, one at a time:\n  {adding_command([identity.node], address, options)}",
         )
         facts = {"data": data, "cluster": identity.cluster, "member_id": identity.member_id, "address": address}
         return "\n".join(lines), facts
 
-    def _restore_into(self, target: Target, options: dict[str, Any]) -> Result:
+    def _restore_all(self, options: dict[str, Any]) -> Result:
+        """Restore each alias from the newest backup that has it."""
+        backups = [(str(path), _description(str(path))) for path in Path(options["file"]).glob(f"*{SUFFIX}")]
+        backups.sort(key=lambda backup: backup[1].made_at)
+        saved = {alias: (file, number) for file, about in backups for alias, number in about.aliases.items()}
+        aliases = keyspace_aliases()
+        targets = {alias: _open_target({"using": alias}) for alias in aliases if alias in saved}
+        if not targets:
+            raise CommandError(
+                f"{options['file']} has no backup of this site's aliases. Name a folder written by keyspace_backup --all."
+            )
+        if in_use := [alias for alias, target in targets.items() if target.record_counts()[target.database]]:
+            question = f"These aliases have records: {', '.join(in_use)}. {_OVERWRITES}"
+            confirm(question, yes=options["yes"] or options["keep_existing"])
+        warnings = [
+            f"The alias {alias!r} has no backup in {options['file']}." for alias in aliases if alias not in saved
+        ]
+        restored = {saved[alias] for alias in targets}
+        warnings += [
+            f"Database {number} of {file} was not restored: no alias matches it. Use --database {number}."
+            for file, about in backups
+            for number in about.used_databases
+            if (file, number) not in restored
+        ]
+        lines, results = [], {}
+        for alias, target in targets.items():
+            file, number = saved[alias]
+            one = {"file": file, "using": alias, "database": number, "to_database": target.database, "yes": True}
+            sentence, results[alias] = self._restore_into(options | one)
+            lines.append(f"{alias}: {sentence}")
+            warnings += results[alias].pop("warnings")
+        return "\n".join(lines), {"aliases": results, "warnings": warnings}
+
+    def _restore_into(self, options: dict[str, Any]) -> Result:
+        file, about = options["file"], _description(options["file"])
+        target = _open_target(options)
+        database = about.aliases.get(target.alias or "", about.database)
+        if target.alias is None and target.database in about.used_databases:
+            database = None  # a URL's number refers to the same database in the backup
         with ExitStack() as stack:
             with self._progress("bytes", options) as progress:
-                store = stack.enter_context(unpacked(options["file"], progress.advance))
-            databases = databases_of(store)
-            if options["database"] is not None:
-                databases = [number for number in databases if number == options["database"]]
-            there = _records_there(target, databases)
-            if there:
-                confirm(
-                    f"{target.name} has {counted(there, 'record')} in these databases. Those with the keys of the backup will be "
-                    "overwritten, the others stay.",
-                    yes=options["yes"],
-                )
+                store = stack.enter_context(unpacked(file, progress.advance))
+            source = Target(
+                file, EmbeddedEngine(store), database or 0, store=store, names_database=database is not None
+            )
+            databases, into = choose_databases(source, target, options["database"], options["to_database"])
+            plan = CopyPlan(file, target.name, databases, into, keeps_existing=options["keep_existing"])
+            if there := records_at_risk(source, target, plan):
+                question = f"{target.name} has {counted(there, 'record')} in these databases. {_OVERWRITES}"
+                confirm(question, yes=options["yes"] or plan.keeps_existing)
+            warnings = list(plan_warnings(source, target, plan, is_explicit=options["database"] is not None))
             with self._progress("records", options, "Restored") as progress:
-                number = restore_into(store, target.engine.execute, databases, progress.advance)
-        sentence = f"{counted(number, 'record')} of {options['file']} restored into {target.name}."
-        return sentence, {"location": target.name, "records": number}
+                number = RecordCopy(
+                    source,
+                    target,
+                    plan,
+                    progress.advance,
+                    MarkFile(None, plan),
+                    copies_locks=False,
+                    skip_ids=options["skip_ids"],
+                    warnings=warnings,
+                ).run()
+        sentence = f"{counted(number, 'record')} of {file} restored into {target.name}{plan.renumbering}."
+        return sentence, {"location": target.name, "records": number, "warnings": warnings}
 
 
-def _records_there(target: Target, databases: list[int]) -> int:
-    figures = target.engine.execute("status")
-    by_database, models = figures["records_by_database"], figures["model_records_by_database"]
-    most = len(by_database)
-    if databases and databases[-1] >= most:
-        raise CommandError(
-            f"The backup has records in database {databases[-1]}, and {target.name} has {most} databases, numbered from 0. "
-            "Nothing was changed. Restore one database with --database, or give the store more."
-        )
-    return sum(by_database[number] + models[number] for number in databases)
+def _description(file: str) -> Description:
+    with open_backup(file) as (description, _):
+        return description or Description()
+
+
+def _open_target(options: dict[str, Any]) -> Target:
+    """Return the store to restore into. If its folder refuses to open, explain how to replace it."""
+    folder = folder_of(options["location"]) if options.get("location") else None
+    try:
+        target = target_from(options, may_be_new=True)
+        folder = target.name if target.store else None
+        target.status()
+    except (KeyspaceError, CommandError) as error:
+        cause = error.__cause__ if isinstance(error, CommandError) else error
+        if folder and isinstance(cause, DamagedStore | UncleanStore):
+            raise CommandError(f"{error}\n{replacement_advice(folder)}") from error
+        raise
+    return target

@@ -19,22 +19,22 @@ class Command(BaseCommand):
     """Writes one key."""
 
     help = (
-        "Store a value. It replaces the one that is there; the command asks first. With --alias the record is as the site would "
-        "store it; with --location the key is the stored one, and the record is never evicted."
+        "Store a value as the site would, asking before it replaces one. With --location, give the key as it is "
+        "stored; the record is then never evicted."
     )
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         add_target_arguments(parser, "keyspace_set maintenance on --timeout 600")
         flag = parser.add_argument
         flag("key", metavar="KEY")
         flag("value", metavar="VALUE")
-        flag("--type", choices=sorted(TYPES), default="text", help="What the value is (default: text).")
-        flag("--timeout", type=float, metavar="SECONDS", help="Let it expire after so long (default: never).")
+        flag("--type", choices=sorted(TYPES), default="text", help="Type of the value (default: text).")
+        flag("--timeout", type=float, metavar="SECONDS", help="Seconds until the key expires (default: never).")
         add_database_argument(parser)
         add_yes_argument(parser)
-        flag("--json", action="store_true", help="The result as JSON.")
+        flag("--json", action="store_true", help="Print the result as JSON.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Write, and say what was there."""
@@ -42,16 +42,17 @@ class Command(BaseCommand):
         try:
             value = TYPES[kind](options["value"])
         except (ValueError, KeyError):
-            raise CommandError(f"{options['value']!r:.80} is no {kind}. Nothing was changed.") from None
+            raise CommandError(f"{options['value']!r:.80} is not a valid {kind}. Nothing was changed.") from None
         if timeout is not None and not 0 < timeout < 10**11:
-            raise CommandError(f"A timeout is a number of seconds above 0, not {timeout}. Nothing was changed.")
+            raise CommandError(f"--timeout must be a positive number of seconds, not {timeout}. Nothing was changed.")
         try:
             keys = keys_from(options, may_be_new=True)
             stored, encoded = keys.stored(key), keys.encode(value)
             before = keys.get(key)
             if before is not None:
                 confirm(
-                    f"{plain(key)} has a value, which is lost: {before.summary}, {before.text(60)}", yes=options["yes"]
+                    f"The value of {plain(key)} will be replaced: {before.summary}, {before.text(60)}",
+                    yes=options["yes"],
                 )
             expire = None if timeout is None else max(round(timeout * 1000), 1)
             keys.target.engine.execute("set", keys.database, stored, encoded, expire, "always")

@@ -22,21 +22,21 @@ class Command(BaseCommand):
     """Asks each node for its slow calls."""
 
     help = (
-        f"Show the latest calls that took {SLOW_S * 1000:.0f} ms or more: when, how long, operation, keys, and which client or "
-        "process. Values are not kept."
+        f"Show the latest calls that took {SLOW_S * 1000:.0f} ms or more, with their time, duration, operation, "
+        "keys and client. Values are not logged."
     )
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         add_target_arguments(parser, "keyspace_slowlog --limit 10")
-        parser.add_argument("--limit", type=int, default=20, metavar="N", help="At most so many (default: 20).")
-        parser.add_argument("--json", action="store_true", help="As JSON.")
+        parser.add_argument("--limit", type=int, default=20, metavar="N", help="Maximum number of calls (default: 20).")
+        parser.add_argument("--json", action="store_true", help="Print the result as JSON.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Ask, and show the latest first."""
         if options["limit"] < 1:
-            raise CommandError("--limit is 1 or more.")
+            raise CommandError("--limit must be at least 1.")
         target = target_from(options)
         try:
             calls, silent = slow_calls(target)
@@ -49,7 +49,7 @@ class Command(BaseCommand):
             for line in table(HEADS, [_row(call) for call in calls]):
                 self.stdout.write(line)
         else:
-            self.stdout.write(f"No call took {SLOW_S * 1000:.0f} ms.")
+            self.stdout.write(f"No call took {SLOW_S * 1000:.0f} ms or more.")
         for sentence in silent:
             self.stderr.write(f"! {plain(sentence)}", self.style.WARNING)
 

@@ -1,4 +1,4 @@
-"""``manage.py keyspace_status``: how a cluster, a node or a folder is; who leads, or why no node does."""
+"""``manage.py keyspace_status``: reports the health of a folder, a node or a cluster."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ from typing import Any, Final
 
 from django.core.management.base import BaseCommand, CommandError
 
+from django_keyspace.aliases import keyspace_aliases
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.diagnosis import ETCD, Answer, Answers, lag_of, warnings_of, why_no_leader
 from django_keyspace.management.health import Health, Verdict, health_of_nodes, health_of_store
-from django_keyspace.management.node_client import ASK_TIMEOUT_MS, ask_all
+from django_keyspace.management.node_client import add_timeout_argument, ask_all
+from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, count_signatures
 from django_keyspace.management.tables import counted, duration, plain, size, table
 from django_keyspace.management.targets import Target, add_target_arguments, target_from
 from django_keyspace.management.top import cache_sentences
@@ -35,35 +37,34 @@ HEADS: Final = (
 )
 STORE_HEADS: Final = ("database", "records", "never evicted", "of models")
 NOTHING: Final = "-"
+SIGNATURE_SCAN_S: Final = 2.0
+"""How long ``--check`` scans each alias: monitoring has timeouts."""
 
 
 class Command(BaseCommand):
     """Asks every node itself, or reads a folder's figures."""
 
     help = (
-        "Show how a store is. Of a cluster: role, term, commit and applied index, lag, the end of the log, disk, uptime, release "
-        "of each node; and if no node leads, why. Every node is asked itself, also those that the location does not list and the "
-        "others know. The exit code is 1 if no node leads. Of a folder: its records, size and limits. With --check: one line and "
-        "exit code 0 (well), 1 (one more loss stops writes), 2 (no node leads) or 3 (it cannot be asked)."
+        "Report the health of a store. For a folder, show its records, size and limits. For a cluster, ask every "
+        "member for its role, log position, lag, disk space and release; without a leader, explain why and exit "
+        "with code 1."
     )
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         add_target_arguments(parser, "keyspace_status --location keyspace://10.0.0.1:7080 --check")
         flag = parser.add_argument
+        add_timeout_argument(parser)
         flag(
-            "--timeout",
-            type=int,
-            metavar="MS",
-            default=ASK_TIMEOUT_MS,
-            help=f"How long a node may take to answer, in milliseconds (default: {ASK_TIMEOUT_MS}).",
+            "--check",
+            action="store_true",
+            help="For monitoring: print one line and exit with 0 (OK), 1 (warning), 2 (no leader) or 3 (unreachable).",
         )
-        flag("--check", action="store_true", help="One line and an exit code, for monitoring.")
-        flag("--json", action="store_true", help="Everything that the nodes or the store say, as JSON.")
+        flag("--json", action="store_true", help="Print all details as JSON.")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Ask, and show."""
+        """Print the report."""
         if options["check"]:
             self._check(options)
             return
@@ -87,6 +88,8 @@ class Command(BaseCommand):
 
     def _check(self, options: dict[str, Any]) -> None:
         verdict = verdict_of(options)
+        if not options["location"]:
+            verdict = _with_signatures(verdict, options["using"])
         if options["json"]:
             found = {"status": verdict.health.name.lower(), "code": verdict.health.value, "reason": verdict.sentence}
             self.stdout.write(json.dumps(found, indent=2))
@@ -119,9 +122,28 @@ def verdict_of(options: dict[str, Any]) -> Verdict:
     return health_of_store(f"The store {figures['path']} can be read", figures["records"], figures["disk_free_bytes"])
 
 
+def _with_signatures(verdict: Verdict, named: str | None) -> Verdict:
+    """Add the records that the site cannot verify, of the named alias or else of all."""
+    health, sentence = verdict
+    if health > Health.WARNING:
+        return verdict
+    for alias in [named] if named else keyspace_aliases():
+        try:
+            counts = count_signatures(alias, SIGNATURE_SCAN_S)
+        except (KeyspaceError, CommandError):
+            sentence += f" Signatures in {alias!r} could not be checked."
+            continue
+        if counts.unknown:
+            health = Health.WARNING
+            sentence += f" {counts.unknown_sentence(alias)} {UNKNOWN_KEY_REMEDY}"
+        elif not counts.is_complete:
+            sentence += f" Signatures in {alias!r} were checked in part; check --deploy reads all."
+    return Verdict(health, sentence)
+
+
 def figures_of(target: Target) -> dict[str, Any]:
     """Return the status of a folder's store. Raises :class:`KeyspaceError`."""
-    figures: dict[str, Any] = target.engine.execute("status")
+    figures = target.status()
     figures["max_bytes"] = target.max_bytes
     return figures | {"disk_free_bytes": free_disk_bytes(figures["path"])}
 
@@ -131,7 +153,7 @@ def store_lines(figures: dict[str, Any]) -> list[str]:
     limit = f" of {size(figures['max_bytes'])}" if figures["max_bytes"] else ""
     lines = [
         f"Store {plain(figures['path'])}: {counted(figures['records'], 'record')}, {size(figures['used_bytes'])}{limit} used.",
-        f"File {size(figures['file_bytes'])}; {size(figures['disk_free_bytes'])} of the disk free; revision "
+        f"File {size(figures['file_bytes'])}; {size(figures['disk_free_bytes'])} free on disk; revision "
         f"{figures['revision']:,}.",
         *([" ".join(cache_sentences(figures))] if cache_sentences(figures) else []),
     ]
@@ -149,10 +171,10 @@ def status_lines(answers: Answers) -> list[str]:
         return lines
     leader = f"{answers.leader.name} leads in term {known['term']}" if answers.leader else "nobody leads"
     if known.get("log") == ETCD:
-        return [f"Cluster {known['cluster']}: {_number(len(known['members']), 'node')}, log in etcd; {leader}.", *lines]
+        return [f"Cluster {known['cluster']}: {counted(len(known['members']), 'node')}, log in etcd; {leader}.", *lines]
     voters = sum(member["role"] == "voter" for member in known["members"])
     learners = len(known["members"]) - voters
-    parts = [_number(voters, "voter")] + ([_number(learners, "learner")] if learners else [])
+    parts = [counted(voters, "voter")] + ([counted(learners, "learner")] if learners else [])
     return [f"Cluster {known['cluster']}: {', '.join(parts)}; {leader}.", *lines]
 
 
@@ -160,10 +182,6 @@ def cache_lines(answers: Answers) -> list[str]:
     """Return a line about hit ratio and evictions for each node that reports them."""
     found = [(answer.name, cache_sentences(answer.facts.get("store") or {})) for answer in answers.answers]
     return [plain(f"{name}: {' '.join(sentences)}") for name, sentences in found if sentences]
-
-
-def _number(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
 def _row(answer: Answer, answers: Answers) -> list[str]:

@@ -23,14 +23,13 @@ class Command(BaseCommand):
     """Surveys a store in short steps, and has its calls counted for a moment."""
 
     help = (
-        "Show what a store holds by prefix: keys, bytes, the largest record, reads and writes a second; the hottest keys; hit "
-        "ratio and evictions. The store is read in short steps. Calls are counted only while this command runs; the processes "
-        "that use a folder need two seconds to notice it."
+        "Show the size and call rate of each key prefix, the most used keys, the hit ratio and evictions. Calls "
+        "are counted only while the command runs. With a folder, it takes two seconds longer."
     )
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         add_target_arguments(parser, "keyspace_top --seconds 5 --limit 10")
         flag = parser.add_argument
         flag(
@@ -38,16 +37,16 @@ class Command(BaseCommand):
             type=float,
             default=2.0,
             metavar="S",
-            help="For how long calls are counted, up to 60 (default: 2).",
+            help="Seconds to count calls for, at most 60 (default: 2).",
         )
-        flag("--limit", type=int, default=10, metavar="N", help="So many prefixes and keys (default: 10).")
-        flag("--json", action="store_true", help="As JSON: up to 1,000 prefixes and keys.")
+        flag("--limit", type=int, default=10, metavar="N", help="Number of prefixes and keys to show (default: 10).")
+        flag("--json", action="store_true", help="Print up to 1,000 prefixes and keys as JSON.")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Look, and show."""
+        """Print the report."""
         limit, window_ms = options["limit"], window_of(options["seconds"])
         if limit < 1:
-            raise CommandError("--limit is 1 or more.")
+            raise CommandError("--limit must be at least 1.")
         target = target_from(options)
         try:
             found = look(target, window_ms)

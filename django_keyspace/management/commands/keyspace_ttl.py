@@ -17,26 +17,26 @@ from django_keyspace.management.targets import add_target_arguments
 class Command(BaseCommand):
     """Reads, or changes, the timeout of one key."""
 
-    help = "Show how long a key still lives, or change it. The exit code is 1 if there is no such key."
+    help = "Show or change when a key expires. Exits with code 1 if the key does not exist."
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         add_target_arguments(parser, "keyspace_ttl news:1 --set 3600")
         parser.add_argument("key", metavar="KEY")
         change = parser.add_mutually_exclusive_group()
-        change.add_argument("--set", type=float, metavar="SECONDS", help="Let it expire after so long from now on.")
-        change.add_argument("--persist", action="store_true", help="Let it never expire.")
+        change.add_argument("--set", type=float, metavar="SECONDS", help="Expire the key this many seconds from now.")
+        change.add_argument("--persist", action="store_true", help="Remove the expiry.")
         add_database_argument(parser)
         parser.add_argument(
-            "--json", action="store_true", help="As JSON: milliseconds, or null for a key that never expires."
+            "--json", action="store_true", help="Print JSON: the milliseconds left, or null if the key never expires."
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Change it if asked to, and show it."""
         key, seconds = options["key"], options["set"]
         if seconds is not None and not 0 < seconds < 10**11:
-            raise CommandError(f"A timeout is a number of seconds above 0, not {seconds}. Nothing was changed.")
+            raise CommandError(f"--set must be a positive number of seconds, not {seconds}. Nothing was changed.")
         try:
             keys = keys_from(options)
             do, stored = keys.target.engine.execute, keys.stored(key)

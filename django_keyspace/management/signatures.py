@@ -1,0 +1,96 @@
+"""Finds the records that are not signed with the current ``SECRET_KEY``, and re-signs them. Nothing is unpickled."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from time import monotonic
+from typing import Final
+
+from django.core.cache.backends.base import default_key_func
+
+from django_keyspace.aliases import keyspace_cache
+from django_keyspace.backend.codec import resigned_payload, signing_key_index
+from django_keyspace.management.record_pages import Database, write_all
+from django_keyspace.management.tables import counted
+from django_keyspace.management.targets import UnusedStore, target_from
+from django_keyspace.operations import KEEP, Call
+from django_keyspace.store.record import Flag, unchanged
+
+UNKNOWN_KEY_REMEDY: Final = "Add the old key to SECRET_KEY_FALLBACKS, then run manage.py keyspace_resign."
+
+
+@dataclass(slots=True)
+class SignatureCounts:
+    """What a scan of one alias found.
+
+    Attributes:
+        fallback: records signed with a key in ``SECRET_KEY_FALLBACKS``.
+        unknown: non-evictable records signed with a key that the site does not have.
+        is_complete: False if the scan ran out of time.
+    """
+
+    fallback: int = 0
+    unknown: int = 0
+    is_complete: bool = True
+
+    def unknown_sentence(self, alias: str) -> str:
+        """Return a sentence about the unreadable records."""
+        return f"CACHES[{alias!r}] cannot read {counted(self.unknown, 'record')} signed with an unknown SECRET_KEY."
+
+
+def count_signatures(alias: str, limit_s: float = math.inf) -> SignatureCounts:
+    """Count among the non-evictable records of an alias. A pure cache is not scanned."""
+    counts, end_s = SignatureCounts(), monotonic() + limit_s
+    database = _database_of(alias)
+    if database is None or not any(database.execute("status")["kept_records_by_database"][database.number :][:1]):
+        return counts
+    for rows in database.pages(_site_prefix(alias)):
+        if monotonic() > end_s:
+            counts.is_complete = False
+            break
+        counts.fallback += len(_outdated([row for row in rows if not row[1][1] & Flag.EVICTABLE], counts))
+    return counts
+
+
+def resign(alias: str, *, dry_run: bool = False) -> SignatureCounts:
+    """Sign every record of an alias that depends on a fallback key with ``SECRET_KEY``. Concurrent writes are kept."""
+    counts = SignatureCounts()
+    database = _database_of(alias)
+    if database is None:
+        return counts
+    for page in database.pages(_site_prefix(alias)):
+        rows = _outdated(page, counts)
+        counts.fallback += len(rows)
+        while rows and not dry_run:
+            results = write_all(database.execute, [_resign_call(database.number, *row) for row in rows])
+            # A concurrent touch changes the revision and keeps the old signature.
+            changed = [(key, now) for (key, _), (done, now) in zip(rows, results, strict=True) if not done and now]
+            rows = _outdated(changed, counts)
+    return counts
+
+
+def _outdated(rows: list[tuple[bytes, bytes]], counts: SignatureCounts) -> list[tuple[bytes, bytes]]:
+    """Return the rows signed with a fallback key, and count those signed with an unknown one."""
+    signed = [(key, record, signing_key_index(record)) for key, record in rows if record[1] & Flag.SIGNED]
+    counts.unknown += sum(index is None and not record[1] & Flag.EVICTABLE for _, record, index in signed)
+    return [(key, record) for key, record, index in signed if index]
+
+
+def _resign_call(database: int, key: bytes, record: bytes) -> Call:
+    value = (record[0], record[1] & ~int(Flag.OVERLAID), resigned_payload(record))
+    return ("cas", database, unchanged(key, record), value, KEEP)
+
+
+def _database_of(alias: str) -> Database | None:
+    try:
+        target = target_from({"using": alias})
+    except UnusedStore:
+        return None
+    return Database(target.engine.execute, target.database)
+
+
+def _site_prefix(alias: str) -> bytes:
+    """Return the prefix of the alias's keys in all versions. Other prefixes may belong to sites with other secrets."""
+    cache = keyspace_cache(alias)
+    return f"{cache.key_prefix}:".encode() if cache.key_func is default_key_func and not cache._makes_keys else b""
