@@ -10,35 +10,23 @@ A node learns who leads from that leader's own messages: ``follow`` in ``node/ra
 from __future__ import annotations
 
 import asyncio
-import logging
 import ssl
 from collections.abc import Callable
 from typing import Any, Final, cast
 
-from django_keyspace import __version__
 from django_keyspace.exceptions import (
-    AuthenticationFailed,
     KeyspaceError,
     NoConnection,
-    ProtocolError,
     UnknownOutcome,
     error_from_code,
 )
 from django_keyspace.node.config import parse_listen
 from django_keyspace.operations import CHANGES, Call
+from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import (
-    HELLO_BYTES_MAX,
     OK,
-    ClientHello,
-    Decoder,
-    Encoder,
-    FrameReader,
-    NodeHello,
-    connection_error,
 )
-from django_keyspace.protocol.shared_secret import PROOF, client_proof, new_nonce, node_proof, shared_secret
-
-logger = logging.getLogger("django_keyspace.node")
+from django_keyspace.protocol.link import Link
 
 CONNECT_TIMEOUT_S: Final = 5.0
 ANSWER_TIMEOUT_S: Final = 10.0
@@ -75,11 +63,9 @@ class Forwarder:
             # The old connection goes when all is answered that was sent on it.
             if link is not None:
                 link.finish()
-            link = self._link = LeaderLink(
-                address, ClientHello(release=__version__, process=self._name), self._secret()
-            )
-            link.dial(self._tls())
-        link.ask(call, take)
+            link = self._link = LeaderLink(address, self._name, self._secret())
+            link.connect(self._tls())
+        link.send(call, take)
 
     def close(self) -> None:
         """End the connection."""
@@ -92,39 +78,34 @@ class LeaderLink(asyncio.Protocol):
 
     Arguments:
         address: where it is.
-        hello: what this node says of itself.
+        name: this node's name.
         secret: what both know, or None.
 
     Attributes:
         is_over: whether it takes no more operations.
     """
 
-    def __init__(self, address: str, hello: ClientHello, secret: bytes | None) -> None:
+    def __init__(self, address: str, name: str, secret: bytes | None) -> None:
         self.address = address
         self.is_over = False
         self._loop = asyncio.get_running_loop()
-        self._secret = secret
-        self._nonce = new_nonce() if secret is not None else None
-        self._hello = ClientHello(release=hello.release, process=hello.process, nonce=self._nonce)
-        self._reader = FrameReader(HELLO_BYTES_MAX)
-        self._decode = Decoder().decode
-        self._encode = Encoder(HELLO_BYTES_MAX).encode
+        self._name = name
+        self._link = Link(Endpoint(*parse_listen(address)), secret=secret)
         self._transport: asyncio.Transport | None = None
         self._is_greeted = False
-        self._last_id = 0
-        self._waiting: list[tuple[int, Call]] = []
-        self._asked: dict[int, tuple[Call, Take]] = {}
+        self._waiting: list[tuple[Call, Take]] = []
+        self._in_flight: dict[int, tuple[Call, Take]] = {}
         self._heard_s = self._loop.time()
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
 
-    def dial(self, tls: ssl.SSLContext | None) -> None:
+    def connect(self, tls: ssl.SSLContext | None) -> None:
         """Connect. What is asked meanwhile waits."""
         self._task = self._loop.create_task(self._connect(tls))
-        self._timer = self._loop.call_later(ANSWER_TIMEOUT_S, self._look)
+        self._timer = self._loop.call_later(ANSWER_TIMEOUT_S, self._check_timeout)
 
     async def _connect(self, tls: ssl.SSLContext | None) -> None:
-        host, port = parse_listen(self.address)
+        host, port, _ = self._link.endpoint
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await self._loop.create_connection(
@@ -133,95 +114,73 @@ class LeaderLink(asyncio.Protocol):
         except (OSError, TimeoutError) as error:
             self.end(NoConnection(f"The leader at {self.address} cannot be reached: {error or 'it does not answer'}."))
 
-    def ask(self, call: Call, take: Take) -> None:
+    def send(self, call: Call, take: Take) -> None:
         """Send an operation, at once or when the leader has greeted."""
-        self._last_id += 1
-        if not self._asked:
+        if not self._is_busy():
             self._heard_s = self._loop.time()
-        self._asked[self._last_id] = call, take
-        if self._is_greeted:
-            self._send(self._last_id, call)
-        else:
-            self._waiting.append((self._last_id, call))
-
-    def _send(self, request_id: int, call: Call) -> None:
-        try:
-            frame = self._encode([request_id, *call])
-        except KeyspaceError as error:
-            self._loop.call_soon(self._answer, request_id, error)
+        if not self._is_greeted or self._transport is None:
+            self._waiting.append((call, take))
             return
-        if self._transport is not None:
-            self._transport.write(frame)
+        try:
+            self._transport.write(self._link.request(call[0], call[1:]))
+        except KeyspaceError as error:
+            self._loop.call_soon(take, [error])
+        else:
+            self._in_flight[self._link.last_id] = call, take
+
+    def _is_busy(self) -> bool:
+        return bool(self._in_flight or self._waiting)
 
     def _answer(self, request_id: int, result: Any) -> None:
-        asked = self._asked.pop(request_id, None)
+        asked = self._in_flight.pop(request_id, None)
         if asked is not None:
             asked[1]([result])
-        if self.is_over and not self._asked:
-            self.end(NoConnection("The connection is not needed any more."))
+        if self.is_over:
+            self.finish()
 
     # What the event loop calls
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """The leader is there."""
         self._transport = cast("asyncio.Transport", transport)
-        self._transport.write(self._encode(self._hello.message()))
+        self._transport.write(self._link.hello(self._name))
 
     def data_received(self, data: bytes) -> None:
         """It has said something."""
         self._heard_s = self._loop.time()
         try:
-            for message in map(self._decode, self._reader.feed(data)):
-                if not self._is_greeted:
-                    self._greet(message)
-                elif (goodbye := connection_error(message)) is not None:
-                    self.end(goodbye)
-                elif type(message) is tuple and len(message) == 3:
-                    request_id, status, result = message
-                    self._answer(request_id, result if status == OK else _error(status, result))
-                else:
-                    raise ProtocolError(f"{self.address} sent an answer that is not [id, status, result].")
+            answers = self._link.receive(data)
         except KeyspaceError as error:
             self.end(error)
+            return
+        for request_id, status, result in answers:
+            self._answer(request_id, result if status == OK else _error(status, result))
+        if self._link.ended_by is not None:
+            self.end(self._link.ended_by)
+        elif not self._is_greeted and self._link.node is not None and self._transport is not None:
+            self._is_greeted = True
+            self._transport.write(self._link.proof() or b"")
+            waiting, self._waiting = self._waiting, []
+            for call, take in waiting:
+                self.send(call, take)
 
     def connection_lost(self, error: Exception | None) -> None:
         """The leader is gone."""
         self._transport = None
         self.end(NoConnection(f"The connection to the leader at {self.address} has ended."))
 
-    def _greet(self, message: Any) -> None:
-        """Look who is there, and show that this node knows the secret."""
-        goodbye = connection_error(message)
-        if goodbye is not None:
-            raise goodbye
-        node = NodeHello.parse(message)
-        self._encode = Encoder(node.frame_bytes_max).encode
-        self._reader.frame_bytes_max = node.frame_bytes_max
-        if self._secret is not None and self._nonce is not None and self._transport is not None:
-            if node.nonce is None:
-                raise AuthenticationFailed(f"The node at {self.address} has no secret. Nothing was sent.")
-            facts = self._nonce, node.nonce, node.node, node.cluster
-            sentence = f"The node at {self.address} has another secret. Nothing was sent."
-            proofs = (node.proof, *node.more_proofs)
-            secret = shared_secret(self._secret, proofs, lambda one: node_proof(one, *facts), sentence)
-            self._transport.write(self._encode([PROOF, client_proof(secret, *facts)]))
-        self._is_greeted = True
-        waiting, self._waiting = self._waiting, []
-        for request_id, call in waiting:
-            self._send(request_id, call)
-
     # The end
 
-    def _look(self) -> None:
+    def _check_timeout(self) -> None:
         """Whether the leader has fallen silent."""
-        self._timer = self._loop.call_later(ANSWER_TIMEOUT_S / 4, self._look)
-        if self._asked and self._loop.time() - self._heard_s > ANSWER_TIMEOUT_S:
+        self._timer = self._loop.call_later(ANSWER_TIMEOUT_S / 4, self._check_timeout)
+        if self._is_busy() and self._loop.time() - self._heard_s > ANSWER_TIMEOUT_S:
             self.end(NoConnection(f"The leader at {self.address} has not answered for {ANSWER_TIMEOUT_S:.0f} seconds."))
 
     def finish(self) -> None:
         """Take no more operations, and end when all are answered."""
         self.is_over = True
-        if not self._asked:
+        if not self._is_busy():
             self.end(NoConnection("The connection is not needed any more."))
 
     def end(self, reason: KeyspaceError) -> None:
@@ -233,13 +192,17 @@ class LeaderLink(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
             self._transport = None
-        unsent = {request_id for request_id, _ in self._waiting}
-        asked, self._asked, self._waiting = self._asked, {}, []
-        for request_id, (call, take) in asked.items():
-            error = reason
-            if request_id not in unsent and call[0] in CHANGES:
-                error = UnknownOutcome(f"{reason} Whether the write was done is not known.")
-            take([error])
+        sent, unsent, self._in_flight, self._waiting = self._in_flight, self._waiting, {}, []
+        for call, take in sent.values():
+            take(
+                [
+                    UnknownOutcome(f"{reason} The write may or may not have been applied.")
+                    if call[0] in CHANGES
+                    else reason
+                ]
+            )
+        for _, take in unsent:
+            take([reason])
 
 
 def _error(status: str, result: Any) -> KeyspaceError:

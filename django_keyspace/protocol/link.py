@@ -1,0 +1,199 @@
+"""The client's side of a connection to a node: handshake, requests and answers. Does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from django_keyspace import __version__
+from django_keyspace.exceptions import (
+    AuthenticationFailed,
+    KeyspaceError,
+    ProtocolError,
+)
+from django_keyspace.protocol.addresses import Endpoint
+from django_keyspace.protocol.frames import (
+    CONNECTION_ID,
+    HELLO_BYTES_MAX,
+    ClientHello,
+    Decoder,
+    Encoder,
+    FrameReader,
+    NodeHello,
+    connection_error,
+)
+from django_keyspace.protocol.process_name import process_name, site_name
+from django_keyspace.protocol.shared_secret import PROOF, client_proof, new_nonce, node_proof, shared_secret
+
+_TLS_ALERT: Final = b"\x15\x03"
+"""How the answer of a TLS server begins to somebody who speaks something else."""
+
+
+Answer = tuple[Any, ...]
+"""Id, status, result, and perhaps an index: what a node sent."""
+Meet = Callable[[Endpoint, NodeHello], None]
+
+
+class Link:
+    """The client's side of one connection: makes the frames to send, and understands those that come.
+
+    Arguments:
+        endpoint: the node, for messages.
+        meet: looks at the node's hello, and raises if it is not the right one; None: any node is.
+        secret: what both sides must know, or None.
+        wants_index: whether a cluster is to tell the index of writes.
+    """
+
+    __slots__ = (
+        "_encode",
+        "_meets",
+        "_nonce",
+        "_reader",
+        "_secret",
+        "_wants_index",
+        "decode",
+        "endpoint",
+        "ended_by",
+        "frame_bytes_max",
+        "last_id",
+        "node",
+    )
+
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        *,
+        meet: Meet | None = None,
+        secret: bytes | None = None,
+        wants_index: bool = False,
+    ) -> None:
+        self.endpoint = endpoint
+        self._secret = secret
+        """What is known: one secret, or two while it is being changed; of these, from the node's hello on, the one to use."""
+        self._nonce = new_nonce() if secret is not None else None
+        self.node: NodeHello | None = None
+        """What the node said of itself; None until it has."""
+        self.ended_by: KeyspaceError | None = None
+        """The node's reason for ending this connection, once it has given one."""
+        self.last_id = 0
+        self.frame_bytes_max = HELLO_BYTES_MAX
+        self.decode = Decoder().decode
+        self._encode = Encoder(HELLO_BYTES_MAX).encode
+        self._reader = FrameReader(HELLO_BYTES_MAX)
+        self._meets = meet
+        self._wants_index = wants_index
+
+    def hello(self, process: str = "") -> bytes:
+        """Return the first frame to send. Operators see ``process``, by default the host and process id."""
+        hello = ClientHello(
+            release=__version__,
+            nonce=self._nonce,
+            wants_index=self._wants_index,
+            process=process or process_name(),
+            site="" if process else site_name(),
+        )
+        return self._encode(hello.message())
+
+    def proof(self) -> bytes | None:
+        """The frame to send once :attr:`node` is known, before the first request; None if the node wants none."""
+        node = self.node
+        if self._secret is None or self._nonce is None or node is None or node.nonce is None:
+            return None
+        return self._encode([PROOF, client_proof(self._secret, self._nonce, node.nonce, node.node, node.cluster)])
+
+    def request(self, name: str, arguments: Sequence[Any]) -> bytes:
+        """The frame of the next request, whose id is :attr:`last_id` from now on.
+
+        Raises:
+            InvalidArgument: an argument cannot be sent. (ValueTooLarge: the frame would be above the node's limit.)
+        """
+        request_id = self.last_id + 1
+        frame = self._encode([request_id, name, *arguments])
+        self.last_id = request_id
+        return frame
+
+    def receive(self, data: bytes) -> list[Answer]:
+        """Understand what came.
+
+        Arguments:
+            data: bytes as they came.
+        Returns:
+            Answers: id, status, and result or sentence. The node's hello, and its goodbye, are kept in :attr:`node` and
+            :attr:`ended_by` and are not among them.
+        Raises:
+            ProtocolError: the other side does not keep to the protocol.
+            KeyspaceError: the node refused the connection.
+        """
+        answers = []
+        if self.node is None and data.startswith(_TLS_ALERT):
+            raise ProtocolError(f"{self.endpoint} speaks TLS: write keyspaces:// in LOCATION.")
+        try:
+            messages = [self.decode(body) for body in self._reader.feed(data)]
+        except ProtocolError as error:
+            raise self.named(error) from None
+        for message in messages:
+            if self.node is None:
+                self._meet(message)
+            else:
+                answer = self.understand(message)
+                if answer is not None:
+                    answers.append(answer)
+        return answers
+
+    def understand(self, message: Any) -> Answer | None:
+        """The answer in a decoded message; None if it is the node's last word on this connection.
+
+        Raises:
+            ProtocolError: it is neither.
+        """
+        if type(message) is not tuple or not 3 <= len(message) <= 3 + self._wants_index:
+            raise self._not_ours("an answer that is not [id, status, result]")
+        request_id, status = message[:2]
+        if request_id == CONNECTION_ID:
+            self.ended_by = connection_error(message)
+            if self.ended_by is None:
+                raise self._not_ours("a goodbye without a reason")
+            return None
+        if type(request_id) is not int or type(status) is not str:
+            raise self._not_ours("an answer without an id or a status")
+        return message
+
+    def _meet(self, message: Any) -> None:
+        try:
+            node = NodeHello.parse(message)
+        except ProtocolError as error:
+            raise self.named(error) from None
+        self._check(node)
+        if self._meets is not None:
+            self._meets(self.endpoint, node)
+        self.node = node
+        self.frame_bytes_max = node.frame_bytes_max
+        self._encode = Encoder(node.frame_bytes_max).encode
+        self._reader.frame_bytes_max = node.frame_bytes_max
+
+    def _check(self, node: NodeHello) -> None:
+        """Check that the node knows the shared secret, if one is set."""
+        if self._secret is None or self._nonce is None:
+            return
+        if node.nonce is None:
+            raise AuthenticationFailed(
+                f"Node {node.node} at {self.endpoint} has no secret and this client has one, so it may be anybody's. Nothing was "
+                "sent. Start the node with --secret-file, or take the option secret (or KEYSPACE_SECRET) away."
+            )
+        facts = self._nonce, node.nonce, node.node, node.cluster
+        sentence = (
+            f"The secret of node {node.node} at {self.endpoint} is another one than this client's. Nothing was sent."
+        )
+        proofs = (node.proof, *node.more_proofs)
+        self._secret = shared_secret(self._secret, proofs, lambda one: node_proof(one, *facts), sentence)
+
+    def named(self, error: ProtocolError) -> ProtocolError:
+        """A protocol error with the address of the node, which the codec does not know."""
+        if str(self.endpoint) in str(error):
+            return error
+        return ProtocolError(f"{self.endpoint} does not speak this protocol: {error}")
+
+    def _not_ours(self, what: str) -> ProtocolError:
+        return ProtocolError(
+            f"{self.endpoint} sent {what}. Is it a keyspace node, and of a release that fits this one?"
+        )

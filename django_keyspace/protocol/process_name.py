@@ -1,0 +1,22 @@
+"""Describes the client's process to a node, so that operators see who is connected."""
+
+from __future__ import annotations
+
+import os
+import socket
+from functools import lru_cache
+
+
+def process_name() -> str:
+    """Host and id of this process."""
+    return f"{_host()}:{os.getpid()}"
+
+
+def site_name() -> str:
+    """The settings module of this process's site; empty if the environment does not name one."""
+    return os.environ.get("DJANGO_SETTINGS_MODULE", "")
+
+
+@lru_cache(maxsize=1)
+def _host() -> str:
+    return socket.gethostname()
