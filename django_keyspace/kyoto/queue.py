@@ -8,6 +8,7 @@ condition is what the call has seen; if somebody else was faster, it looks again
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import KeyTooLong, NotANumber
@@ -15,6 +16,8 @@ from django_keyspace.kyoto.arguments import check_positive, encode_key
 from django_keyspace.kyoto.errors import in_kt_words
 from django_keyspace.kyoto.serializers import stored_form
 from django_keyspace.operations import KEY_BYTES_MAX, Call
+from django_keyspace.operations.range_scans import RangeScan
+from django_keyspace.store.kyoto.records import Row
 from django_keyspace.store.record import Tag, unchanged, unpack_header
 from django_keyspace.units import checked_integer
 
@@ -23,11 +26,9 @@ if TYPE_CHECKING:
 
 _INTEGER: Final = int(Tag.INTEGER)
 _SUFFIX_BYTES: Final = 13
+_SEARCH_ROWS: Final = 200
 _TAKEN_MAX: Final = 10_000
 """Items that one atomic block takes at most."""
-
-Row = tuple[bytes, bytes]
-"""An item's key and its record."""
 
 
 class Queue:
@@ -135,7 +136,7 @@ class Queue:
     def _items(self, rows: list[Row]) -> list[Any]:
         return [self._client._decode(record) for _, record in rows]
 
-    def _rows(self, limit: int | None, forward: bool) -> list[Row]:
+    def _rows(self, limit: int, forward: bool) -> list[Row]:
         """The first items, or the last ones, with their keys; all if ``limit`` is None."""
         pages = self._client._pages(self._database, self._prefix, limit=limit, with_values=True, forward=forward)
         return [row for page in pages for row in page]
@@ -161,13 +162,16 @@ class Queue:
         return self._remove(data, n, forward=False)
 
     def _remove(self, data: Any, n: int | None, forward: bool) -> int:
-        left = None if n is None or checked_integer("n", n, -1) < 0 else n
+        limit = None if n is None or checked_integer("n", n, -1) < 0 else n
         removed = 0
-        for row in self._rows(None, forward):
-            if left is not None and removed >= left:
+        scan = RangeScan(self._database, self._prefix, forward=forward, with_values=True, page_rows=_SEARCH_ROWS)
+        for call in scan:
+            matches = (row for row in scan.take(self._client._ask(*call)) if self._client._same_value(row[1], data))
+            while rows := list(islice(matches, None if limit is None else limit - removed)):
+                # If another consumer has taken one of them, delete the others one by one.
+                removed += len(rows) if self._delete(rows) else sum(self._delete([row]) for row in rows)
+            if removed == limit:
                 break
-            if self._client._same_value(row[1], data):
-                removed += self._delete([row])
         return removed
 
     def clear(self) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -198,3 +199,12 @@ def test_many_producers_and_consumers(db: KyotoTycoon) -> None:
     assert not failures
     assert sorted(taken) == sorted(f"{name}{number}" for name in "abc" for number in range(25))
     assert queue.count() == 0
+
+
+def test_removing_reads_up_to_the_last_match_and_deletes_in_bulk(db: KyotoTycoon) -> None:
+    queue = Queue(db, "jobs")
+    queue.extend(["a", "b"] * 1_500)
+    with patch.object(db, "_read", wraps=db._read) as read, patch.object(db, "_write", wraps=db._write) as write:
+        assert (queue.remove("b", 50), queue.rremove("a", 50)) == (50, 50)
+    assert (read.call_count, write.call_count) == (2, 2)
+    assert (queue.remove("a", 700), queue.remove("b"), len(queue)) == (700, 1_450, 750)

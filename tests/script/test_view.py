@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -11,6 +12,7 @@ from hypothesis import strategies as st
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.store import Store
 from django_keyspace.store.apply import apply
+from django_keyspace.store.scripting import view as view_module
 from django_keyspace.store.scripting.view import ViewTransaction
 from django_keyspace.store.write_transaction import WriteContext
 
@@ -51,8 +53,8 @@ def answer(context: WriteContext, call: Any) -> Any:
 
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
-@given(before=st.lists(CALLS, max_size=12), within=st.lists(CALLS, max_size=25))
-def test_the_same_as_a_write_transaction(store: Store, before: list[Any], within: list[Any]) -> None:
+@given(before=st.lists(CALLS, max_size=12), within=st.lists(CALLS, max_size=25), undone=st.lists(CALLS, max_size=4))
+def test_the_same_as_a_write_transaction(store: Store, before: list[Any], within: list[Any], undone: list[Any]) -> None:
     store.write("clear", 0, True)
     store.write_many(before)
     with store.snapshot() as snapshot:
@@ -63,6 +65,10 @@ def test_the_same_as_a_write_transaction(store: Store, before: list[Any], within
             real = WriteContext(txn, environment, snapshot.now_ms, 10**6)
             for call in within:
                 assert answer(seen, call) == answer(real, call), call
+                view.begin_savepoint()
+                for other in undone:
+                    answer(seen, other)
+                view.end_savepoint(commit=False)
             for handle in environment.databases[0], environment.deadlines:
                 assert view.stat(handle)["entries"] == txn.stat(handle)["entries"]
             txn.abort()
@@ -131,3 +137,21 @@ def test_a_blind_write_is_overtaken_by_nobody(store: Store) -> None:
         seen = WriteContext(view, snapshot.environment, snapshot.now_ms, 1)
         apply(seen, ("set", 0, b"k", (2, 0, b"x"), None, "always"))
         assert view.conditions(snapshot.environment, 0, snapshot.now_ms) == []
+
+
+@pytest.mark.parametrize(
+    ("body", "result", "steps_max"),
+    [
+        ("return queue_remove({queue = 'q', data = 3, n = 1}).num", 1, 20),
+        ("return queue_rremove({queue = 'q', data = 297, n = 1}).num", 1, 20),
+        ("return queue_remove({queue = 'q', data = 299}).num", 1, 320),
+        ("return queue_size({queue = 'q'}).num", 300, 0),
+        ("local n = 0 while queue_pop({queue = 'q'})['0'] == n do n = n + 1 end return n", 300, 10 * 300),
+        ("local n = 299 while queue_rpop({queue = 'q'})['0'] == n do n = n - 1 end return n", -1, 10 * 300),
+    ],
+)
+def test_queue_functions_visit_few_keys(run: Any, library: Any, body: str, result: int, steps_max: int) -> None:
+    library("queue_madd", queue="q", **{str(number): number for number in range(300)})
+    with patch.object(view_module, "_step", wraps=view_module._step) as step:
+        assert run(f"function f() {body} end") == result
+    assert step.call_count <= steps_max

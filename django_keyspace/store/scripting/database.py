@@ -36,7 +36,7 @@ from django_keyspace.operations.searches import count_keys
 from django_keyspace.operations.steps import Steppable
 from django_keyspace.store.apply import apply
 from django_keyspace.store.environment import Environment
-from django_keyspace.store.queries import READS
+from django_keyspace.store.queries import READS, end_of_prefix
 from django_keyspace.store.record import Flag, Tag, inflate, payload_of, unpack_header
 from django_keyspace.store.scripting.values import decode, encode
 from django_keyspace.store.scripting.view import Condition, ViewTransaction
@@ -178,7 +178,12 @@ class ScriptDatabase(Steppable):
 
     def _read(self, name: str, *arguments: Any) -> Any:
         check_call((name, self._number, *arguments), self._environment.limits)
-        return READS[name](self._view, self._environment, self._now_ms, self._number, *arguments)
+        txn = self._view
+        if name == "count" and not self.calls:
+            # Fast path: with nothing written, LMDB's own cursor counts, and the range is recorded once.
+            txn, prefix = self._view.base, arguments[0]
+            self._view.note_span(prefix, end_of_prefix(prefix) or b"", self._environment.databases[self._number])
+        return READS[name](txn, self._environment, self._now_ms, self._number, *arguments)
 
     def _write(self, name: str, *arguments: Any, is_blind: bool = False) -> Any:
         """Apply an operation to the view, and keep it if it changed anything.

@@ -47,7 +47,7 @@ class OriginalsDatabase(ScriptDatabase):
         super().__init__(*more)
         self.stash = stash
         self.lines: list[tuple[int, str]] = []
-        self._savepoint: Any = None
+        self._savepoint: int | None = None
         self._others: dict[int, OriginalsDatabase] = {}
 
     def log_lines(self) -> None:
@@ -154,18 +154,18 @@ class OriginalsDatabase(ScriptDatabase):
         """Remember this state for :meth:`finish`. Whether there was none remembered."""
         if self._savepoint is not None:
             return False
-        self._savepoint = len(self.calls), self._view.copy_changes()
+        self._savepoint = len(self.calls)
+        self._view.begin_savepoint()
         return True
 
     def finish(self, commits: Any) -> bool:
         """Keep what was written since :meth:`begin`, or undo it. Whether it had begun."""
         if self._savepoint is None:
             return False
-        length, changes = self._savepoint
-        self._savepoint = None
         if not commits:
-            del self.calls[length:]
-            self._view.restore_changes(changes)
+            del self.calls[self._savepoint :]
+        self._savepoint = None
+        self._view.end_savepoint(commit=bool(commits))
         return True
 
     # ------------------------------------------------------------------------------------------- volatile records

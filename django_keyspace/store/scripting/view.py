@@ -8,7 +8,8 @@ snapshot is noted, and becomes the conditions under which the writes may be done
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django_keyspace.store.queries import range_digest
@@ -21,24 +22,45 @@ Condition = tuple[Any, ...]
 
 
 class _Changes:
-    """What was written to one LMDB database: by key, None for a delete; and the keys in order."""
+    """The script's writes to one LMDB database.
 
-    __slots__ = ("keys", "records")
+    Attributes:
+        records: the new record of each key, or None if the key was deleted.
+        live_keys: the keys that were not deleted, sorted.
+    """
+
+    __slots__ = ("_jumps", "live_keys", "records")
 
     def __init__(self) -> None:
         self.records: dict[bytes, bytes | None] = {}
-        self.keys: list[bytes] = []
+        self.live_keys: list[bytes] = []
+        self._jumps: dict[tuple[bytes, bool], bytes | None] = {}
 
     def note(self, key: bytes, record: bytes | None) -> None:
-        if key not in self.records:
-            insort(self.keys, key)
+        was_live = self.records.get(key) is not None
+        if record is not None and not was_live:
+            insort(self.live_keys, key)
+        elif record is None and was_live:
+            del self.live_keys[bisect_left(self.live_keys, key)]
         self.records[key] = record
 
-    def copy(self) -> _Changes:
-        """The same changes, apart from these."""
-        other = _Changes()
-        other.records, other.keys = self.records.copy(), self.keys.copy()
-        return other
+    def forget(self, key: bytes) -> None:
+        """Let the snapshot's record of a key show again."""
+        self.note(key, None)
+        del self.records[key]
+        self._jumps.clear()
+
+    def skip_changed(self, cursor: Any, key: bytes | None, forward: bool) -> bytes | None:
+        """Return the first key of the snapshot, from ``key`` on, that the script has not changed.
+
+        The result is remembered for each skipped key. Without that, draining a queue would take quadratic time.
+        """
+        skipped = []
+        while key is not None and key in self.records:
+            skipped.append(start := (key, forward))
+            key = self._jumps[start] if start in self._jumps else _step(cursor, key, forward, inclusive=False)
+        self._jumps.update(dict.fromkeys(skipped, key))
+        return key
 
 
 class ViewTransaction:
@@ -58,6 +80,7 @@ class ViewTransaction:
         self._changes: dict[int, _Changes] = {}
         self._seen: dict[int, set[bytes]] = {}
         self._spans: dict[int, list[tuple[bytes, bytes]]] = {}
+        self._undo: list[Callable[[], None]] | None = None
         self._cleared: set[int] = set()
         self.watch(watched)
 
@@ -90,14 +113,14 @@ class ViewTransaction:
         db: Any = None,
     ) -> bool:
         """Write a record."""
-        self._changes_of(db).note(bytes(key), value)
+        self._note(db, bytes(key), value)
         return True
 
     def delete(self, key: bytes, value: bytes = b"", db: Any = None) -> bool:
         """Delete a record. True if it was there."""
         is_there = self.look(key, db) is not None
         if is_there:
-            self._changes_of(db).note(bytes(key), None)
+            self._note(db, bytes(key), None)
         return is_there
 
     def cursor(self, db: Any = None) -> ViewCursor:
@@ -126,16 +149,22 @@ class ViewTransaction:
         self._cleared.add(id(db))
         self._changes.pop(id(db), None)
 
-    def copy_changes(self) -> dict[int, _Changes]:
-        """Return what was written so far, for :meth:`restore_changes`."""
-        return {number: changes.copy() for number, changes in self._changes.items()}
+    def begin_savepoint(self) -> None:
+        """Start recording how to undo writes."""
+        self._undo = []
 
-    def restore_changes(self, changes: dict[int, _Changes]) -> None:
-        """Undo what was written since then."""
-        self._changes = changes
+    def end_savepoint(self, *, commit: bool) -> None:
+        """Keep or undo the writes since :meth:`begin_savepoint`."""
+        while self._undo and not commit:
+            self._undo.pop()()
+        self._undo = None
 
-    def _changes_of(self, db: Any) -> _Changes:
-        return self._changes.setdefault(id(db), _Changes())
+    def _note(self, db: Any, key: bytes, record: bytes | None) -> None:
+        changes = self._changes.get(id(db)) or self._changes.setdefault(id(db), _Changes())
+        if self._undo is not None:
+            old = changes.records
+            self._undo.append(partial(changes.note, key, old[key]) if key in old else partial(changes.forget, key))
+        changes.note(key, record)
 
     # ------------------------------------------------------------------------------------------- for the cursor
 
@@ -143,18 +172,11 @@ class ViewTransaction:
         """The next key in a direction, or None at the end. A ``key`` of None stands before the first, or behind the last."""
         changes = self._changes.get(id(db))
         cursor = self.base.cursor(db=db)
-        while True:
-            candidate = None if id(db) in self._cleared else _step(cursor, key, forward, inclusive)
-            if changes is not None:
-                changed = _nearest(changes.keys, key, forward, inclusive)
-                if changed is not None and (
-                    candidate is None or (changed <= candidate if forward else changed >= candidate)
-                ):
-                    candidate = changed
-                    if changes.records[changed] is None:
-                        key, inclusive = changed, False
-                        continue
-            return candidate
+        stored = None if id(db) in self._cleared else _step(cursor, key, forward, inclusive)
+        if changes is None:
+            return stored
+        candidates = changes.skip_changed(cursor, stored, forward), _nearest(changes.live_keys, key, forward, inclusive)
+        return (min if forward else max)(filter(None, candidates), default=None)
 
     def note_span(self, low: bytes, high: bytes, db: Any) -> None:
         """Note that somebody looked for keys from ``low`` to ``high``, both included; an empty ``high`` is the end."""

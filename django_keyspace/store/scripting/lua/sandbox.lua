@@ -80,7 +80,11 @@ local function original(name)
   end
   if not untouched then
     untouched = copy(initial)
-    setmetatable(untouched, {__index = function(_, wanted) return original(wanted) end})
+    setmetatable(untouched, {__index = function(_, wanted)
+      local found = original(wanted)
+      rawset(untouched, wanted, found)  -- helpers are looked up once for each item of a list or hash
+      return found
+    end})
   end
   return library_function("original", name, untouched)
 end

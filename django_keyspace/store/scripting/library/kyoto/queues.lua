@@ -1,7 +1,10 @@
 -- Queues. The key of a queue holds the number that was given last; each item has a record of its own, whose key is that of
 -- the queue, a tab and the number in 12 digits: so the order of keys is the order of the queue.
 
+local server = ...
 local library = {}
+
+local PAGE_ROWS <const> = 200
 
 local function prefix(parameters)
   return tostring(_parameter(parameters, "queue")) .. "\t"
@@ -29,47 +32,49 @@ function library.queue_madd(parameters)
   return {num = number}
 end
 
--- Keys of up to n items, from either end.
-local function keys(parameters, is_reverse)
-  local wanted = _integer(parameters, "n", 1)
-  local first, found = prefix(parameters), {}
-  if wanted < 1 then
-    return found
+-- Return the keys and values of up to `limit` items from either end (all if negative), or of those that equal `data`.
+-- Reading stops at the last match, so that the call neither pays for the rest of the queue nor conflicts with writes to it.
+local function find(parameters, is_reverse, limit, data)
+  local keys, values, start, skip, more = {}, {}, "", false, true
+  local rows = limit > 0 and math.min(limit, PAGE_ROWS) or PAGE_ROWS
+  while more and #keys ~= limit do
+    local page = server.ask("page", prefix(parameters), start, skip, not is_reverse, rows, true)
+    for _, row in ipairs(page.rows) do
+      if #keys ~= limit and (data == nil or tostring(row[2]) == data) then
+        keys[#keys + 1], values[#values + 1] = row[1], row[2]
+      end
+      start, skip = row[1], "after"
+    end
+    more, rows = page.more, math.min(4 * rows, PAGE_ROWS)
   end
-  if not is_reverse then
-    return db:match_prefix(first, wanted)
-  end
-  local cursor = db:cursor()
-  local is_there = cursor:jump_back(first .. "\xff")
-  while is_there and #found < wanted and string.sub(cursor:key(), 1, #first) == first do
-    found[#found + 1] = cursor:key()
-    is_there = cursor:step_back()
-  end
-  return found
+  return keys, values
 end
 
-local function take(parameters, is_reverse, method)
-  local items = {}
-  for position, key in ipairs(keys(parameters, is_reverse)) do
-    items[position] = db[method](db, key)
-  end
-  return _numbered(items)
+local function peek(parameters, is_reverse)
+  local keys, values = find(parameters, is_reverse, math.max(_integer(parameters, "n", 1), 0))
+  return _numbered(values), keys
+end
+
+local function pop(parameters, is_reverse)
+  local items, keys = peek(parameters, is_reverse)
+  db:remove_bulk(keys)
+  return items
 end
 
 function library.queue_pop(parameters)
-  return take(parameters, false, "seize")
+  return pop(parameters, false)
 end
 
 function library.queue_rpop(parameters)
-  return take(parameters, true, "seize")
+  return pop(parameters, true)
 end
 
 function library.queue_peek(parameters)
-  return take(parameters, false, "get")
+  return (peek(parameters, false))
 end
 
 function library.queue_rpeek(parameters)
-  return take(parameters, true, "get")
+  return (peek(parameters, true))
 end
 
 function library.queue_size(parameters)
@@ -78,22 +83,8 @@ end
 
 -- Remove items that are equal to data: at most n of them, all if n is negative.
 local function remove(parameters, is_reverse)
-  local data, left = tostring(_parameter(parameters, "data")), _integer(parameters, "n", -1)
-  local all, number = db:match_prefix(prefix(parameters)), 0
-  local first, last, step = 1, #all, 1
-  if is_reverse then
-    first, last, step = #all, 1, -1
-  end
-  for position = first, last, step do
-    if left == 0 then
-      break
-    end
-    if tostring(db:get(all[position])) == data then
-      db:remove(all[position])
-      number, left = number + 1, left - 1
-    end
-  end
-  return {num = number}
+  local keys = find(parameters, is_reverse, _integer(parameters, "n", -1), tostring(_parameter(parameters, "data")))
+  return {num = db:remove_bulk(keys)}
 end
 
 function library.queue_remove(parameters)
