@@ -263,6 +263,8 @@ def _about_nodes(statuses: list[dict[str, Any]]) -> list[str]:
         if status["role"] == "removed":
             found.append(f"{name} was removed from the cluster and runs on. Stop it.")
         found += [f"{name}: {warning}" for warning in status.get("warnings") or []]
+        if status.get("etcd_warning"):
+            found.append(f"{name}: {status['etcd_warning']}")
         if status["store"] is None:
             found.append(f"{name} is replacing its store by a snapshot.")
     return found

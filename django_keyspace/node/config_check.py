@@ -5,7 +5,7 @@ from __future__ import annotations
 import tempfile
 
 from django_keyspace.node.config import NodeConfig, format_address
-from django_keyspace.node.etcd.connecting import require_h2
+from django_keyspace.node.etcd.connecting import require_packages
 from django_keyspace.node.server.scripts import load_sources
 from django_keyspace.node.server.server import tls_of
 from django_keyspace.store import forget_store, open_store
@@ -23,7 +23,7 @@ def check(config: NodeConfig) -> list[str]:
         KeyspaceError: a certificate, a key or a script cannot be used, or a package is missing.
     """
     if config.log is not None:
-        require_h2()
+        require_packages()
     tls = tls_of(config)
     if tls is not None and config.tls_peer_ca:
         tls.meet_peers(config.tls_peer_ca)

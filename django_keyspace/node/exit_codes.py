@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from typing import Final
 
-from django_keyspace.exceptions import ConfigurationError, KeyspaceError, PeerRefused
+from django_keyspace.exceptions import ConfigurationError, KeyspaceError, PeerRefused, StorageError
 
 EXIT_FAILED: Final = 1
 """Another start may succeed: a port is in use, a name server is down, the disk failed."""
@@ -18,6 +18,10 @@ class CannotListen(ConfigurationError):
     """The node's address cannot be listened on at this moment."""
 
 
+class NeedsRecovery(StorageError):
+    """The node's data must be recovered by an operator; a restart would fail again."""
+
+
 def cannot_listen(error: ConfigurationError) -> ConfigurationError:
     """Return the error of a listener as one that says whether another start may succeed."""
     cause = error.__cause__
@@ -28,7 +32,7 @@ def cannot_listen(error: ConfigurationError) -> ConfigurationError:
 
 def exit_code(error: KeyspaceError) -> int:
     """Return the exit code of a node that ends with an error."""
-    if isinstance(error, ConfigurationError | PeerRefused) and not isinstance(error, CannotListen):
+    if isinstance(error, ConfigurationError | PeerRefused | NeedsRecovery) and not isinstance(error, CannotListen):
         return EXIT_CONFIGURATION
     return EXIT_FAILED
 

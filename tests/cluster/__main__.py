@@ -13,6 +13,7 @@ from time import monotonic
 
 from tests.sim.checker import BadHistory
 
+from .nemesis.client import PAUSE_S
 from .nemesis.disks import why_no_hanging_disks, why_no_small_disks
 from .nemesis.faults import FAULTS, NEED_BUNDLED, NEED_CABLES, NEED_CUTS, NEED_DISKS, NEED_ETCD, NEED_HANGS
 from .nemesis.namespaces import command_within, is_within, why_no_namespaces
@@ -47,7 +48,7 @@ def main() -> int:
         faults = options.faults or random.choices(_known(disks, net, options.log), k=FAULTS_PER_ROUND)
         within = f"{f', {disks} disks' if disks else ''}{f', log in {options.log}' if options.log else ''}"
         print(f"Seed {seed}: {size} nodes, net {net}{within}", flush=True)
-        if not _round(seed, faults, size, disks, net, options.log, options.keep):
+        if not _round(seed, faults, size, disks, net, options):
             return 1
         seed += 1
         if monotonic() - began_s > options.minutes * 60:
@@ -72,6 +73,9 @@ def _options() -> argparse.Namespace:
         "nothing (default: the first, sometimes the last).",
     )
     parser.add_argument("--log", choices=("etcd",), default="", help="Let three members of etcd order the writes.")
+    parser.add_argument(
+        "--pause", type=float, default=PAUSE_S, help="Longest pause of a client between calls, in seconds."
+    )
     options = parser.parse_args()
     options.faults = options.faults.split(",") if options.faults else []
     if unknown := [name for name in options.faults if name not in FAULTS]:
@@ -117,15 +121,17 @@ def _known(disks: str, net: str, log: str) -> list[str]:
     return [name for name in FAULTS if name not in missing]
 
 
-def _round(seed: int, faults: list[str], size: int, disks: str, net: str, log: str, keep: Path | None) -> bool:
+def _round(seed: int, faults: list[str], size: int, disks: str, net: str, options: argparse.Namespace) -> bool:
     """One run. Returns: whether all is as it has to be."""
     with tempfile.TemporaryDirectory(prefix="keyspace-nemesis-") as scratch:
-        folder = keep or Path(scratch)
+        folder = options.keep or Path(scratch)
         folder.mkdir(parents=True, exist_ok=True)
         try:
-            with running_place(Path(scratch), size, disks=disks, net=net, log=log) as place:
+            with running_place(Path(scratch), size, disks=disks, net=net, log=options.log) as place:
                 try:
-                    result = run(place, seed, faults, folder, say=lambda line: print(line, flush=True))
+                    result = run(
+                        place, seed, faults, folder, say=lambda line: print(line, flush=True), pause_s=options.pause
+                    )
                 except BaseException:
                     for name, node in place.nodes.items():
                         print(f"--- {name}\n{node.errors()[-4000:]}", file=sys.stderr)

@@ -15,6 +15,7 @@ from django_keyspace.node.etcd.connecting import connect
 from django_keyspace.node.etcd.interfaces import Etcd, EtcdError, Events, KeyValue
 from django_keyspace.node.io.scheduler import LoopScheduler
 from tests.etcd.fake import FakeEtcd
+from tests.etcd.fleet import Fleet
 from tests.etcd.servers import RealEtcd
 
 WAIT_S = 30
@@ -139,3 +140,27 @@ async def client(kind: Kind) -> AsyncIterator[Etcd]:
     client = kind.connect()
     yield client
     client.close()
+
+
+@pytest.fixture
+def make(tmp_path: Path) -> Iterator[Callable[..., Fleet]]:
+    """Makes fleets."""
+    made: list[Fleet] = []
+
+    def make_one(**options: int) -> Fleet:
+        folder = tmp_path / str(len(made))
+        folder.mkdir()
+        made.append(Fleet(folder, **options))
+        return made[-1]
+
+    yield make_one
+    for fleet in made:
+        fleet.close()
+
+
+@pytest.fixture
+def fleet(make: Callable[..., Fleet]) -> Fleet:
+    """Three nodes that run."""
+    fleet = make()
+    fleet.start()
+    return fleet

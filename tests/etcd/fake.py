@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
-from django_keyspace.node.etcd.failures import CallFailed, explain
 from django_keyspace.node.etcd.interfaces import (
     Compare,
     Done,
@@ -18,11 +17,14 @@ from django_keyspace.node.etcd.interfaces import (
     EtcdUnknown,
     Events,
 )
+from django_keyspace.node.etcd.rpc.failures import CallFailed, explain
 from django_keyspace.node.io.interfaces import Handle, Scheduler
 from tests.etcd.model import Model, Operation
 
 LEAST_TTL_S = 2
 """Etcd makes a shorter lease last as long."""
+Saved = tuple[Model, dict[int, int]]
+"""A snapshot of etcd: its keys, and the TTL of each lease."""
 
 
 @dataclass
@@ -34,12 +36,14 @@ class Faults:
         lost_answer: share of requests that are carried out, perhaps late, and end as unknown.
         late_watch: share of events that come late,
         late_ms: by up to so much.
+        applied_when_full: share of transactions that are applied although they raise the quota alarm.
         is_silent: no member answers; leases do not end meanwhile.
     """
 
     lost_request: float = 0.0
     lost_answer: float = 0.0
     late_watch: float = 0.0
+    applied_when_full: float = 0.0
     late_ms: int = 2_000
     is_silent: bool = False
 
@@ -69,6 +73,7 @@ class FakeEtcd:
         self.faults = Faults()
         self.counts: Counter[str] = Counter()
         self.watches: list[FakeWatch] = []
+        self.restarts = 0
         self._ends: dict[int, tuple[int, Handle]] = {}
 
     def connect(self, scheduler: Scheduler) -> FakeClient:
@@ -102,6 +107,21 @@ class FakeEtcd:
             self.counts["compaction"] += 1
             self.model.compact(self.model.revision)
 
+    def save(self) -> Saved:
+        """Do ``etcdctl snapshot save``."""
+        return self.model.snapshot(), {lease: ttl_s for lease, (ttl_s, _) in self._ends.items()}
+
+    def restore(self, saved: Saved) -> None:
+        """Restart from a snapshot: connections break, revisions go back, and the snapshot's leases start afresh."""
+        self.counts["restore"] += 1
+        self.restarts += 1
+        self.model = saved[0].snapshot()
+        while self._ends:
+            self._ends.popitem()[1][1].cancel()
+        for lease, ttl_s in saved[1].items():
+            self._extend(lease, ttl_s)
+        self._tell_watches()
+
     # --- What requests do ---------------------------------------------------------------------------------------------
 
     def transact(self, compares: Sequence[Compare], success: Sequence[Operation], failure: Sequence[Operation]) -> Done:
@@ -120,9 +140,33 @@ class FakeEtcd:
     def keep_alive(self, lease: int) -> int:
         if lease not in self.model.leases:
             raise CallFailed("NOT_FOUND", "etcdserver: requested lease not found")
+        self.model.require_writable(self.model.leases[lease])
         ttl_s, _ = self._ends[lease]
         self._extend(lease, ttl_s)
         return ttl_s
+
+    def commit(self, compares: Sequence[Compare], success: Sequence[Operation], failure: Sequence[Operation]) -> Done:
+        """Run a client's transaction. The one that crosses the quota may be applied and refused all the same."""
+        model, was_full = self.model, self.model.is_full
+        try:
+            return self.transact(compares, success, failure)
+        except CallFailed:
+            if model.is_full and not was_full and self.random.random() < self.faults.applied_when_full:
+                quota_bytes, model.quota_bytes, model.is_full = model.quota_bytes, 2**62, False
+                try:
+                    self.transact(compares, success, failure)
+                finally:
+                    model.quota_bytes, model.is_full = quota_bytes, True
+            raise
+
+    def revoke(self, lease: int) -> None:
+        self.model.require_writable(self.model.leases.get(lease, ()))
+        self.end_lease(lease)
+
+    def compact_to(self, revision: int) -> None:
+        if not self.model.is_root:
+            raise CallFailed("PERMISSION_DENIED", "etcdserver: permission denied")
+        self.model.compact(revision)
 
     def end_lease(self, lease: int) -> None:
         self.model.end_lease(lease)
@@ -159,15 +203,21 @@ class FakeClient:
         self._serial = 0
         self._watches: list[FakeWatch] = []
         self._is_closed = False
+        self._cuts = 0
         self.is_cut = False
 
     @property
     def trouble(self) -> str:
         return "simulated" if self.is_cut or self._etcd.faults.is_silent else ""
 
+    @property
+    def connection(self) -> int:
+        return self._cuts + self._etcd.restarts
+
     def cut(self) -> None:
         """Nothing gets through to etcd, nor back."""
         self.is_cut = True
+        self._cuts += 1
         self._etcd.counts["cut"] += 1
 
     def mend(self) -> None:
@@ -184,7 +234,7 @@ class FakeClient:
         failure: Sequence[Operation],
         done: Callable[[Done | EtcdError], None],
     ) -> None:
-        self._ask(done, self._etcd.transact, tuple(compares), tuple(success), tuple(failure))
+        self._ask(done, self._etcd.commit, tuple(compares), tuple(success), tuple(failure))
 
     def hurry(self) -> None:
         """Its watches gather nothing."""
@@ -205,14 +255,12 @@ class FakeClient:
         self._ask(done, self._etcd.keep_alive, lease)
 
     def revoke(self, lease: int, done: Callable[[EtcdError | None], None]) -> None:
-        self._ask(
-            lambda answer: done(None if isinstance(answer, EtcdLeaseLost) else answer), self._etcd.end_lease, lease
-        )
+        self._ask(lambda answer: done(None if isinstance(answer, EtcdLeaseLost) else answer), self._etcd.revoke, lease)
 
     def compact(self, revision: int, done: Callable[[EtcdError | None], None]) -> None:
         self._ask(
             lambda answer: done(None if isinstance(answer, EtcdCompacted) else answer),
-            self._etcd.model.compact,
+            self._etcd.compact_to,
             revision,
         )
 
@@ -286,6 +334,7 @@ class FakeWatch:
     ) -> None:
         self._etcd = etcd
         self._client = client
+        self._connection = client.connection
         self._scheduler = scheduler
         self._keys = keys
         self._next_revision = revision
@@ -319,6 +368,9 @@ class FakeWatch:
         self._is_looking = False
         model = self._etcd.model
         if not self.is_open or self._etcd.faults.is_silent or self._client.is_cut:
+            return
+        if self._connection != self._client.connection:
+            self.end(EtcdUnknown("The connection to etcd was lost: simulated."))
             return
         if self._next_revision > model.revision:
             return

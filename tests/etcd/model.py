@@ -7,10 +7,11 @@ etcd.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from copy import copy
 
-from django_keyspace.node.etcd.failures import CallFailed
 from django_keyspace.node.etcd.interfaces import Compare, Delete, Done, KeyValue, Put, Read
+from django_keyspace.node.etcd.rpc.failures import CallFailed
 
 REQUEST_BYTES_MAX = 3 * 2**19
 OPERATIONS_MAX = 128
@@ -36,6 +37,10 @@ class Model:
         size_bytes: of the database's file: it shrinks only by :meth:`defragment`.
         is_full: whether writes are refused, since the quota was used up once.
         leases: the keys under each lease.
+        is_corrupt: whether the CORRUPT alarm is raised.
+        request_bytes_max, operations_max: ``--max-request-bytes`` and ``--max-txn-ops``.
+        read_only: a prefix of keys that clients may not write.
+        is_root: whether clients may compact.
     """
 
     def __init__(self, quota_bytes: int = 2**31) -> None:
@@ -43,7 +48,11 @@ class Model:
         self.revision = 1
         self.compacted = 0
         self.size_bytes = 0
-        self.is_full = False
+        self.is_full = self.is_corrupt = False
+        self.request_bytes_max = REQUEST_BYTES_MAX
+        self.operations_max = OPERATIONS_MAX
+        self.read_only: bytes | None = None
+        self.is_root = True
         self.leases: dict[int, set[bytes]] = {}
         self._keys: dict[bytes, KeyValue] = {}
         self._names: list[bytes] = []
@@ -68,6 +77,21 @@ class Model:
                 changed += self._write(operation)
         self._commit(changed)
         return Done(succeeded, self.revision, found)
+
+    def snapshot(self) -> Model:
+        """Return an independent copy."""
+        twin = copy(self)
+        twin.leases = {lease: set(keys) for lease, keys in self.leases.items()}
+        twin._keys, twin._lease_of = dict(self._keys), dict(self._lease_of)
+        twin._names, twin._changes = list(self._names), list(self._changes)
+        return twin
+
+    def require_writable(self, keys: Collection[bytes]) -> None:
+        """Raise :class:`CallFailed` unless clients may write the keys. etcd checks both branches, and the keys of a lease."""
+        if self.read_only is not None and any(key.startswith(self.read_only) for key in keys):
+            raise _refused("permission denied", "PERMISSION_DENIED")
+        if self.is_corrupt and keys:
+            raise _refused("corrupt cluster", "DATA_LOSS")
 
     def begin_lease(self, number: int) -> None:
         """Take a lease's number. Raises :class:`CallFailed` if the quota is used up."""
@@ -109,16 +133,17 @@ class Model:
     # --- Parts of a transaction ---------------------------------------------------------------------------------------
 
     def _check(self, compares: Sequence[Compare], success: Sequence[Operation], failure: Sequence[Operation]) -> None:
-        if max(len(compares), len(success), len(failure)) > OPERATIONS_MAX:
+        if max(len(compares), len(success), len(failure)) > self.operations_max:
             raise _refused("too many operations in txn request")
         puts = [[operation for operation in part if isinstance(operation, Put)] for part in (success, failure)]
-        if sum(len(put.key) + len(put.value) for part in puts for put in part) > REQUEST_BYTES_MAX:
+        if sum(len(put.key) + len(put.value) for part in puts for put in part) > self.request_bytes_max:
             raise _refused("request is too large")
         for part, operations in zip(puts, (success, failure), strict=True):
             keys = {put.key for put in part}
             deletes = [operation for operation in operations if isinstance(operation, Delete)]
             if len(keys) < len(part) or any(_is_within(key, one.begin, one.end) for key in keys for one in deletes):
                 raise _refused("duplicate key given in txn request")
+        self.require_writable([one[0] for one in (*success, *failure) if not isinstance(one, Read)])
         cost = max(sum(OVERHEAD_BYTES + len(put.key) + len(put.value) for put in part) for part in puts)
         if cost and self.size_bytes + cost > self.quota_bytes:
             self.is_full = True

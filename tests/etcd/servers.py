@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
 import subprocess
@@ -35,6 +36,7 @@ class RealEtcd:
         self.folder = folder
         self.certificates = certificates
         self._flags = flags
+        self._login: tuple[str, ...] = ()
         ports = free_ports(3 * members)
         self.ports, self._peer_ports, self._metrics_ports = ports[::3], ports[1::3], ports[2::3]
         self._processes: list[subprocess.Popen[bytes] | None] = [None] * members
@@ -61,11 +63,9 @@ class RealEtcd:
         """Start a member."""
         scheme = "https" if self.certificates else "http"
         client, peer = f"{scheme}://127.0.0.1:{self.ports[number]}", f"http://127.0.0.1:{self._peer_ports[number]}"
-        cluster = ",".join(f"m{place}=http://127.0.0.1:{port}" for place, port in enumerate(self._peer_ports))
         command = [
-            "etcd", "--name", f"m{number}", "--data-dir", str(self.folder / f"m{number}"), "--snapshot-count", "5000",
-            "--listen-client-urls", client, "--advertise-client-urls", client, "--listen-peer-urls", peer,
-            "--initial-advertise-peer-urls", peer, "--initial-cluster", cluster, "--heartbeat-interval", "50",
+            "etcd", *self._identity(number), "--snapshot-count", "5000", "--bcrypt-cost", "4", "--listen-client-urls", client,
+            "--advertise-client-urls", client, "--listen-peer-urls", peer, "--heartbeat-interval", "50",
             "--election-timeout", "500", "--listen-metrics-urls", f"http://127.0.0.1:{self._metrics_ports[number]}",
             *self._flags,
         ]  # fmt: skip
@@ -73,6 +73,52 @@ class RealEtcd:
             command += ["--cert-file", self.certificates.cert, "--key-file", self.certificates.key]
         with open(self.folder / f"m{number}.log", "ab") as log:
             self._processes[number] = subprocess.Popen(command, stdout=log, stderr=log)
+
+    def _identity(self, number: int) -> list[str]:
+        peers = [f"http://127.0.0.1:{port}" for port in self._peer_ports]
+        cluster = ",".join(f"m{place}={peer}" for place, peer in enumerate(peers))
+        return [
+            f"--name=m{number}",
+            f"--data-dir={self.folder / f'm{number}'}",
+            f"--initial-advertise-peer-urls={peers[number]}",
+            f"--initial-cluster={cluster}",
+        ]
+
+    def enable_auth(self) -> dict[str, str]:
+        """Require a login. Returns the node options for a user who may read and write only ``keyspace/``."""
+        for command in (
+            "user add root:secret", "user grant-role root root", "user add shop:hunter2", "role add shop",
+            "role grant-permission shop readwrite keyspace/ --prefix", "user grant-role shop shop", "auth enable",
+        ):  # fmt: skip
+            self.control(*command.split())
+        self._login = ("--user=root:secret",)
+        password = self.folder / "password"
+        password.touch(0o600)
+        password.write_text("hunter2")
+        return {"etcd_user": "shop", "etcd_password_file": str(password)}
+
+    def save(self) -> None:
+        """Save a snapshot for :meth:`restore`."""
+        self.control("snapshot", "save", str(self.folder / "snapshot"))
+
+    def restore(self) -> None:
+        """Kill all members, and restart them from the saved snapshot."""
+        self.stop()
+        for number in range(len(self.ports)):
+            shutil.rmtree(self.folder / f"m{number}")
+            command = [shutil.which("etcdutl") or "etcdctl", "snapshot", "restore", str(self.folder / "snapshot")]
+            subprocess.run([*command, *self._identity(number)], check=True, capture_output=True)
+        for number in range(len(self.ports)):
+            self.start(number)
+        self.wait_until_healthy()
+
+    def restart(self, number: int) -> None:
+        """Shut a member down cleanly, and start it again."""
+        process = self._processes[number]
+        process.terminate()
+        process.wait(START_S)
+        self.start(number)
+        self.wait_until_healthy()
 
     def wait_until_healthy(self, *numbers: int) -> None:
         """Return when some members, or all, know a leader and can write."""
@@ -125,8 +171,10 @@ class RealEtcd:
     def control(self, *arguments: str, given: str = "") -> str:
         """Run ``etcdctl`` on the first member, and return what it prints. ``given`` is its input."""
         patience = "--dial-timeout=60s", "--command-timeout=60s"  # a busy machine takes its time
-        command = ["etcdctl", "--endpoints", f"127.0.0.1:{self.ports[0]}", *patience, *arguments]
-        done = subprocess.run(command, input=given, capture_output=True, text=True, env={"ETCDCTL_API": "3"})
+        command = ["etcdctl", "--endpoints", f"127.0.0.1:{self.ports[0]}", *patience, *self._login, *arguments]
+        done = subprocess.run(
+            command, input=given, capture_output=True, text=True, env={"ETCDCTL_API": "3", "PATH": os.environ["PATH"]}
+        )
         if done.returncode:
             raise RuntimeError(f"etcdctl {' '.join(arguments)}: {done.stderr}")
         return done.stdout

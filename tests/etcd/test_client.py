@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.node.etcd.connecting import connect
-from django_keyspace.node.etcd.interfaces import Compare, Done, Etcd, EtcdError, EtcdUnknown, Put, Read
+from django_keyspace.node.etcd.interfaces import Compare, Done, Etcd, EtcdError, EtcdUnknown, Events, Put, Read
 from django_keyspace.node.etcd.options import EtcdOptions
 from django_keyspace.node_process import free_ports
 from tests.certificates import Certificates
@@ -52,6 +52,18 @@ async def put(client: Etcd, key: bytes, value: bytes = b"v") -> Done | EtcdError
     return answer
 
 
+def keep_watching(client: Etcd, key: bytes, revision: int, heard: Heard) -> None:
+    """Watch a key, and start another watch whenever the connection is lost."""
+    connection = client.connection
+
+    def told(news: Events | EtcdError) -> None:
+        heard(news)
+        if isinstance(news, EtcdUnknown) and client.connection != connection:
+            keep_watching(client, key, heard.changed[-1].mod_revision + 1 if heard.changed else revision, heard)
+
+    client.watch(key, b"", revision, told)
+
+
 async def add(client: Etcd, count: int) -> int:
     """Write the next number under `n` exactly once, as a log does: with a condition, and again if the outcome is unknown."""
     before, after = b"%d" % (count - 1), b"%d" % count
@@ -71,7 +83,7 @@ async def test_members_that_end_or_hang(three: RealEtcd, client_of: Connect, fau
     client = client_of(three.address())
     first = await ask(client.transact, [], [Put(b"n", b"-1")], [])
     heard, count = Heard(), 0
-    client.watch(b"n", b"", first.revision + 1, heard)
+    keep_watching(client, b"n", first.revision + 1, heard)
     for number in (three.leader(), 0, 1, 2):
         getattr(three, fault)(number)
         for _ in range(20):
@@ -89,7 +101,7 @@ async def test_without_a_majority(three: RealEtcd, client_of: Connect) -> None:
     heard = Heard()
     first = await put(client, b"k")
     assert isinstance(first, Done)
-    client.watch(b"k", b"", first.revision + 1, heard)
+    keep_watching(client, b"k", first.revision + 1, heard)
     three.kill(1)
     three.kill(2)
     unknown = await put(client, b"k", b"w")
@@ -154,8 +166,8 @@ async def test_tls(tmp_path: Path, client_of: Connect) -> None:
         for change, why in (
             ({"ca": certificates.strangers_ca}, "certificate is not accepted"),
             ({"ca": None}, "certificate is not accepted"),
-            ({"cert": None, "key": None}, "wants a client certificate"),
-            ({"cert": strange[0], "key": strange[1]}, "wants a client certificate"),
+            ({"cert": None, "key": None}, "requires a client certificate"),
+            ({"cert": strange[0], "key": strange[1]}, "requires a client certificate"),
         ):
             error = await put(client_of(servers.address(), **{**good, **change}), b"k")
             assert isinstance(error, EtcdError) and not isinstance(error, EtcdUnknown)
@@ -163,7 +175,7 @@ async def test_tls(tmp_path: Path, client_of: Connect) -> None:
         other_name = servers.address().replace("127.0.0.1", "localhost")
         assert "another host" in str(await put(client_of(other_name, **good), b"k"))
         plain = servers.address().replace("etcds", "etcd")
-        assert "begins with etcds://" in str(await put(client_of(plain, timeout_ms=500), b"k"))
+        assert "Use etcds://" in str(await put(client_of(plain, timeout_ms=500), b"k"))
     finally:
         servers.stop()
 
@@ -173,7 +185,7 @@ async def test_tls_with_an_etcd_without(one_server: RealEtcd, client_of: Connect
     client = client_of(address, ca=Certificates(tmp_path).ca, timeout_ms=1_000)
     while "Connection reset" in str(error := await put(client, b"k")):
         pass  # some connections that etcd closes look like this
-    assert isinstance(error, EtcdError) and "without with etcd://" in str(error)
+    assert isinstance(error, EtcdError) and "etcd:// if not" in str(error)
 
 
 async def test_users(tmp_path: Path, client_of: Connect) -> None:
@@ -203,7 +215,10 @@ async def test_users(tmp_path: Path, client_of: Connect) -> None:
             await new.until(lambda new=new: new.changed)
         assert "does not let this user" in str(await put(client, b"other"))
         assert "does not let this user" in str(await _watch_error(client, b"other"))
-        for options, why in (({}, "who asks"), ({"user": "shop", "password": "wrong"}, "does not accept the user")):
+        for options, why in (
+            ({}, "requires authentication"),
+            ({"user": "shop", "password": "wrong"}, "does not accept the user"),
+        ):
             error = await put(client_of(servers.address(), **options), b"shop/k")
             assert isinstance(error, EtcdError) and not isinstance(error, EtcdUnknown)
             assert why in str(error) and "wrong" not in str(error)

@@ -41,7 +41,7 @@ def test_no_node_names_a_leader_while_etcd_is_silent(fleet: Fleet) -> None:
     fleet.etcd.silence()
     fleet.until(lambda: not any(node.leads for node in fleet))
     for said in (node.runtime.describe() for node in fleet):
-        assert said["leader"] is None and "does not reach etcd" in said["no_leader"]
+        assert said["leader"] is None and "cannot reach etcd" in said["no_leader"]
     fleet.etcd.speak()
     fleet.until(lambda: {node.runtime.describe()["leader"] for node in fleet} == {fleet.leader().name})
     assert not any(node.runtime.describe()["etcd_trouble"] for node in fleet)
@@ -98,7 +98,9 @@ def test_nodes_are_not_ready_while_etcd_is_away(cluster: RunningCluster, etcd: R
     for go, come in ((etcd.kill, etcd.start), (etcd.pause, etcd.resume)):
         go(0)
         for node in cluster.nodes.values():
-            assert await_found(lambda node=node: "does not reach etcd" in fetch(node, "/readyz")[2] or None)
+            assert await_found(
+                lambda node=node: "no leader. The node cannot reach etcd" in fetch(node, "/readyz")[2] or None
+            )
             assert (fetch(node, "/readyz")[0], fetch(node, "/healthz")[0]) == (503, 200)
             assert "cluster_has_leader 0" in fetch(node, "/metrics")[2]
         assert f"127.0.0.1:{etcd.ports[0]}" in status_of(cluster)[1]
@@ -130,6 +132,11 @@ def answer(name: str, role: str = "follower", **facts: object) -> dict[str, obje
 def test_a_node_that_alone_is_cut_off_is_worth_a_warning() -> None:
     health, sentence = health_of_nodes(answers_of(answer("n1", "leader"), answer("n2", etcd_trouble="Cut off.")))
     assert health is Health.WARNING and sentence.endswith("n2: Cut off.")
+
+
+def test_a_refused_compaction_is_shown_without_failing_the_check() -> None:
+    health, sentence = health_of_nodes(answers_of(answer("n1", "leader", etcd_warning="Not compacted.")))
+    assert health is Health.OK and sentence.endswith("n1: Not compacted.")
 
 
 def test_there_is_always_a_reason_for_no_leader() -> None:

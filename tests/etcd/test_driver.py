@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 
 import pytest
 
@@ -15,30 +14,6 @@ from tests.etcd.fleet import Client, Fleet
 from tests.node.replicas import incr, put, val
 
 Make = Callable[..., Fleet]
-
-
-@pytest.fixture
-def make(tmp_path: Path) -> Iterator[Make]:
-    """Makes fleets."""
-    made: list[Fleet] = []
-
-    def make_one(**options: int) -> Fleet:
-        folder = tmp_path / str(len(made))
-        folder.mkdir()
-        made.append(Fleet(folder, **options))
-        return made[-1]
-
-    yield make_one
-    for fleet in made:
-        fleet.close()
-
-
-@pytest.fixture
-def fleet(make: Make) -> Fleet:
-    """Three nodes that run."""
-    fleet = make()
-    fleet.start()
-    return fleet
 
 
 # --- Writes -----------------------------------------------------------------------------------------------------------

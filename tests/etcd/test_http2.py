@@ -14,8 +14,8 @@ from h2.events import DataReceived, Event, RequestReceived, StreamReset
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_keyspace.node.etcd.failures import CallFailed
-from django_keyspace.node.etcd.http2 import WINDOW_BYTES, Connection, Header
+from django_keyspace.node.etcd.rpc.failures import CallFailed, explain
+from django_keyspace.node.etcd.rpc.http2 import WINDOW_BYTES, Connection, Header
 
 FINE = (b"grpc-status", b"0")
 
@@ -312,3 +312,11 @@ async def test_another_protocol_is_recognized() -> None:
     wire.connection.data_received(b"HTTP/1.1 400 Bad Request\r\n\r\n")
     with pytest.raises(CallFailed, match="Failed parsing HTTP/2"):
         await wire.connection.ready
+
+
+@pytest.mark.parametrize("is_connected", [True, False])
+async def test_a_clean_shutdown_is_not_taken_for_another_protocol(is_connected: bool) -> None:
+    settings, goaway, ping = (bytes((0, 0, size, kind)) + bytes(5 + size) for kind, size in ((4, 0), (7, 8), (6, 8)))
+    wire = Wire(speaks=is_connected)
+    wire.connection.data_received(settings + goaway + ping)
+    assert str(explain(wire.connection.failure).error) == "the member is closing the connection"

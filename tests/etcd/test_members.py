@@ -5,18 +5,19 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
+from contextlib import closing
 
 import grpc.aio
 import pytest
 
-from django_keyspace.node.etcd import messages
 from django_keyspace.node.etcd.connecting import connect
 from django_keyspace.node.etcd.interfaces import Done, Etcd, EtcdError, EtcdUnknown, Put, Read
 from django_keyspace.node.etcd.options import EtcdOptions
+from django_keyspace.node.etcd.rpc import messages
 from tests.etcd.conftest import Heard, ask
 from tests.etcd.servers import RealEtcd
 
-STATUS = messages._integer(4, 1) + messages._integer(6, 1)
+STATUS = messages.encode("StatusResponse", leader=1, raft_term=1)
 """A leader, in term 1."""
 Answer = bytes | tuple[grpc.StatusCode, str]
 
@@ -96,7 +97,7 @@ async def test_another_leader_ends_what_waits_for_the_former_one(pair: tuple[Mem
     """Etcd itself would say only after seven seconds that the request was lost."""
     one, other, client = pair
     assert isinstance(await ask(client.transact, [], [Put(b"k", b"v")], []), Done)
-    one.answers["Maintenance/Status"] = messages._integer(4, 2) + messages._integer(6, 2)
+    one.answers["Maintenance/Status"] = messages.encode("StatusResponse", leader=2, raft_term=2)
     while not other.asked:
         assert isinstance(await ask(client.transact, [], [Read(b"k")], []), Done)
         await asyncio.sleep(0.05)
@@ -107,7 +108,7 @@ async def test_other_refusals_are_told_at_once(pair: tuple[Member, Member, Etcd]
     one.answers["KV/Txn"] = grpc.StatusCode.FAILED_PRECONDITION, "etcdserver: something\nnew"
     error = await ask(client.transact, [], [Put(b"k", b"v")], [])
     assert isinstance(error, EtcdError) and not isinstance(error, EtcdUnknown)
-    assert str(error) == "Etcd refused the request: etcdserver: something new."
+    assert str(error) == "etcd refused the request: etcdserver: something new."
     one.answers["KV/Txn"] = b"\xff\xff"
     assert isinstance(await ask(client.transact, [], [Read(b"k")], []), Done), "another member may make sense"
     assert other.asked["KV/Txn"] == 1
@@ -126,3 +127,23 @@ async def test_a_member_is_not_asked_how_it_is_while_a_watch_hears_of_changes(on
     member.has_news, member.waiting = True, 1
     assert not member.is_surely_fine(), "a request may wait for a former leader"
     client.close()
+
+
+async def test_login_to_a_member_that_shows_its_status_only_to_users(pair: tuple[Member, Member, Etcd]) -> None:
+    one, _, _ = pair
+    refusal = grpc.StatusCode.INVALID_ARGUMENT, "etcdserver: user name is empty"
+    one.answers["Maintenance/Status"] = lambda: STATUS if one.asked["Auth/Authenticate"] else refusal
+    one.answers["Auth/Authenticate"] = messages.encode("AuthenticateResponse", token=b"t")
+    options = EtcdOptions(user="shop", password="hunter2")
+    with closing(connect(f"etcd://127.0.0.1:{one.port}/x", options, asyncio.get_running_loop())) as client:
+        assert isinstance(await ask(client.transact, [], [Put(b"k", b"v")], []), Done)
+
+
+@pytest.mark.parametrize("words", ["not capable", "rpc not supported for learner"])
+async def test_failed_preconditions_of_etcd_3_6_go_to_another_member(
+    pair: tuple[Member, Member, Etcd], words: str
+) -> None:
+    one, other, client = pair
+    one.answers["KV/Txn"] = grpc.StatusCode.FAILED_PRECONDITION, f"etcdserver: {words}"
+    assert isinstance(await ask(client.transact, [], [Put(b"k", b"v")], []), Done)
+    assert other.asked["KV/Txn"] == client.connection == 1

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_keyspace.node.etcd import messages
-from django_keyspace.node.etcd.failures import CallFailed
 from django_keyspace.node.etcd.interfaces import Compare, Delete, KeyValue, Put, Read
+from django_keyspace.node.etcd.rpc import messages
+from django_keyspace.node.etcd.rpc.failures import CallFailed
 
 READERS: tuple[Callable[[bytes], Any], ...] = (
     messages.read_transaction,
@@ -32,13 +32,8 @@ def test_rubbish_is_an_error_of_the_call_or_means_nothing(data: bytes) -> None:
 
 @given(st.binary(max_size=40), st.binary(max_size=40), st.integers(0, 2**63 - 1), st.integers(0, 2**63 - 1))
 def test_every_key_and_revision_is_understood(key: bytes, value: bytes, created: int, changed: int) -> None:
-    one = (
-        messages._chunk(1, key)
-        + messages._integer(2, created)
-        + messages._integer(3, changed)
-        + messages._chunk(5, value)
-    )
-    answer = messages._chunk(3, messages._chunk(1, messages._chunk(2, one)))
+    one = {"key": key, "create_revision": created, "mod_revision": changed, "value": value}
+    answer = messages.encode("TxnResponse", responses=[{"range": {"kvs": [one]}}])
     assert messages.read_transaction(answer).found == [[KeyValue(key, value, created, changed)]]
     for end in range(1, len(answer)):
         with pytest.raises(CallFailed):
@@ -47,7 +42,7 @@ def test_every_key_and_revision_is_understood(key: bytes, value: bytes, created:
 
 def test_unknown_fields_are_skipped_and_absent_ones_are_zero() -> None:
     unknown = b"\xf8\x07\x01" + b"\xf9\x07" + bytes(8) + b"\xfa\x07\x02ab" + b"\xfd\x07" + bytes(4)
-    assert messages.read_status(unknown + messages._integer(4, 7) + unknown) == messages.Status(7, 0)
+    assert messages.read_status(unknown + b"\x20\x07" + unknown) == messages.Status(7, 0)
     assert messages.read_lease(b"\x10\x01\x18" + b"\xff" * 9 + b"\x01") == (1, -1)
     with pytest.raises(CallFailed):
         messages.read_status(b"\x10" + b"\xff" * 12)

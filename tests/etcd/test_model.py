@@ -7,8 +7,8 @@ from random import Random
 from typing import Any
 
 from django_keyspace.node.etcd.connecting import connect
-from django_keyspace.node.etcd.failures import CallFailed, explain
 from django_keyspace.node.etcd.interfaces import Compare, Delete, Done, EtcdError, KeyValue, Put, Read
+from django_keyspace.node.etcd.rpc.failures import CallFailed, explain
 from tests.etcd.conftest import Heard, ask
 from tests.etcd.model import Model, Operation
 from tests.etcd.servers import RealEtcd

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
+from django_keyspace.node.etcd.history import Diverged
 from django_keyspace.node.etcd.interfaces import Compare, EtcdError
 from tests.mutate.runtime import RuntimeMutation
 
@@ -43,7 +44,29 @@ def keep_nothing(original: Any) -> Any:
     return lambda pruner: 2**62
 
 
+def index_only(original: Any) -> Any:
+    """A history counts as verified if the log is long enough."""
+
+    def verify(history: Any, last: Any, log_ms: int) -> Any:
+        try:
+            yield from original(history, last, log_ms)
+        except Diverged as error:
+            if "another entry" not in str(error):
+                raise
+
+    return verify
+
+
 TABLE = [
+    RuntimeMutation(
+        "trust-the-index",
+        "accepts a restored log that is as long as its own",
+        "node.etcd.history.History._verify",
+        index_only,
+        7,
+        "restore",
+        "etcd",
+    ),
     RuntimeMutation(
         "add-after-any-entry",
         "writes an entry whatever the last one is",

@@ -27,7 +27,7 @@ def test_seeds(chunk: int) -> None:
 def test_every_kind_of_fault_happens() -> None:
     totals = Totals(KINDS)
     for seed in RICH_SEEDS:
-        outcome = run_seed(seed, "everything", log="etcd")
+        outcome = run_seed(seed, "everything" if seed % 4 else "restore", log="etcd")
         complain(outcome)
         totals.add(outcome)
         if not totals.missing:

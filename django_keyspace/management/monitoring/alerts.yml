@@ -21,6 +21,15 @@ groups:
           summary: "No node of {{ $labels.job }} leads: nothing is written"
           description: "keyspace_status says why."
 
+      - alert: KeyspaceEtcdNotWritable
+        expr: keyspace_cluster_etcd_writable == 0
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: "Node {{ $labels.instance }} cannot write to etcd"
+          description: "etcd is unreachable, its quota is used up, or it refuses the node. keyspace_status names the cause."
+
       - alert: KeyspaceQuorumAtRisk
         expr: |
           max by (job) (keyspace_cluster_voters_connected) <= floor(max by (job) (keyspace_cluster_voters) / 2) + 1

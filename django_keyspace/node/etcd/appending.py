@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
@@ -24,15 +25,18 @@ from django_keyspace.node.etcd.interfaces import (
     Etcd,
     EtcdError,
     EtcdFull,
-    KeyValue,
+    EtcdTooLarge,
+    EtcdTooManyOperations,
+    EtcdUnknown,
     Put,
     Read,
 )
-from django_keyspace.node.etcd.keys import Keys, Place, Published, pack_entry, pack_place, pack_published
+from django_keyspace.node.etcd.keys import Head, Keys, Published, pack_entry, pack_head, pack_published, value_of
+from django_keyspace.node.etcd.leadership import Won
 from django_keyspace.node.io.clock import LogClock, NodeClock
 from django_keyspace.node.io.interfaces import Scheduler
 from django_keyspace.node.raft import COMMANDS, Entry
-from django_keyspace.rate_limited_log import RateLimitedLog
+from django_keyspace.node.state.entries import log_time_of
 
 logger = logging.getLogger("django_keyspace.node")
 
@@ -42,7 +46,19 @@ ENTRIES_MAX: Final = 100
 """Etcd takes 128 operations in a transaction by default."""
 PUBLISH_MS: Final = 100
 """So late, at most, do reads elsewhere see a record expire."""
-AGAIN_MS: Final = 50
+RETRY_MS: Final = 50
+FULL_RETRY_MS: Final = 250
+UNANSWERED_MS: Final = 15_000
+"""A leader steps down when one transaction has had no answer for this long, even if its lease is still being renewed."""
+REQUEST_BYTES_MIN: Final = 1_024
+
+
+@dataclass(slots=True)
+class RequestLimits:
+    """How much goes into one transaction. Lowered when etcd refuses a request for its size, until the node restarts."""
+
+    size_bytes: int = field(default_factory=lambda: REQUEST_BYTES)
+    entries: int = ENTRIES_MAX
 
 
 class Leader(Protocol):
@@ -53,6 +69,9 @@ class Leader(Protocol):
 
     def overtaken(self) -> None:
         """This node leads no more. Nobody knows what became of the entries that are not committed."""
+
+    def refused(self, entries: Sequence[Entry], error: EtcdError) -> None:
+        """Step down because retrying cannot help. ``entries`` are known not to be in the log."""
 
     def quota_is_full(self, is_full: bool) -> None:
         """Etcd takes no writes for want of room, or takes them again."""
@@ -71,7 +90,7 @@ class _Request(NamedTuple):
 
     puts: Sequence[Put]
     entries: Sequence[Entry]
-    place: Place
+    head: Head
     pieces: int = 0
     has_time: bool = False
 
@@ -94,8 +113,8 @@ class Appender:
         leader: Leader,
         etcd: Etcd,
         keys: Keys,
-        term: int,
-        head: Place,
+        won: Won,
+        limits: RequestLimits,
         clock: NodeClock,
         log_clock: LogClock,
         scheduler: Scheduler,
@@ -104,19 +123,22 @@ class Appender:
         self._leader = leader
         self._etcd = etcd
         self._keys = keys
-        self.term = term
-        self._head = head
-        self._last_index = head.index
+        self.term = won.term
+        self._lead = won.lead
+        self._head = won.head
+        self._last_index = won.head.index
+        self._limits = limits
         self._clock = clock
         self._log_clock = log_clock
         self._scheduler = scheduler
         self._entry_bytes_max = entry_bytes_max
         self._waiting: deque[Entry] = deque()
-        self._pieces = 0
+        self._pieces = self._piece_offset = 0
+        self._unanswered_since_ms: int | None = None
+        self._may_be_applied = False
         self._request: _Request | None = None
         self._publish_at_ms = 0
         self._is_over = self._was_full = False
-        self._log = RateLimitedLog(logger)
 
     @property
     def is_idle(self) -> bool:
@@ -142,11 +164,9 @@ class Appender:
             if self._waiting or is_due:
                 request = self._next()
                 if is_due:  # all nodes hear of it, so it is not written with each entry
-                    time = Put(
-                        self._keys.time, pack_published(Published(self._log_clock.now_ms(), request.place.index))
-                    )
+                    time = Put(self._keys.time, pack_published(Published(self._log_clock.now_ms(), request.head.index)))
                     request = request._replace(puts=[*request.puts, time], has_time=True)
-                self._request = request
+                self._request, self._may_be_applied, self._unanswered_since_ms = request, False, None
                 self._send(request)
 
     def end(self) -> None:
@@ -156,13 +176,13 @@ class Appender:
     # --- Requests -----------------------------------------------------------------------------------------------------
 
     def _next(self) -> _Request:
-        if self._waiting and len(self._waiting[0].data) > REQUEST_BYTES:
+        if self._waiting and len(self._waiting[0].data) > self._limits.size_bytes:
             return self._next_of_large(self._waiting[0])
         entries: list[Entry] = []
         size_bytes = 0
         for entry in self._waiting:
             size_bytes += len(entry.data)
-            if len(entries) == ENTRIES_MAX or (entries and size_bytes > REQUEST_BYTES):
+            if len(entries) == self._limits.entries or (entries and size_bytes > self._limits.size_bytes):
                 break
             entries.append(entry)
         puts = [Put(self._keys.entry(entry.index), pack_entry(entry)) for entry in entries]
@@ -170,76 +190,107 @@ class Appender:
 
     def _next_of_large(self, entry: Entry) -> _Request:
         """The next piece of an entry, or the entry after its last piece."""
-        begin = self._pieces * REQUEST_BYTES
+        begin = self._piece_offset
         if begin >= len(entry.data):
             return self._committing([entry], [Put(self._keys.entry(entry.index), pack_entry(entry, self._pieces))])
         key = self._keys.part(entry.index, self.term, self._pieces)
-        put = Put(key, entry.data[begin : begin + REQUEST_BYTES])
+        put = Put(key, entry.data[begin : begin + self._limits.size_bytes])
         return _Request([put], (), self._head, self._pieces + 1)
 
     def _committing(self, entries: Sequence[Entry], puts: Sequence[Put]) -> _Request:
-        place = Place(entries[-1].index, self.term)
-        return _Request([*puts, Put(self._keys.head, pack_place(place))], entries, place)
+        head = Head(entries[-1].index, self.term)
+        puts = [*puts, Put(self._keys.head, pack_head(head))]
+        if self._head.term != self.term:
+            puts.append(Put(self._keys.term(entries[0].index), b"%d" % log_time_of(entries[0])))
+        return _Request(puts, entries, head)
 
     def _send(self, request: _Request) -> None:
         if self._is_over:
             return
-        compares = [Compare(self._keys.lead, create_revision=self.term)]
-        if request.entries:
-            before = pack_place(self._head) if self._head.index else None
-            compares.append(
-                Compare(self._keys.head, create_revision=0)
-                if before is None
-                else Compare(self._keys.head, value=before)
-            )
-        look = [Read(self._keys.head), Read(self._keys.lead)]
-        self._etcd.transact(compares, request.puts, look, partial(self._answered, request))
+        keys = self._keys
+        compares = [
+            Compare(keys.lead, create_revision=self.term),
+            Compare(keys.lead, value=self._lead),  # after a restore, another leader can have the same revision
+            Compare(keys.head, value=pack_head(self._head))
+            if self._head.index
+            else Compare(keys.head, create_revision=0),
+        ]
+        self._etcd.transact(
+            compares, request.puts, [Read(keys.head), Read(keys.lead)], partial(self._answered, request)
+        )
 
     def _answered(self, request: _Request, answer: Done | EtcdError) -> None:
         if self._is_over:
             return
         if isinstance(answer, EtcdError):
-            self._not_answered(request, answer)
+            self._failed(request, answer)
             return
-        self._look_at_quota(is_full=False)
-        leads = is_done = answer.succeeded
-        if not is_done:
-            head, lead = map(_only, answer.found)
-            leads = lead is not None and lead.create_revision == self.term
-            is_done = bool(request.entries) and head is not None and head.value == pack_place(request.place)
-        self._request = None
-        if is_done:
+        self._set_quota_full(is_full=False)
+        # A retry fails its comparison if an earlier attempt was applied.
+        was_applied = bool(request.entries) and list(map(value_of, answer.found)) == [
+            pack_head(request.head),
+            self._lead,
+        ]
+        if answer.succeeded or was_applied:
             self._note(request)
-        if not leads or not is_done:
-            self._leader.overtaken()
-        else:
             self.look()
+        else:
+            self._leader.overtaken()
 
     def _note(self, request: _Request) -> None:
         """A request was carried out."""
         if request.has_time:
             self._publish_at_ms = self._clock.monotonic_ms() + PUBLISH_MS
+        self._request = None
         self._pieces = request.pieces
+        self._piece_offset = self._piece_offset + len(request.puts[0].value) if request.pieces else 0
         if request.entries:
-            self._head = request.place
+            self._head = request.head
             for _ in request.entries:
                 self._waiting.popleft()
             self._leader.committed(request.entries)
 
-    def _not_answered(self, request: _Request, error: EtcdError) -> None:
-        """Send it again, until it is known what became of it, or this node leads no more."""
+    def _failed(self, request: _Request, error: EtcdError) -> None:
+        """Retry the request, split it, or give up."""
         if isinstance(error, EtcdFull):
-            self._look_at_quota(is_full=True)
-        self._log.say(
-            logging.WARNING, (type(error),), f"Etcd did not take what was to be logged, and is asked again: {error}"
-        )
-        self._scheduler.call_later(AGAIN_MS, self._send, request)
+            # etcd applies the transaction that crosses its quota, and still reports this error.
+            self._may_be_applied, self._unanswered_since_ms = True, None
+            self._set_quota_full(is_full=True)
+            self._scheduler.call_later(FULL_RETRY_MS, self._send, request)
+        elif isinstance(error, EtcdUnknown):
+            self._may_be_applied, now_ms = True, self._clock.monotonic_ms()
+            if self._unanswered_since_ms is None:
+                self._unanswered_since_ms = now_ms
+            if now_ms - self._unanswered_since_ms < UNANSWERED_MS:
+                self._scheduler.call_later(RETRY_MS, self._send, request)
+            else:
+                self._leader.refused((), error)
+        elif not (isinstance(error, EtcdTooLarge) and self._lower_limits(request, error)):
+            entries = [self._waiting[0]] if request.pieces else request.entries
+            self._leader.refused(() if self._may_be_applied else entries, error)
+        elif self._may_be_applied:
+            # A member with higher limits may still apply the earlier attempt. Only a new term fences it off.
+            self._leader.overtaken()
+        else:
+            self._request = None
+            self.look()
 
-    def _look_at_quota(self, *, is_full: bool) -> None:
+    def _lower_limits(self, request: _Request, error: EtcdTooLarge) -> bool:
+        """Halve the limit that the request exceeded. Returns False if it cannot be split any further."""
+        limits = self._limits
+        size_bytes = min(sum(len(put.value) for put in request.puts), limits.size_bytes) // 2
+        if not isinstance(error, EtcdTooManyOperations) and size_bytes >= REQUEST_BYTES_MIN:
+            limits.size_bytes = size_bytes
+        elif len(request.entries) > 1:
+            limits.entries = len(request.entries) // 2
+        else:
+            return False
+        logger.warning(
+            "%s Requests now have at most %d bytes and %d entries.", error, limits.size_bytes, limits.entries
+        )
+        return True
+
+    def _set_quota_full(self, *, is_full: bool) -> None:
         if is_full != self._was_full:
             self._was_full = is_full
             self._leader.quota_is_full(is_full)
-
-
-def _only(found: Sequence[KeyValue]) -> KeyValue | None:
-    return found[0] if found else None

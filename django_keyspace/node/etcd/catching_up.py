@@ -27,7 +27,7 @@ from django_keyspace.rate_limited_log import RateLimitedLog
 
 logger = logging.getLogger("django_keyspace.node")
 
-AGAIN_MS: Final = 1_000
+RETRY_MS: Final = 1_000
 CRC_BYTES: Final = 4
 """Before each piece of a copy."""
 
@@ -130,7 +130,7 @@ class CatchUp:
         self._core.waits_for = (
             f"The log in etcd lacks entry {index}: the node waits for another one whose store it can copy.{why}"
         )
-        self._parts.scheduler.call_later(AGAIN_MS, self._look_again)
+        self._parts.scheduler.call_later(RETRY_MS, self._look_again)
 
     def _look_again(self) -> None:
         if not self._core.is_over:
@@ -149,7 +149,7 @@ class CatchUp:
     def _installed(self, snapshot: Snapshot, error: Exception | None) -> None:
         if isinstance(error, NoSpace):
             logger.error("%s It is tried again.", error)
-            self._parts.scheduler.call_later(AGAIN_MS, self._install, snapshot)
+            self._parts.scheduler.call_later(RETRY_MS, self._install, snapshot)
         elif error is not None:
             self._core.fail(error)
         elif not self._core.is_over:

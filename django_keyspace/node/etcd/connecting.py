@@ -10,13 +10,14 @@ from django_keyspace.node.etcd.interfaces import Etcd
 from django_keyspace.node.etcd.options import EtcdOptions
 
 
-def require_h2() -> None:
+def require_packages() -> None:
     """Raise :class:`ConfigurationError` with the command that installs it, if h2 cannot be imported."""
     try:
+        import google.protobuf  # noqa: F401
         import h2  # noqa: F401
     except ImportError as error:
         raise ConfigurationError(
-            "A log in etcd needs h2, which cannot be imported here. Install it where the node runs: "
+            "A log in etcd needs the packages h2 and protobuf. Install them where the node runs: "
             f'python -m pip install "django-keyspace[etcd]". ({error})'
         ) from error
 
@@ -34,8 +35,8 @@ def connect(address: str | EtcdAddress, options: EtcdOptions, loop: asyncio.Abst
     if isinstance(address, str):
         address = parse_etcd_address(address)
     options.check(address.uses_tls)
-    require_h2()
-    from django_keyspace.node.etcd.client import EtcdClient
-    from django_keyspace.node.etcd.members import Members
+    require_packages()
+    from django_keyspace.node.etcd.rpc.client import EtcdClient
+    from django_keyspace.node.etcd.rpc.members import Members
 
     return EtcdClient(Members(address.endpoints, options, address.uses_tls, loop), options.timeout_ms, loop)

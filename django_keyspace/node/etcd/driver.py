@@ -13,15 +13,24 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from django_keyspace.exceptions import ChangeRefused, DeadlineExceeded, KeyspaceError, NoConnection, NoSpace, NotLeader
-from django_keyspace.node.etcd.appending import Appender
+from django_keyspace.exceptions import (
+    ChangeRefused,
+    DeadlineExceeded,
+    KeyspaceError,
+    NoConnection,
+    NoSpace,
+    NotLeader,
+    StorageError,
+)
+from django_keyspace.node.etcd.appending import Appender, RequestLimits
 from django_keyspace.node.etcd.catching_up import Ask, CatchUp
-from django_keyspace.node.etcd.describing import describe, members
 from django_keyspace.node.etcd.entry_versions import NodeVersions
 from django_keyspace.node.etcd.following import Follower
-from django_keyspace.node.etcd.interfaces import Etcd
+from django_keyspace.node.etcd.history import History
+from django_keyspace.node.etcd.interfaces import Etcd, EtcdError, EtcdTooLarge, EtcdUnknown
 from django_keyspace.node.etcd.keys import Keys, NodeFacts, Published
 from django_keyspace.node.etcd.leadership import Leadership, Won
+from django_keyspace.node.etcd.monitor import MonitoredEtcd
 from django_keyspace.node.etcd.nodes import Directory, Registration
 from django_keyspace.node.etcd.pruning import Pruner
 from django_keyspace.node.etcd.reads import EtcdReads
@@ -34,7 +43,6 @@ from django_keyspace.node.replication.fail_stop import fail_stop
 from django_keyspace.node.replication.log_driver import LogDriver, Readers
 from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.node.replication.periodic_work import Upkeep
-from django_keyspace.node.state.entries import log_time_of
 from django_keyspace.operations import Call
 
 logger = logging.getLogger("django_keyspace.node")
@@ -45,6 +53,10 @@ SLOW_TICKS: Final = 6
 """A node that follows a leader has little to look after, and wakes up in one tick of so many."""
 STAND_BACK_MS: Final = 3_000
 """A node that hands over does not try to lead for so long."""
+STALLED_MS: Final = 5_000
+"""A leader publishes the log time ten times a second. After this long without it, the leader counts as unable to write."""
+NODE: Final = "node"
+"""The role of every member: none votes, and each may lead."""
 
 Told = Callable[[KeyspaceError | None], None]
 
@@ -83,24 +95,27 @@ class EtcdDriver(LogDriver):
         super().__init__(facts.id, cluster, parts)
         self.parts = parts
         self._facts = facts
-        self.etcd = etcd
+        self.etcd = etcd = MonitoredEtcd(etcd, parts.clock)
         self._keys = keys
         clock, scheduler, machine = parts.clock, parts.scheduler, parts.machine
-        self.directory = Directory(self, etcd, keys, scheduler)
+        self.history = history = History(etcd, keys, cluster, self.fail)
+        self._reset_history()
+        self.directory = Directory(self, etcd, keys, history, scheduler)
         self.registration = Registration(facts, etcd, keys, clock, scheduler, self.fail)
         self.leadership = Leadership(facts.id, etcd, keys, clock, scheduler, parts.random, self._won, self._lost)
-        self._follower = Follower(self, etcd, keys, scheduler)
+        self._follower = Follower(self, etcd, keys, history, scheduler)
         self._appender: Appender | None = None
         self._taking_over: Won | None = None
-        self.reads = EtcdReads(self, etcd, keys, machine, clock, self._log_clock, scheduler, parts.settings)
+        self.reads = EtcdReads(self, etcd, keys, history, machine, clock, self._log_clock, scheduler, parts.settings)
         self.read = self.reads.read
         self._keeper = SnapshotMaker(cluster, parts, lambda place: self.say(snapshot=place), self.fail)
         self._catch_up = CatchUp(self, parts, ask, shared)
         self._pruner = Pruner(self, etcd, keys, parts, shared)
         self._versions = NodeVersions(self, etcd, keys, clock)
         self._upkeep = Upkeep(self, machine, self._keeper, clock, self._log_clock, parts.settings.upkeep_ms)
-        self._handed_index = machine.applied_index
-        self._handed_ms = 0
+        self._limits = RequestLimits()
+        self._heard_leader_ms = clock.monotonic_ms()
+        self.failure: BaseException | None = None
         self._queued_bytes = 0
         self._is_replayed = self._is_handing_over = False
         self._timer: Handle | None = None
@@ -117,13 +132,14 @@ class EtcdDriver(LogDriver):
         if latest is not None:
             self.say(snapshot=latest.place)
         self.directory.start()
-        self._follower.follow(self._handed_index + 1)
+        self._follower.follow()
         self._tick()
 
     def fail(self, error: BaseException) -> None:
         """See :meth:`LogDriver.fail`."""
         if self.is_over:
             return
+        self.failure = error
         reason = str(error) or type(error).__name__
         trace = None if isinstance(error, KeyspaceError) else error
         logger.critical("Node %s stops: %s", self.node, reason, exc_info=trace)
@@ -158,7 +174,9 @@ class EtcdDriver(LogDriver):
         self._timer = self._scheduler.call_later(
             self.settings.tick_ms * (1 if self._is_busy else SLOW_TICKS), self._tick
         )
-        self.registration.look()
+        self.history.look()
+        if self.history.is_verified:  # otherwise the snapshot that it announces may be of another history
+            self.registration.look()
         self.leadership.look()
         self._look_for_leader()
         self._pruner.look()
@@ -197,7 +215,7 @@ class EtcdDriver(LogDriver):
     @fail_stop
     def leader_changed(self) -> None:
         """See :class:`~django_keyspace.node.etcd.nodes.Listener`."""
-        self.leadership.is_quota_full = False  # the next attempt finds out
+        self._heard_leader_ms = self._clock.monotonic_ms()
         if self.leadership.term and self.directory.leader not in (None, self.node):
             self.leadership.release()
         self._tick_now()
@@ -206,29 +224,37 @@ class EtcdDriver(LogDriver):
     @fail_stop
     def heard_leader(self, published: Published) -> None:
         """See :class:`~django_keyspace.node.etcd.nodes.Listener`."""
+        self._heard_leader_ms = self._clock.monotonic_ms()
+        self.etcd.saw_write()
         self.reads.heard_leader(published)
 
     @fail_stop
     def _won(self, won: Won) -> None:
         """This node leads as soon as it has the last entry of its predecessor."""
         self._taking_over = won
-        if self._handed_index < won.head.index:
-            self._follower.follow(self._handed_index + 1)
-        self._take_over()
+        if not won.head.extends(self.history.last):
+            self.history.invalidate()
+        if self.history.is_verified and self.history.last.index == won.head.index:
+            self._take_over()
+        else:
+            self._follower.follow()
 
     def _take_over(self) -> None:
         won = self._taking_over
-        if won is None or self._handed_index < won.head.index:
+        if won is None or self.history.last.index < won.head.index:
+            return
+        if self.history.last.index > won.head.index:  # a later leader has written already
+            self.leadership.release()
             return
         self._taking_over = None
         self._follower.stop()
-        self._log_clock.lead(max(won.published.log_ms, self._machine.log_ms, self._handed_ms))
+        self._log_clock.lead(max(won.published.log_ms, self.history.log_ms))
         self._appender = Appender(
             self,
             self.etcd,
             self._keys,
-            won.term,
-            won.head,
+            won,
+            self._limits,
             self._clock,
             self._log_clock,
             self._scheduler,
@@ -250,12 +276,24 @@ class EtcdDriver(LogDriver):
         logger.info("Node %s does not lead any more (term %d)", self.node, appender.term)
         self._refuse_writes(self.not_leader())
         if not self.is_over:
-            self._follower.follow(self._handed_index + 1)
+            self._follower.follow()
         self._tell_answered()
 
     @fail_stop
     def overtaken(self) -> None:
         """See :class:`~django_keyspace.node.etcd.appending.Leader`."""
+        self.history.invalidate()
+        self.leadership.release()
+
+    @fail_stop
+    def refused(self, entries: Sequence[Entry], error: EtcdError) -> None:
+        """See :class:`~django_keyspace.node.etcd.appending.Leader`."""
+        if isinstance(error, EtcdUnknown | EtcdTooLarge):  # the monitor has reported any other
+            self.etcd.report("append to the log", error)
+        pending = self.pending_calls
+        for entry in entries:
+            self._proposals.reject(entry.index, StorageError(f"etcd refused the write. Nothing was changed. {error}"))
+        self.answered(pending - self.pending_calls)
         self.leadership.release()
 
     def transfer(self, told: Told) -> None:
@@ -312,7 +350,7 @@ class EtcdDriver(LogDriver):
     @property
     def has_applied_all(self) -> bool:
         """See :meth:`LogDriver.has_applied_all`."""
-        return self._appender is not None and self._appender.is_idle and self.applied_index == self._handed_index
+        return self._appender is not None and self._appender.is_idle and self.applied_index == self.history.last.index
 
     def readers(self) -> Readers:
         """See :meth:`LogDriver.readers`."""
@@ -357,9 +395,8 @@ class EtcdDriver(LogDriver):
 
     def _hand(self, entries: Sequence[Entry]) -> None:
         """Have committed entries applied."""
-        self._handed_index = entries[-1].index
+        self.history.extend(entries)
         self.seen_term = entries[-1].term
-        self._handed_ms = log_time_of(entries[-1])
         self._queued_bytes += sum(entry.size_bytes for entry in entries)
         self._applier.put(entries, at_once=self._appender is not None or self.reads.is_awaited)
 
@@ -452,11 +489,16 @@ class EtcdDriver(LogDriver):
         """See :class:`~django_keyspace.node.etcd.catching_up.Lagging`."""
         if self._keeper.is_installing:
             self._keeper.is_installing = False
-            self._handed_index = self._machine.applied_index
+            self._reset_history()
             self._log_clock.observe(self._machine.log_ms)
-        self._follower.follow(self._handed_index + 1)
+        self._follower.follow()
 
-    # --- Words --------------------------------------------------------------------------------------------------------
+    def _reset_history(self) -> None:
+        # From the meta record: a read can move the store's cached log time past that of its last entry.
+        meta = self._machine.store.look("read its position", lambda txn, environment: environment.read_meta(txn))
+        self.history.reset(meta.revision, meta.log_ms)
+
+    # --- Status -------------------------------------------------------------------------------------------------------
 
     @property
     def can_read(self) -> bool:
@@ -465,13 +507,92 @@ class EtcdDriver(LogDriver):
 
     def members(self) -> dict[str, Any]:
         """The nodes that run, as the operation ``members`` answers it."""
-        return members(self)
+        leader, nodes = self._leader, sorted(self.directory.nodes.items())
+        rows = [{"name": name, "address": facts.address, "role": NODE} for name, facts in nodes]
+        return {"cluster": self.cluster, "leader": name_of(leader) if leader else None, "nodes": rows}
 
     def describe(
         self, connected: Collection[str] = (), entry_versions: Mapping[str, int] | None = None
     ) -> dict[str, Any]:
         """See :meth:`LogDriver.describe`. Nodes have no links to each other."""
-        return describe(self, self._handed_index)
+        directory = self.directory
+        leader = self._leader
+        last_index = self.history.last.index
+        age_ms = self.reads.age_ms
+        return {
+            "role": "leader" if self.leads else "follower",
+            "log": "etcd",
+            "cluster": self.cluster,
+            "member_id": self.node,
+            "term": self.seen_term,
+            "vote": None,
+            "leader": name_of(leader) if leader else None,
+            "leader_address": directory.address_of(leader),
+            "commit": last_index,
+            "applied": self.applied_index,
+            "stable": last_index,
+            "first_index": 0,
+            "last_index": last_index,
+            "last_term": self.seen_term,
+            "heard_ms_ago": age_ms,
+            "log_ms": self.log_time_ms(),
+            "pending_writes": self.pending_calls,
+            "is_full": "disk" in self.lacks_room,
+            "etcd_trouble": self._trouble(),
+            "etcd_warning": self.etcd.compaction_warning,
+            "snapshots": [snapshot.place for snapshot in self.parts.snapshots.kept],
+            "handing_over_to": None,
+            "election_timeout_ms": self.settings.election_timeout_ms,
+            "promote_lag_max": self.settings.raft.promote_lag_max,
+            "members": [
+                {
+                    "name": name,
+                    "id": facts.id,
+                    "role": NODE,
+                    "address": facts.address,
+                    "is_connected": True,  # to etcd: otherwise it would not be listed
+                    "entry_version": facts.entry_version,
+                    "match": None,
+                    "lag": None,
+                    "flow": None,
+                    "heard_ms_ago": None,
+                }
+                for name, facts in sorted(directory.nodes.items())
+            ],
+            "no_leader": self._why_no_leader(),
+        }
+
+    def not_ready(self) -> str | None:
+        """Return why the node cannot serve both reads and writes, or None if it can."""
+        if not self.can_read:
+            return self._trouble() or self.waits_for or "The node is still reading the log."
+        if reason := self._why_no_leader():
+            return f"The node knows of no leader. {reason}"
+        return "The node's disk is full." if "disk" in self.lacks_room else self._trouble()
+
+    @property
+    def _leader(self) -> str | None:
+        """The leader's id. The directory may be stale, or name this node for a lease that it no longer holds."""
+        if self.term:
+            return self.node
+        leader = self.directory.leader
+        return leader if self.directory.is_known and not self.etcd.trouble and leader != self.node else None
+
+    def _why_no_leader(self) -> str | None:
+        if self._leader:
+            return None
+        return self._trouble() or self.waits_for or "No node has taken the lead yet. Try again in a moment."
+
+    def _trouble(self) -> str | None:
+        """Return why the log in etcd cannot be used, as this node sees it."""
+        if refusal := self.etcd.refusal:
+            return refusal
+        if self.etcd.trouble or not self.directory.is_known:
+            cause = self.etcd.trouble.rstrip(".") or "no answer"
+            return f"The node cannot reach etcd ({cause}). Check etcd and the network."
+        if self._leader and self._clock.monotonic_ms() - self._heard_leader_ms > STALLED_MS:
+            return "The leader has stopped writing to etcd. Check the leader's log and 'etcdctl alarm list'."
+        return None
 
     def administer(self, call: Call, told: Told) -> None:
         """See :meth:`LogDriver.administer`."""

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 EVERY_MS: Final = 10_000
 AWAY_MS: Final = 3_600_000
+DELETES_MAX: Final = 8
+"""Per transaction, to stay within etcd's ``--max-txn-ops``."""
 
 
 class NodeVersions:
@@ -56,4 +58,6 @@ class NodeVersions:
         self._away_since_ms = {name: self._away_since_ms.get(name, now_ms) for name in away}
         gone = [name for name, since_ms in self._away_since_ms.items() if now_ms - since_ms > AWAY_MS]
         if gone:
-            self._etcd.transact([], [Delete(self._keys.version(name)) for name in gone], [], lambda _: None)
+            self._etcd.transact(
+                [], [Delete(self._keys.version(name)) for name in gone[:DELETES_MAX]], [], lambda _: None
+            )

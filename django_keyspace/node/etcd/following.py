@@ -9,14 +9,25 @@ from functools import partial
 from typing import Final, Protocol
 
 from django_keyspace.exceptions import StorageError
-from django_keyspace.node.etcd.interfaces import Done, Etcd, EtcdError, Events, KeyValue, Read, Watch
-from django_keyspace.node.etcd.keys import Keys, LoggedEntry, read_entry, read_place
+from django_keyspace.node.etcd.history import History
+from django_keyspace.node.etcd.interfaces import (
+    Done,
+    Etcd,
+    EtcdCompacted,
+    EtcdError,
+    EtcdUnknown,
+    Events,
+    KeyValue,
+    Read,
+    Watch,
+)
+from django_keyspace.node.etcd.keys import Keys, LoggedEntry, read_entry, read_head, value_of
 from django_keyspace.node.io.interfaces import Scheduler
 from django_keyspace.node.raft import COMMANDS, Entry
 
 logger = logging.getLogger("django_keyspace.node")
 
-AGAIN_MS: Final = 200
+RETRY_MS: Final = 200
 WAIT_MS: Final = 20
 ENTRIES_LEAST: Final = 8
 ENTRIES_MOST: Final = 1_024
@@ -26,13 +37,7 @@ PIECES_AT_A_TIME: Final = 4
 
 
 class Reader(Protocol):
-    """Who takes the entries.
-
-    Attributes:
-        cluster: the cluster's id.
-    """
-
-    cluster: str
+    """Receives the entries of a :class:`Follower`."""
 
     @property
     def has_much_to_apply(self) -> bool:
@@ -61,28 +66,32 @@ class Follower:
         scheduler: the node's loop.
 
     Attributes:
-        next_index: the entry that is wanted next.
         is_live: whether it hears of each entry as it is added.
     """
 
-    def __init__(self, reader: Reader, etcd: Etcd, keys: Keys, scheduler: Scheduler) -> None:
+    def __init__(self, reader: Reader, etcd: Etcd, keys: Keys, history: History, scheduler: Scheduler) -> None:
         self._reader = reader
         self._etcd = etcd
         self._keys = keys
         self._scheduler = scheduler
         self._watch: Watch | None = None
+        self._history = history
+        self._epoch = history.epoch
         self._life = 0
         self._found: deque[KeyValue] = deque()
         self._is_fetching = False
         self._then: Callable[[], None] | None = None
         self._limit = ENTRIES_LEAST
-        self.next_index = 1
         self.is_live = False
 
-    def follow(self, next_index: int) -> None:
+    @property
+    def next_index(self) -> int:
+        """The index of the next entry to read."""
+        return self._history.last.index + 1
+
+    def follow(self) -> None:
         """Read from an entry on, whatever was being read before."""
         self.stop()
-        self.next_index = next_index
         self._read(self._life)
 
     def stop(self) -> None:
@@ -105,33 +114,17 @@ class Follower:
             return
         keys = self._keys
         entries = Read(keys.entry(self.next_index), keys.entries_end, self._limit)
-        self._etcd.transact([], [entries, Read(keys.head), Read(keys.cluster)], [], partial(self._answered, life))
+        self._history.read([entries, Read(keys.head)], partial(self._answered, life))
 
     def _answered(self, life: int, answer: Done | EtcdError) -> None:
         if life != self._life:
             return
         if isinstance(answer, EtcdError):
-            self._scheduler.call_later(AGAIN_MS, self._read, life)
+            self._scheduler.call_later(RETRY_MS, self._read, life)
             return
-        found, heads, clusters = answer.found
-        if not clusters or clusters[0].value.decode(errors="replace") != self._reader.cluster:
-            self._reader.fail(
-                StorageError(
-                    f"The log in etcd is not that of cluster {self._reader.cluster} any more: it was deleted or begun anew. "
-                    "Give this node another log with --log, or an empty folder."
-                )
-            )
-            return
-        head = read_place(heads[0].value if heads else None)
-        if head.index < self.next_index - 1:
-            self._reader.fail(
-                StorageError(
-                    f"The log in etcd ends at entry {head.index}, and this node has applied {self.next_index - 1}: etcd has lost "
-                    "writes, perhaps because it was restored from a backup. Start nodes with empty folders and another name "
-                    "in --log, and copy the data there: keyspace_copy takes the folder store-N in this node's data folder."
-                )
-            )
-            return
+        self._epoch = self._history.epoch
+        found, heads = answer.found
+        head = read_head(value_of(heads))
         is_all = len(found) < self._limit
         size_bytes = sum(len(one.value) for one in found)
         if size_bytes > READ_BYTES:
@@ -155,12 +148,14 @@ class Follower:
     def _heard(self, life: int, news: Events | EtcdError) -> None:
         if life != self._life:
             return
-        if isinstance(news, EtcdError) or self._reader.has_much_to_apply:
-            # What was missed is read. That also bounds what a node that applies slowly holds in its memory.
-            next_index = self.next_index
-            self.follow(next_index)
-            return
-        self._take(one for one in news.changed if one.create_revision)
+        if isinstance(news, EtcdError):
+            self.stop()
+            is_refused = not isinstance(news, EtcdUnknown | EtcdCompacted)
+            self._scheduler.call_later(RETRY_MS if is_refused else 0, self._read, self._life)
+        elif self._epoch != self._history.epoch or self._reader.has_much_to_apply:
+            self.follow()  # reading in batches also bounds the memory of a node that applies slowly
+        else:
+            self._take(one for one in news.changed if one.create_revision)
 
     # --- Entries ------------------------------------------------------------------------------------------------------
 
@@ -178,23 +173,20 @@ class Follower:
                 self._reader.fail(error)
                 return
             index = logged.entry.index
-            if index < self.next_index:
-                continue
-            if index > self.next_index:
+            if index != self.next_index and self.is_live:  # a watch neither skips nor repeats: the log was rewritten
+                self._history.invalidate()
+                self.follow()
+            elif index > self.next_index:
                 self.stop()
                 self._reader.lacks(self.next_index)
             elif logged.pieces:
                 self._is_fetching = True
                 self._fetch(life, logged, [])
             else:
-                self._hand_over(logged.entry)
+                self._reader.take(logged.entry)
         if life == self._life and not self._found and not self._is_fetching and self._then is not None:
             then, self._then = self._then, None
             then()
-
-    def _hand_over(self, entry: Entry) -> None:
-        self.next_index = entry.index + 1
-        self._reader.take(entry)
 
     def _fetch(self, life: int, logged: LoggedEntry, pieces: list[bytes]) -> None:
         """Read the next pieces of an entry."""
@@ -209,7 +201,10 @@ class Follower:
         if life != self._life:
             return
         if isinstance(answer, EtcdError):
-            self._scheduler.call_later(AGAIN_MS, self._fetch, life, logged, pieces)
+            self._scheduler.call_later(RETRY_MS, self._fetch, life, logged, pieces)
+            return
+        if self._epoch != self._history.epoch:
+            self.follow()
             return
         (found,) = answer.found
         if not found:
@@ -222,5 +217,5 @@ class Follower:
             return
         self._is_fetching = False
         index, term, _, _ = logged.entry
-        self._hand_over(Entry(index, term, COMMANDS, b"".join(pieces)))
+        self._reader.take(Entry(index, term, COMMANDS, b"".join(pieces)))
         self._go_on(life)

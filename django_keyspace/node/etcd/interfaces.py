@@ -116,6 +116,18 @@ class EtcdFull(EtcdError):
     """Etcd's quota is used up: it takes no writes until it was compacted, defragmented and disarmed."""
 
 
+class EtcdDenied(EtcdError):
+    """The user lacks a permission."""
+
+
+class EtcdTooLarge(EtcdError):
+    """The request exceeds etcd's ``--max-request-bytes``."""
+
+
+class EtcdTooManyOperations(EtcdTooLarge):
+    """The transaction exceeds etcd's ``--max-txn-ops``."""
+
+
 class Watch(Protocol):
     """A watch that is under way."""
 
@@ -128,7 +140,11 @@ class Etcd(Protocol):
 
     @property
     def trouble(self) -> str:
-        """Why no member can be used; empty if one can. Watches do not tell of that: they wait."""
+        """Why no member can be used; empty if one can."""
+
+    @property
+    def connection(self) -> int:
+        """A number that changes whenever the connection is lost. Watches then end with :class:`EtcdUnknown`."""
 
     def transact(
         self,

@@ -3,10 +3,12 @@
 All stand under ``keyspace/NAME/``, so that several logs may share an etcd:
 
 =========================  ===========================================================================================
+``format``                 the number of this layout; a log without the key has format 1
 ``cluster``                the cluster's id, drawn by its first node
 ``head``                   ``index:term`` of the last entry
 ``log/INDEX``              an entry
 ``part/INDEX/TERM/PIECE``  a piece of an entry that is too large for one request
+``term/COUNTDOWN``         the log time of a term's first entry; never pruned, and not written by release 0.1.0
 ``now/lead``               the node that orders the writes; the key's create revision is the term, and a lease ends it
 ``now/time``               ``log time:index``: the log clock, and the last entry, as the leader publishes them
 ``now/node/NAME``          a node that runs: id, address, what it reads, its newest snapshot; a lease ends it
@@ -18,21 +20,31 @@ from __future__ import annotations
 
 import json
 import struct
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Final, NamedTuple
 
-from django_keyspace.exceptions import StorageError
+from django_keyspace.exceptions import ConfigurationError, StorageError
+from django_keyspace.node.etcd.interfaces import KeyValue
 from django_keyspace.node.raft import COMMANDS, Entry
 
+FORMAT: Final = 1
+"""The layout that this release reads and writes. A new key that earlier releases can ignore does not change it."""
 _FRONT: Final = struct.Struct(">QI")
 PLACE_DIGITS: Final = 20
 
 
-class Place(NamedTuple):
+class Head(NamedTuple):
     """The last entry of a log."""
 
     index: int = 0  # type: ignore[assignment]  # tuple.index is not needed here
     term: int = 0
+
+    def extends(self, earlier: Head) -> bool:
+        """Return whether a log that once ended at ``earlier`` can end here. A term of 0 in ``earlier`` is unknown."""
+        if self.index == earlier.index:
+            return earlier.term in (0, self.term)
+        return self.index > earlier.index and self.term >= earlier.term
 
 
 class Published(NamedTuple):
@@ -89,6 +101,8 @@ class Keys:
     def __init__(self, name: str) -> None:
         stem = f"keyspace/{name}/".encode()
         self.cluster, self.head = stem + b"cluster", stem + b"head"
+        self.format, self._terms = stem + b"format", stem + b"term/"
+        self.terms_end = _after(self._terms)
         self._log, self._parts, self._now = stem + b"log/", stem + b"part/", stem + b"now/"
         self.lead, self.time, self.nodes = self._now + b"lead", self._now + b"time", self._now + b"node/"
         self.versions = self._now + b"version/"
@@ -106,6 +120,10 @@ class Keys:
     def now(self) -> tuple[bytes, bytes]:
         """Return the range of what is true now: who leads, what time it is, which nodes run."""
         return self._now, _after(self._now)
+
+    def term(self, index: int) -> bytes:
+        """Return the key of a term that starts at an index. The keys count down, so a range from here finds an entry's term."""
+        return self._terms + b"%0*d" % (PLACE_DIGITS, 2**64 - index)
 
     def node(self, name: str) -> bytes:
         """The key of a node."""
@@ -128,14 +146,35 @@ def _after(prefix: bytes) -> bytes:
     return prefix[:-1] + bytes((prefix[-1] + 1,))
 
 
-def pack_place(place: Place) -> bytes:
+def value_of(found: Sequence[KeyValue]) -> bytes | None:
+    """Return the value that a read of one key found, or None."""
+    return found[0].value if found else None
+
+
+def require_known_format(value: bytes | None) -> None:
+    """Raise :class:`ConfigurationError` unless this release can read a log with this value of ``format``."""
+    if value is not None and value != b"%d" % FORMAT:
+        raise ConfigurationError(
+            f"The log in etcd has format {value[:20].decode(errors='replace')}, but this release reads only format {FORMAT}. "
+            "Upgrade django-keyspace on this node."
+        )
+
+
+def read_term_start(value: bytes | None) -> int:
+    """Decode the value of a term's key; 0 if there is none. Raises :class:`StorageError`."""
+    if value and not value.isdigit():
+        raise _foreign(value)
+    return int(value or 0)
+
+
+def pack_head(head: Head) -> bytes:
     """The value of ``head``."""
-    return b"%d:%d" % place
+    return b"%d:%d" % head
 
 
-def read_place(value: bytes | None) -> Place:
+def read_head(value: bytes | None) -> Head:
     """The same, read; an empty log has none. Raises :class:`StorageError`."""
-    return Place(*_numbers(value)) if value else Place()
+    return Head(*_numbers(value)) if value else Head()
 
 
 def pack_published(published: Published) -> bytes:

@@ -16,13 +16,13 @@ from django_keyspace.node.etcd.interfaces import (
     Done,
     Etcd,
     EtcdError,
-    EtcdFull,
     EtcdLeaseLost,
+    EtcdUnknown,
     KeyValue,
     Put,
     Read,
 )
-from django_keyspace.node.etcd.keys import Keys, Place, Published, read_place, read_published
+from django_keyspace.node.etcd.keys import Head, Keys, Published, read_head, read_published, value_of
 from django_keyspace.node.io.clock import NodeClock
 from django_keyspace.node.io.interfaces import Scheduler
 
@@ -34,7 +34,7 @@ RENEWALS: Final = 4
 """So many in the time of a lease."""
 SPREAD_MS: Final = 40
 """Nodes that see a leader go ask one after the other, over so long."""
-AGAIN_MS: Final = 300
+RETRY_MS: Final = 300
 
 
 class Won(NamedTuple):
@@ -47,8 +47,9 @@ class Won(NamedTuple):
     """
 
     term: int
-    head: Place
+    head: Head
     published: Published
+    lead: bytes
 
 
 def lead_value(node: str, lease: int) -> bytes:
@@ -74,7 +75,6 @@ class Leadership:
 
     Attributes:
         term: the number of this time of leading; 0 if this node does not lead.
-        is_quota_full: whether etcd had no room for the last attempt.
     """
 
     def __init__(
@@ -98,7 +98,7 @@ class Leadership:
         self._lost = lost
         self._lease = 0
         self._ends_ms = self._renew_at_ms = self._try_at_ms = 0
-        self._is_trying = self.is_quota_full = False
+        self._is_trying = False
         self.term = 0
 
     # --- Beginning ----------------------------------------------------------------------------------------------------
@@ -116,7 +116,6 @@ class Leadership:
         self._etcd.grant(LEASE_S, self._granted)
 
     def _granted(self, lease: int | EtcdError) -> None:
-        self.is_quota_full = isinstance(lease, EtcdFull)
         if isinstance(lease, EtcdError):
             self._give_up(0)
         else:
@@ -132,7 +131,7 @@ class Leadership:
     def _answered(self, lease: int, answer: Done | EtcdError) -> None:
         if isinstance(answer, EtcdError):
             # Nobody knows whether this node leads: the next answer says it.
-            if isinstance(answer, EtcdLeaseLost) or self._clock.monotonic_ms() >= self._ends_ms:
+            if not isinstance(answer, EtcdUnknown) or self._clock.monotonic_ms() >= self._ends_ms:
                 self._give_up(lease)
             else:
                 self._ask(lease)
@@ -150,12 +149,12 @@ class Leadership:
         self._is_trying = False
         self._lease, self.term = lease, term
         self._renew_at_ms = self._clock.monotonic_ms()
-        head, published = (one[0].value if one else None for one in found)
-        self._won(Won(term, read_place(head), read_published(published)))
+        head, published = map(value_of, found)
+        self._won(Won(term, read_head(head), read_published(published), lead_value(self._node, lease)))
 
     def _give_up(self, lease: int) -> None:
         self._is_trying = False
-        self._try_at_ms = self._clock.monotonic_ms() + AGAIN_MS
+        self._try_at_ms = self._clock.monotonic_ms() + RETRY_MS
         if lease:
             self._etcd.revoke(lease, lambda error: None)
 
@@ -163,7 +162,7 @@ class Leadership:
         """The lease in a value of ``lead`` is of this node and not of this time: nobody has to wait for its end."""
         number = value.rpartition(b"/")[2]
         if not self.term and not self._is_trying and self._clock.monotonic_ms() >= self._try_at_ms and number.isdigit():
-            self._try_at_ms = self._clock.monotonic_ms() + AGAIN_MS
+            self._try_at_ms = self._clock.monotonic_ms() + RETRY_MS
             self._etcd.revoke(int(number), lambda error: None)
 
     # --- Leading ------------------------------------------------------------------------------------------------------
@@ -174,7 +173,7 @@ class Leadership:
             return
         now_ms = self._clock.monotonic_ms()
         if now_ms >= self._ends_ms:
-            logger.warning("The lease of this node in etcd was not renewed in time")
+            logger.warning("This node's leader lease in etcd was not renewed in time")
             self.release()
         elif now_ms >= self._renew_at_ms:
             self._renew_at_ms = now_ms + LEASE_S * 1_000 // RENEWALS
@@ -188,7 +187,7 @@ class Leadership:
         elif not isinstance(answer, EtcdError):
             self._ends_ms = max(self._ends_ms, asked_ms + answer * 1_000)
 
-    def release(self, done: Callable[[EtcdError | None], None] = lambda error: None, pause_ms: int = AGAIN_MS) -> None:
+    def release(self, done: Callable[[EtcdError | None], None] = lambda error: None, pause_ms: int = RETRY_MS) -> None:
         """Lead no more.
 
         Arguments:

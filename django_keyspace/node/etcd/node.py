@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import secrets
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from pathlib import Path
 from random import Random
 from typing import Any, Final
 
@@ -19,11 +21,22 @@ from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.etcd.address import EtcdAddress
 from django_keyspace.node.etcd.catching_up import Ask
 from django_keyspace.node.etcd.connecting import connect
-from django_keyspace.node.etcd.describing import why_no_leader
 from django_keyspace.node.etcd.driver import EtcdDriver
-from django_keyspace.node.etcd.interfaces import Compare, Done, Etcd, EtcdError, EtcdUnknown, Put, Read
-from django_keyspace.node.etcd.keys import Keys, NodeFacts
+from django_keyspace.node.etcd.history import Diverged
+from django_keyspace.node.etcd.interfaces import (
+    Compare,
+    Done,
+    Etcd,
+    EtcdError,
+    EtcdFull,
+    EtcdUnknown,
+    KeyValue,
+    Put,
+    Read,
+)
+from django_keyspace.node.etcd.keys import FORMAT, Keys, NodeFacts, require_known_format, value_of
 from django_keyspace.node.etcd.shared_snapshots import SharedSnapshots
+from django_keyspace.node.exit_codes import NeedsRecovery
 from django_keyspace.node.io.clock import HostClock
 from django_keyspace.node.io.disk import HostDisk
 from django_keyspace.node.io.scheduler import LoopScheduler
@@ -36,6 +49,7 @@ from django_keyspace.node.state.generations import snapshot_to_start_from
 from django_keyspace.node.state.snapshot_files import SnapshotStore
 from django_keyspace.node.state.staleness_publisher import StalenessPublisher, group_id
 from django_keyspace.node.state.state_machine import Machine
+from django_keyspace.node.suggested_commands import management_command
 from django_keyspace.node.tls import ServerTls
 from django_keyspace.store.folder import boot_id
 
@@ -48,7 +62,9 @@ GROUP_BYTES: Final = 900_000
 APPLY_HERE_BYTES: Final = 1024 * 1024
 """Such a group is applied on the loop's thread. Another one would have to take the GIL from the loop after each call of LMDB."""
 FRESHNESS_MS: Final = 200
-AGAIN_S: Final = 1.0
+RETRY_S: Final = 1.0
+REFUSALS_MAX: Final = 10
+"""A starting node exits after etcd has refused it this many times."""
 HAND_OVER_TIMEOUT_S: Final = 5.0
 LEAVE_TIMEOUT_S: Final = 2.0
 
@@ -125,22 +141,24 @@ class EtcdNode(ServedMember):
         self.config.require_reachable()
         folder = self._folder
         known = folder.identity.cluster
-        mine = known or CLUSTER_PREFIX + secrets.token_hex(8)
-        key = self._keys.cluster
-        while True:
-            write = [] if known else [Put(key, mine.encode())]
-            answer = await self._transact([Compare(key, create_revision=0)], write, [Read(key)])
-            if not isinstance(answer, EtcdError):
-                break
-            self.waits_for = f"The node waits for etcd: {answer}"
-            logger.warning("%s", self.waits_for)
-            await asyncio.sleep(AGAIN_S)
-        found = "" if answer.succeeded and known else mine if answer.succeeded else answer.found[0][0].value.decode()
+        keys = self._keys
+        reads = [Read(keys.format), Read(keys.cluster)]
+        layout, cluster = map(value_of, await self._transact([], reads, []))
+        require_known_format(layout)
+        if cluster is None and not known:
+            create = [
+                Put(keys.format, b"%d" % FORMAT),
+                Put(keys.cluster, (CLUSTER_PREFIX + secrets.token_hex(8)).encode()),
+            ]
+            is_new = Compare(keys.cluster, create_revision=0)
+            _, cluster = map(value_of, await self._transact([is_new], [*create, *reads], reads))
+        found = (cluster or b"").decode(errors="replace")
         if known not in ("", found):
-            is_there = f"is of cluster {found}" if found else "is empty"
+            store = max(folder.path.glob("store-*[0-9]"), key=os.path.getmtime, default=folder.path)
+            state = f"belongs to cluster {found}" if found else "is empty"
             raise ConfigurationError(
-                f"The log {self._address} {is_there}, and the folder {folder.path} of cluster {known}. Look at the address; or "
-                "give the node an empty folder."
+                f"The log {self._address} {state}, and the folder {folder.path} belongs to cluster {known}. Check --log. "
+                f"If it is correct, etcd has lost the log.\n{self._recovery_steps(store)}"
             )
         self.waits_for = ""
         identity = folder.identity.with_incarnation()
@@ -149,15 +167,23 @@ class EtcdNode(ServedMember):
     async def settle(self, listening: socket.socket) -> None:
         """Nothing is to be found out: a copy of a node's folder is as good as the folder, since no node has a vote."""
 
-    async def _transact(self, compares: list[Compare], success: list[Any], failure: list[Any]) -> Done | EtcdError:
-        answered: asyncio.Future[Done | EtcdError] = self._loop.create_future()
-
-        def take(answer: Done | EtcdError) -> None:
-            if not answered.done():
-                answered.set_result(answer)
-
-        self._etcd.transact(compares, success, failure, take)
-        return await answered
+    async def _transact(
+        self, compares: Sequence[Compare], success: Sequence[Put | Read], failure: Sequence[Read]
+    ) -> Sequence[Sequence[KeyValue]]:
+        """Run a transaction, waiting while etcd is down or full. Raises :class:`EtcdError` if etcd keeps refusing it."""
+        answers: asyncio.Queue[Done | EtcdError] = asyncio.Queue()
+        refusals = 0
+        while True:
+            self._etcd.transact(compares, success, failure, answers.put_nowait)
+            answer = await answers.get()
+            if not isinstance(answer, EtcdError):
+                return answer.found
+            refusals += not isinstance(answer, EtcdUnknown | EtcdFull)
+            if refusals == REFUSALS_MAX:
+                raise answer
+            self.waits_for = f"The node is waiting for etcd: {answer}"
+            logger.warning("%s", self.waits_for)
+            await asyncio.sleep(RETRY_S)
 
     def open(self) -> None:
         """Open the store, and put the parts together. Nothing runs yet.
@@ -188,7 +214,7 @@ class EtcdNode(ServedMember):
             machine=machine,
             random=self._random,
             settings=self.settings,
-            give_up=self._give_up,
+            give_up=self._failed,
         )
         facts = NodeFacts(identity.member_id, config.address, ENTRY_VERSION, release=__version__)
         place, cluster = config.shared_snapshots, identity.cluster
@@ -219,10 +245,7 @@ class EtcdNode(ServedMember):
 
     def not_ready(self) -> str | None:
         """See :meth:`ServedMember.not_ready`."""
-        if not self.runtime.can_read:
-            return self.runtime.waits_for or "The log is being read."
-        reason = why_no_leader(self.runtime)
-        return f"The node knows of no leader. {reason}" if reason else None
+        return self.runtime.not_ready()
 
     def facts(self) -> list[tuple[str, str]]:
         """For the block that a node prints when it is ready."""
@@ -234,6 +257,34 @@ class EtcdNode(ServedMember):
         ]
 
     # --- The end ------------------------------------------------------------------------------------------------------
+
+    def _failed(self, reason: str) -> None:
+        failure = self.runtime.failure
+        if isinstance(failure, Diverged):
+            self._give_up(NeedsRecovery(f"{reason}\n{self._recovery_steps(self._folder.path / self.machine.folder)}"))
+        else:
+            self._give_up(failure if isinstance(failure, ConfigurationError) else reason)
+
+    def _recovery_steps(self, store: Path) -> str:
+        file = f"{self._address.name}.keyspace"
+        backup = management_command(
+            replace(self.config, secret_file=None),
+            "keyspace_backup",
+            "--location",
+            os.path.abspath(store),
+            "--to",
+            file,
+        )
+        restore = management_command(self.config, "keyspace_restore", file, "--yes", members=[self.config.address])
+        new_log = replace(self._address, name=f"{self._address.name[:60]}-2")
+        return (
+            "To keep this node's newer data, stop all nodes. Then, on the node that was at the highest entry:\n"
+            f"  {backup}\n"
+            f"Start the nodes with empty data folders and a new log, such as --log {new_log}, and load the backup:\n"
+            f"  {restore}\n"
+            "To discard the newer data instead, start this node with an empty data folder, and remove snapshots that are "
+            "newer than etcd's from --shared-snapshots. Either way, restart the sites' processes afterwards."
+        )
 
     async def hand_over(self) -> None:
         """Lead no more, so that the others do not have to wait for the end of a lease."""
@@ -269,4 +320,8 @@ class EtcdNode(ServedMember):
         self.beside.stop()
         self.runtime.kill()
         self._etcd.close()
-        self.machine.close(clean=False)
+        # A diverged store may be the only copy of its writes, so it has to survive a reboot.
+        has_diverged = isinstance(self.runtime.failure, Diverged)
+        if has_diverged:
+            self._scheduler.stop()
+        self.machine.close(clean=has_diverged)

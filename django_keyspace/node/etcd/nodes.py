@@ -7,13 +7,15 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.node.etcd.history import History
 from django_keyspace.node.etcd.interfaces import (
     Compare,
     Done,
     Etcd,
+    EtcdCompacted,
     EtcdError,
-    EtcdFull,
     EtcdLeaseLost,
+    EtcdUnknown,
     Events,
     KeyValue,
     Put,
@@ -28,7 +30,7 @@ from django_keyspace.node.io.interfaces import Scheduler
 
 logger = logging.getLogger("django_keyspace.node")
 
-AGAIN_MS: Final = 200
+RETRY_MS: Final = 200
 LEASE_S: Final = 10
 """A node that was killed is listed for so long."""
 RENEWALS: Final = 4
@@ -63,7 +65,8 @@ class Directory:
         is_known: whether all this was read, and is watched. It stays as it is while etcd is out of reach.
     """
 
-    def __init__(self, listener: Listener, etcd: Etcd, keys: Keys, scheduler: Scheduler) -> None:
+    def __init__(self, listener: Listener, etcd: Etcd, keys: Keys, history: History, scheduler: Scheduler) -> None:
+        self._history = history
         self._listener = listener
         self._etcd = etcd
         self._keys = keys
@@ -77,8 +80,8 @@ class Directory:
         self.is_known = False
 
     def start(self) -> None:
-        """Read what there is, and then hear of changes."""
-        self._etcd.transact([], [Read(*self._keys.now)], [], self._found)
+        """Read the keys, and then watch them."""
+        self._history.read([Read(*self._keys.now)], self._found)
 
     def stop(self) -> None:
         """Hear no more."""
@@ -95,7 +98,8 @@ class Directory:
         if self._is_over:
             return
         if isinstance(answer, EtcdError):
-            self._scheduler.call_later(AGAIN_MS, self.start)
+            self.is_known = False
+            self._scheduler.call_later(RETRY_MS, self.start)
             return
         self.nodes, self.versions, self.leader = {}, {}, None
         for one in answer.found[0]:
@@ -109,8 +113,8 @@ class Directory:
         if self._is_over:
             return
         if isinstance(news, EtcdError):
-            self.is_known = False
-            self.start()
+            is_refused = not isinstance(news, EtcdUnknown | EtcdCompacted)
+            self._scheduler.call_later(RETRY_MS if is_refused else 0, self.start)
             return
         leader = self.leader
         for one in news.changed:
@@ -122,7 +126,7 @@ class Directory:
         if one.key == self._keys.lead:
             self.lead = one.value
             self.leader = leader_in(one.value) if one.create_revision else None
-        elif one.key == self._keys.time:
+        elif one.key == self._keys.time and one.create_revision:
             self._listener.heard_leader(read_published(one.value))
         elif one.key.startswith(self._keys.nodes):
             name = one.key[len(self._keys.nodes) :].decode(errors="replace")
@@ -151,7 +155,6 @@ class Registration:
 
     Attributes:
         is_done: whether others can see this node.
-        is_quota_full: whether etcd had no room for the last attempt.
     """
 
     def __init__(
@@ -173,7 +176,7 @@ class Registration:
         self._lease = self._renew_at_ms = 0
         self._began_ms = clock.monotonic_ms()
         self._is_busy = self._is_over = self._is_changed = False
-        self.is_done = self.is_quota_full = False
+        self.is_done = False
 
     def say(self, facts: NodeFacts) -> None:
         """Something has changed."""
@@ -203,9 +206,8 @@ class Registration:
             done()
 
     def _granted(self, lease: int | EtcdError) -> None:
-        self.is_quota_full = isinstance(lease, EtcdFull)
         if isinstance(lease, EtcdError):
-            self._end(AGAIN_MS)
+            self._end(RETRY_MS)
         else:
             self._lease = lease
             self._write()
@@ -216,7 +218,7 @@ class Registration:
 
     def _found(self, answer: Done | EtcdError) -> None:
         if isinstance(answer, EtcdError):
-            self._end(AGAIN_MS)
+            self._end(RETRY_MS)
             return
         one = answer.found[0][0] if answer.found[0] else None
         facts = read_node(one.value) if one is not None else None
@@ -238,21 +240,20 @@ class Registration:
                     "own with --id, and a data folder of its own."
                 )
             )
-        self._end(AGAIN_MS)
+        self._end(RETRY_MS)
 
     def _written(self, answer: Done | EtcdError) -> None:
         if isinstance(answer, EtcdLeaseLost):
             self._lease = 0
-        self.is_quota_full = isinstance(answer, EtcdFull)
         self.is_done = not isinstance(answer, EtcdError) and answer.succeeded
-        self._end(LEASE_S * 1_000 // RENEWALS if self.is_done and not self._is_changed else AGAIN_MS)
+        self._end(LEASE_S * 1_000 // RENEWALS if self.is_done and not self._is_changed else RETRY_MS)
 
     def _renewed(self, answer: int | EtcdError) -> None:
         if isinstance(answer, EtcdLeaseLost):
             self._lease, self.is_done = 0, False
             self._end(0)
         else:
-            self._end(AGAIN_MS if isinstance(answer, EtcdError) else LEASE_S * 1_000 // RENEWALS)
+            self._end(RETRY_MS if isinstance(answer, EtcdError) else LEASE_S * 1_000 // RENEWALS)
 
     def _end(self, pause_ms: int) -> None:
         self._is_busy = False

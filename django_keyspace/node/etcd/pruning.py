@@ -138,13 +138,12 @@ class Pruner:
     def _prune(self, index: int) -> None:
         keys, deletes = self._keys, []
         if index > self._pruned_index:
-            deletes = [Delete(keys.entry(0), keys.entry(index + 1)), Delete(keys.parts(0), keys.parts(index + 1))]
+            # The entry at the index stays: a node that starts from a snapshot there verifies its history against it.
+            deletes = [Delete(keys.entry(0), keys.entry(index)), Delete(keys.parts(0), keys.parts(index))]
         still_leads = Compare(keys.lead, create_revision=self._core.term)
 
         def done(answer: Done | EtcdError) -> None:
-            if isinstance(answer, EtcdError):
-                logger.warning("The log in etcd was not shortened: %s It is tried again.", answer)
-            elif answer.succeeded:
+            if isinstance(answer, Done) and answer.succeeded:
                 self._pruned_index = max(self._pruned_index, index)
                 self._compact(answer.revision)
 
@@ -156,5 +155,5 @@ class Pruner:
             return
         self._compacted_bytes = self._bytes
         before, self._revision = self._revision, revision
-        if before:
+        if 0 < before <= revision:  # a restore takes the revision back
             self._etcd.compact(before, lambda error: None)

@@ -10,13 +10,13 @@ dirty      any node, as old as its copy may be
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 
 from django_keyspace.exceptions import KeyspaceError, TooStale
 from django_keyspace.node.commit_log import Ready, View
-from django_keyspace.node.etcd.interfaces import Done, Etcd, EtcdError, KeyValue, Read
-from django_keyspace.node.etcd.keys import Keys, Published, read_place, read_published
+from django_keyspace.node.etcd.history import History
+from django_keyspace.node.etcd.interfaces import Done, Etcd, EtcdError, Read
+from django_keyspace.node.etcd.keys import Head, Keys, Published, read_head, read_published, value_of
 from django_keyspace.node.io.clock import LogClock, NodeClock
 from django_keyspace.node.io.interfaces import Scheduler
 from django_keyspace.node.replication.log_reads import LogReads, ReadingCore
@@ -40,6 +40,7 @@ class EtcdReads(LogReads):
         core: ReadingCore,
         etcd: Etcd,
         keys: Keys,
+        history: History,
         machine: Readable,
         clock: NodeClock,
         log_clock: LogClock,
@@ -48,7 +49,8 @@ class EtcdReads(LogReads):
     ) -> None:
         super().__init__(core, machine, log_clock, scheduler, settings)
         self._etcd = etcd
-        self._looks = [Read(keys.head), Read(keys.time)]
+        self._history = history
+        self._reads = [Read(keys.head), Read(keys.time)]
         self._freshness = Freshness(clock)
         self._asked = 0
         self._is_asking = False
@@ -78,20 +80,26 @@ class EtcdReads(LogReads):
         batch = Batch(0, [ready for one in gathering.values() for ready in one.ready])
         self._waiting.ask(self._asked, batch)
         self._is_asking = True
-        self._etcd.transact([], self._looks, [], partial(self._answered, self._asked))
+        self._history.read(self._reads, partial(self._check_head, self._asked, self._history.last))
+
+    def _check_head(self, number: int, last: Head, answer: Done | EtcdError) -> None:
+        if not isinstance(answer, EtcdError) and not read_head(value_of(answer.found[0])).extends(last):
+            self._history.invalidate()
+            answer = EtcdError("The end of the log does not match this node's last entry.")
+        self._answered(number, answer)
 
     def _answered(self, number: int, answer: Done | EtcdError) -> None:
         self._is_asking = False
         if isinstance(answer, EtcdError):
             self._waiting.refuse(
                 number,
-                TooStale(f"Node {self._core.name} cannot ask etcd for the last entry. Ask another node. ({answer})"),
+                TooStale(f"Node {self._core.name} cannot confirm the read with etcd. Ask another node. ({answer})"),
             )
         else:
-            head, published = map(_value, answer.found)
+            head, published = map(value_of, answer.found)
             # What one safe read saw expire must not come back in the next one, on whichever node: all go by the published time.
             self._floor_ms = max(self._floor_ms, read_published(published).log_ms)
-            self._waiting.confirmed(number, read_place(head).index)
+            self._waiting.confirmed(number, read_head(head).index)
             self._waiting.applied(self._machine.applied_index)
         self._core.answered(0, now=True)
         if self._gathering:
@@ -106,7 +114,3 @@ class EtcdReads(LogReads):
             self._give(batch, self._view(self._floor_ms, 0))
         else:
             self._give(batch, self._view(self._log_clock.now_ms(), self.age_ms))
-
-
-def _value(found: Sequence[KeyValue]) -> bytes | None:
-    return found[0].value if found else None

@@ -104,6 +104,10 @@ class Proposals(WriteQueue):
             self.fail(found.group, _lost())
         return found.group
 
+    def reject(self, index: int, error: KeyspaceError) -> None:
+        """Fail the writes of an entry that is known not to be in the log."""
+        self.fail(self._under_way.pop(index).group, error)
+
     def answer(self, group: Group, results: Sequence[Any]) -> None:
         """Give each proposal of a group the results of its part of the entry."""
         self.deliver(group.proposals, group.results(results))

@@ -264,6 +264,12 @@ def store_families(store: Mapping[str, Any], counters: Mapping[str, int] = Mappi
         yield Family(f"database_{name}", "gauge", help_text, samples)
 
 
+def gauges_text(gauges: Mapping[str, float]) -> str:
+    """Return some of the :data:`GAUGES` in Prometheus's text format."""
+    families = (_family(name, "gauge", GAUGES[name], [({}, value)]) for name, value in gauges.items())
+    return "".join(f"{line}\n" for family in families for line in family)
+
+
 def _store_lines(store: Mapping[str, Any], counters: Mapping[str, int]) -> list[str]:
     return [line for family in store_families(store, counters) for line in _family(*family)]
 
@@ -272,6 +278,11 @@ def _cluster_lines(cluster: Mapping[str, Any]) -> list[str]:
     role, leader = cluster["role"], cluster["leader"]
     lines = _family("cluster_role", "gauge", "1 for what this node is.", [({"role": role}, 1)])
     lines += _family("cluster_has_leader", "gauge", "1 while this node knows of a leader.", [({}, 1 if leader else 0)])
+    if cluster.get("log") == "etcd":
+        is_writable = 0 if cluster["etcd_trouble"] else 1
+        lines += _family(
+            "cluster_etcd_writable", "gauge", "1 while the log in etcd accepts writes.", [({}, is_writable)]
+        )
     for name, help_text in CLUSTER_FIGURES.items():
         lines += _family(f"cluster_{name}", "gauge", help_text, [({}, cluster[name])])
     members = [(member["name"], member["lag"]) for member in cluster["members"] if member["lag"] is not None]

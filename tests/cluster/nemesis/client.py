@@ -39,6 +39,7 @@ class Orders:
         timeout_ms: of each call.
         began_us: when the run has begun.
         secret: of the cluster, None without one.
+        pause_s: the longest pause between two calls.
     """
 
     name: str
@@ -50,6 +51,7 @@ class Orders:
     timeout_ms: int
     began_us: int
     secret: str | None = None
+    pause_s: float = PAUSE_S
 
     def dump(self) -> str:
         """As one argument of a command."""
@@ -86,9 +88,9 @@ class Workload:
         """What comes next."""
         return self._random.choices(list(self._makers), list(self._makers.values()))[0]()
 
-    def pause_s(self) -> float:
+    def pause_s(self, most_s: float) -> float:
         """How long to wait before that."""
-        return self._random.random() * PAUSE_S
+        return self._random.random() * most_s
 
     def _key(self, letters: str = "") -> str:
         epoch = (now_us() - self._began_us) // EPOCH_US
@@ -218,7 +220,7 @@ def work(worker: str, seed: int, engine: Any, orders: Orders, stop: threading.Ev
                 getattr(caches[alias(level)], name)(*arguments)
         except KeyspaceError:
             pass  # the history has it
-        stop.wait(workload.pause_s())
+        stop.wait(workload.pause_s(orders.pause_s))
     return history
 
 
@@ -241,7 +243,7 @@ async def work_async(worker: str, seed: int, engine: Any, orders: Orders, stop: 
                 await getattr(caches[alias(level)], f"a{name}")(*arguments)
         except KeyspaceError:
             pass
-        await asyncio.sleep(workload.pause_s())
+        await asyncio.sleep(workload.pause_s(orders.pause_s))
     return history
 
 

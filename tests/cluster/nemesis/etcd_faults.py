@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
 
 from .scene import Scene
 
@@ -86,11 +87,37 @@ def use_up_quota(scene: Scene) -> None:
     scene.writes()
 
 
+def restart_etcd(scene: Scene) -> None:
+    """Each member in turn shuts down cleanly, as in an upgrade."""
+    for number in range(len(scene.etcd.names)):
+        scene.etcd.servers.restart(number)
+    scene.writes()
+
+
+def end_tokens(scene: Scene) -> None:
+    """Setting the password ends the user's tokens, so the nodes have to log in again."""
+    scene.etcd.servers.control("user", "passwd", "shop", "--interactive=false", given="hunter2")
+    scene.writes()
+
+
+def restore_etcd_without_loss(scene: Scene) -> None:
+    """The snapshot has every entry, so all nodes carry on."""
+    with ExitStack() as stack:
+        for name in scene.place.nodes:
+            stack.enter_context(scene.frozen(name))
+        scene.etcd.revoke_leadership()  # fences off a transaction that is still on its way
+        scene.etcd.servers.save()
+        scene.etcd.servers.restore()
+    scene.writes()
+    for name in scene.place.nodes:
+        scene.knows_leader(name)
+
+
 Fault = Callable[[Scene], None]
 ETCD_FAULTS: dict[str, Fault] = {
     fault.__name__: fault
     for fault in (
         kill_leader_of_etcd, kill_most_of_etcd, freeze_leader_of_etcd, freeze_etcd, lose_lease, compact_under_a_frozen_follower,
-        use_up_quota,
+        use_up_quota, restart_etcd, end_tokens, restore_etcd_without_loss,
     )
 }  # fmt: skip

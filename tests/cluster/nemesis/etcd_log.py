@@ -13,7 +13,6 @@ from .wires import Wires
 
 MEMBERS = 3
 QUOTA_BYTES = 32 * 2**20
-NAME = "test"
 _FILLER = "filler/"
 _FILLER_BYTES = 1_000_000
 
@@ -27,6 +26,8 @@ class EtcdLog:
 
     Attributes:
         servers: the members' processes.
+        login: the flags with which a node logs in.
+        name: of the log.
         names: of the members, for who cuts them off.
     """
 
@@ -35,6 +36,12 @@ class EtcdLog:
         self._wires = wires
         self._addresses: dict[str, str] = {}
         self.servers = RealEtcd(folder, MEMBERS, flags=("--quota-backend-bytes", str(QUOTA_BYTES)))
+        try:
+            self.login = [f"--{name.replace('_', '-')}={value}" for name, value in self.servers.enable_auth().items()]
+        except BaseException:
+            self.close()
+            raise
+        self.name = "test"
         self.names = [f"etcd{number}" for number in range(MEMBERS)]
 
     def address_for(self, node: str) -> str:
@@ -45,13 +52,17 @@ class EtcdLog:
                 ports = free_ports(MEMBERS)
                 for name, port, target in zip(self.names, ports, self.servers.ports, strict=True):
                     self._wires.add(name, f"127.0.0.1:{port}", f"127.0.0.1:{target}", source=node)
-            self._addresses[node] = f"etcd://{','.join(f'127.0.0.1:{port}' for port in ports)}/{NAME}"
-        return self._addresses[node]
+            self._addresses[node] = f"etcd://{','.join(f'127.0.0.1:{port}' for port in ports)}"
+        return f"{self._addresses[node]}/{self.name}"
 
     def revoke_leadership(self) -> None:
         """End the lease of the node that leads. If nobody leads just now, nothing happens."""
-        for lead in self._get(f"keyspace/{NAME}/lead").get("kvs", ()):
-            self.servers.control("lease", "revoke", f"{lead['lease']:x}")
+        for lead in self._get(f"keyspace/{self.name}/now/lead").get("kvs", ()):
+            try:
+                self.servers.control("lease", "revoke", f"{lead['lease']:x}")
+            except RuntimeError as error:
+                if "lease not found" not in str(error):
+                    raise
 
     def compact(self) -> None:
         """Have it forget all that is no more."""

@@ -67,7 +67,7 @@ class Place(RunningCluster):
 
     def _node(self, name: str, flags: list[str]) -> RunningNode:
         if self.etcd is not None:  # there are no members to name
-            flags = [f"--log={self.etcd.address_for(name)}", *LITTLE_LOG]
+            flags = [f"--log={self.etcd.address_for(name)}", *self.etcd.login, *LITTLE_LOG]
         node = self._node_at_net(name, flags)
         node.within = [*node.within, *self.clocks.within(name)]
         self.nodes[name] = node

@@ -17,9 +17,10 @@ from time import monotonic
 from tests.sim.checker import Report
 from tests.sim.history import History, now_us
 
-from .client import Orders
+from .client import PAUSE_S, Orders
 from .faults import FAULTS, TELLS
 from .place import Place
+from .restores import lose_writes_and_recover
 from .scene import Scene
 from .verify import Broken, check_all, outcomes
 
@@ -61,7 +62,9 @@ class Result:
         ]
 
 
-def run(place: Place, seed: int, faults: Sequence[str], folder: Path, say: Say = lambda line: None) -> Result:
+def run(
+    place: Place, seed: int, faults: Sequence[str], folder: Path, say: Say = lambda line: None, pause_s: float = PAUSE_S
+) -> Result:
     """Do the faults one after the other while clients work, and check what they have seen.
 
     Arguments:
@@ -70,12 +73,13 @@ def run(place: Place, seed: int, faults: Sequence[str], folder: Path, say: Say =
         faults: names of ``FAULTS``.
         folder: where the histories go.
         say: takes lines about how it goes.
+        pause_s: the longest pause of a client between two calls.
     Raises:
         Broken, BadHistory: the cluster has not kept its promises.
     """
     random, result = Random(seed), Result()
     began_s = monotonic()
-    with _clients(place, random, folder) as files:
+    with _clients(place, random, folder, pause_s) as files:
         scene = Scene(place, random)
         for name in faults:
             say(f"{monotonic() - began_s:6.1f} s  {name}")
@@ -85,6 +89,14 @@ def run(place: Place, seed: int, faults: Sequence[str], folder: Path, say: Say =
                 scene.knows_leader(each)
                 scene.catches_up(each)
             result.faults[name] += 1
+        if place.etcd is not None:
+            place.etcd.servers.save()
+            scene.linger(0.5, 1.5)
+    if place.etcd is not None:
+        # Last, because clients have to be restarted after it. Their histories are checked against the recovered fleet.
+        say(f"{monotonic() - began_s:6.1f} s  lose_writes_and_recover")
+        lose_writes_and_recover(scene, folder)
+        result.faults["lose_writes_and_recover"] += 1
     say(f"{monotonic() - began_s:6.1f} s  the clients have ended; now everything is checked")
     history = History.merge(History.read(file) for file in files)
     patient = [event for event in history.events if not event.client.startswith("impatient")]
@@ -102,13 +114,13 @@ def run(place: Place, seed: int, faults: Sequence[str], folder: Path, say: Say =
 
 
 @contextlib.contextmanager
-def _clients(place: Place, random: Random, folder: Path) -> Iterator[list[Path]]:
+def _clients(place: Place, random: Random, folder: Path, pause_s: float) -> Iterator[list[Path]]:
     """Client processes at work; at the end their histories are in the files."""
     began_us = now_us()
     orders = [
         Orders(
             name, place.location, random.getrandbits(32), str(folder / f"{name}.jsonl"), kind, workers, timeout_ms, began_us,
-            place.options.get("secret"),
+            place.options.get("secret"), pause_s,
         )
         for name, kind, workers, timeout_ms in (
             ("threads", "threads", 2, PATIENT_MS),

@@ -18,6 +18,7 @@ from tests.sim.disk import SimDisk
 from tests.sim.etcd.faults import EtcdSpirit
 from tests.sim.etcd.node import CLUSTER, EtcdNode
 from tests.sim.etcd.profiles import MIXES
+from tests.sim.etcd.restores import RestoreWatch
 from tests.sim.etcd.watch import EtcdWatch
 from tests.sim.process import SimScheduler
 from tests.sim.world import Life, Violated
@@ -77,7 +78,7 @@ class EtcdCluster(SimCluster):
         """A node becomes a member by starting."""
 
     def make_watch(self) -> EtcdWatch:
-        return EtcdWatch(self)
+        return RestoreWatch(self) if "restore" in self.plan.profile.faults else EtcdWatch(self)
 
     def make_operator(self) -> Any:
         return NoOperator()
@@ -101,6 +102,16 @@ class EtcdCluster(SimCluster):
             patch.object(appending, "REQUEST_BYTES", request_bytes),
         ):
             return super().run()
+
+    def heal(self) -> None:
+        if isinstance(self.watch, RestoreWatch):
+            self.watch.settle()
+        else:
+            super().heal()
+
+    def check(self) -> None:
+        if not isinstance(self.watch, RestoreWatch):
+            super().check()
 
     # --- Looking ------------------------------------------------------------------------------------------------------
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tests.etcd.fake import Faults
+from tests.etcd.model import OPERATIONS_MAX, REQUEST_BYTES_MAX
 from tests.sim.disk import Faults as DiskFaults
 from tests.sim.disk import SimDisk
 from tests.sim.faults import Spirit
@@ -71,6 +72,7 @@ class EtcdSpirit(Spirit):
         if model.is_full:
             return False
         model.quota_bytes = model.size_bytes + self.random.choice((0, 5_000))
+        self.cluster.etcd.faults.applied_when_full = 0.5
         self.cluster.etcd.counts["full"] += 1
         self.world.note("etcd", "is nearly full")
         self.later(500, 4_000, self._make_room)
@@ -82,6 +84,33 @@ class EtcdSpirit(Spirit):
         self.cluster.etcd.compact()
         model.defragment()
         self.world.note("etcd", "has room again")
+
+    def deny(self) -> None:
+        """The user loses the permission to write the entries, or any key."""
+        model = self.cluster.etcd.model
+        model.read_only = self.random.choice((b"keyspace/", b"keyspace/sim/log/"))
+        self.later(100, 3_000, setattr, model, "read_only", None)
+
+    def lower_limits(self) -> None:
+        """Requests reach a member that has lower limits."""
+        model = self.cluster.etcd.model
+        model.request_bytes_max, model.operations_max = self.random.choice((4_000, 15_000)), 4
+        self.later(100, 3_000, self._reset_limits)
+
+    def _reset_limits(self) -> None:
+        model = self.cluster.etcd.model
+        model.request_bytes_max, model.operations_max = REQUEST_BYTES_MAX, OPERATIONS_MAX
+
+    def save(self) -> None:
+        self.cluster.watch.save()
+
+    def restore(self) -> bool:
+        """Etcd goes back to a snapshot. Often a node misses that, and returns when the log has grown again."""
+        if not self.cluster.watch.saved:
+            return False
+        self.random.choice((self.cut_off, self.cut_off_leader, self.pause, self.kill, self.grow))()
+        self.cluster.watch.restore()
+        return True
 
     # --- The way there ------------------------------------------------------------------------------------------------
 
@@ -159,6 +188,7 @@ class EtcdSpirit(Spirit):
         etcd = self.cluster.etcd
         etcd.faults = Faults()
         etcd.speak()
+        etcd.model.read_only = None
         if etcd.model.is_full or etcd.model.quota_bytes < 2**31:
             self._make_room()
         if self.cluster.shared is not None:

@@ -7,7 +7,6 @@ import logging
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
-from django_keyspace.node.etcd import messages
 from django_keyspace.node.etcd.interfaces import (
     Compare,
     Delete,
@@ -21,9 +20,11 @@ from django_keyspace.node.etcd.interfaces import (
     Read,
     Watch,
 )
-from django_keyspace.node.etcd.members import Members
-from django_keyspace.node.etcd.requests import Request, ask
-from django_keyspace.node.etcd.watching import KeyWatch
+from django_keyspace.node.etcd.rpc import messages
+from django_keyspace.node.etcd.rpc.failures import LEASE_IS_LOST
+from django_keyspace.node.etcd.rpc.members import Members
+from django_keyspace.node.etcd.rpc.requests import Request, ask
+from django_keyspace.node.etcd.rpc.watching import watch_keys
 from django_keyspace.quoting import printable
 
 logger = logging.getLogger("django_keyspace.node")
@@ -52,6 +53,11 @@ class EtcdClient:
         """Why no member can be used; empty if one can."""
         return self._members.trouble
 
+    @property
+    def connection(self) -> int:
+        """See :attr:`Etcd.connection`."""
+        return self._members.connection
+
     def transact(
         self,
         compares: Sequence[Compare],
@@ -65,9 +71,9 @@ class EtcdClient:
         self._ask(Request("KV/Txn", data, messages.read_transaction, is_repeatable=not writes), done)
 
     def watch(self, begin: bytes, end: bytes, revision: int, told: Callable[[Events | EtcdError], None]) -> Watch:
-        """Tell of changes. When the connection breaks, the watch goes on with another member."""
-        watch = _Watch(self._loop, told)
-        watch.task = self._begin(KeyWatch(self._members, begin, end, revision, watch.tell_soon).run(), watch.tell)
+        """See :meth:`Etcd.watch`."""
+        watch, request = _Watch(self._loop, told), messages.create_watch(begin, end, revision)
+        watch.task = self._begin(watch_keys(self._members, self.connection, request, watch.tell_soon), watch.tell)
         return watch
 
     def hurry(self) -> None:
@@ -159,7 +165,7 @@ def _read_lease(answer: bytes) -> int:
 def _read_ttl(answer: bytes) -> int:
     ttl_s = messages.read_lease(answer)[1]
     if ttl_s <= 0:
-        raise EtcdLeaseLost("The lease has ended: it was revoked, or not kept alive in time.")
+        raise EtcdLeaseLost(LEASE_IS_LOST)
     return ttl_s
 
 

@@ -8,9 +8,9 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from django_keyspace.node.etcd.failures import CallFailed, Failure, Kind, explain
 from django_keyspace.node.etcd.interfaces import EtcdError, EtcdUnknown
-from django_keyspace.node.etcd.members import PAUSE_S, Member, Members
+from django_keyspace.node.etcd.rpc.failures import CallFailed, Failure, Kind, explain
+from django_keyspace.node.etcd.rpc.members import PAUSE_S, Member, Members
 
 T = TypeVar("T")
 
@@ -49,6 +49,7 @@ async def ask(members: Members, request: Request[T], timeout_s: float) -> T:
     """
     # One member that does not answer must not use up the time in which another one can.
     attempt_s = timeout_s / 3 if request.is_repeatable else timeout_s
+    cause = "no answer"
     try:
         async with asyncio.timeout(timeout_s):
             while True:
@@ -63,6 +64,7 @@ async def ask(members: Members, request: Request[T], timeout_s: float) -> T:
                     member.waiting -= 1
                 if request.fine is not None and isinstance(failure.error, request.fine):
                     return request.read(b"")
+                cause = str(failure.error)
                 await _recover(members, member, token, failure)
                 if failure.kind is Kind.UNKNOWN and not request.is_repeatable:
                     raise EtcdUnknown(
@@ -70,7 +72,7 @@ async def ask(members: Members, request: Request[T], timeout_s: float) -> T:
                         "The request may have been carried out."
                     )
     except TimeoutError:
-        trouble = members.trouble or "no answer"
+        trouble = (members.trouble or cause).rstrip(".")
         raise EtcdUnknown(f"etcd did not answer within {timeout_s:g} s: {trouble}.") from None
 
 

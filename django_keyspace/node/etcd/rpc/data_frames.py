@@ -17,6 +17,7 @@ REFILL_BYTES: Final = 1024 * 1024
 _HEADER: Final = struct.Struct(">BHHI")
 """The length in two parts, type and flags together, and the stream (RFC 9113, 4.1)."""
 _PLAIN_DATA: Final = 0x0000
+_GOAWAY: Final = 0x0700
 _WINDOW_UPDATE: Final = 0x0800
 _STREAM_MASK: Final = 2**31 - 1
 _FRAME_BYTES_MAX: Final = 16_384
@@ -30,6 +31,7 @@ class FrameSplitter:
         self._begun_header = b""
         self._stream = OTHER_FRAMES
         self._left_bytes = 0
+        self.has_seen_goaway = False
 
     def split(self, data: bytes) -> Iterator[tuple[int, list[memoryview]]]:
         """Yield what has come, in order: a stream with pieces of its data, or :data:`OTHER_FRAMES` with bytes for h2."""
@@ -38,6 +40,8 @@ class FrameSplitter:
         pieces = [view[:at]] if at else []
         while at + header_bytes <= size:
             high, low, kind, number = _HEADER.unpack_from(view, at)
+            if kind == _GOAWAY:
+                self.has_seen_goaway = True
             length = high << 16 | low
             number = number & _STREAM_MASK if kind == _PLAIN_DATA and length <= _FRAME_BYTES_MAX else OTHER_FRAMES
             if number != stream and pieces:

@@ -27,8 +27,8 @@ from h2.events import (
 from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 
-from django_keyspace.node.etcd.data_frames import OTHER_FRAMES, FrameSplitter, Window
-from django_keyspace.node.etcd.failures import CallFailed
+from django_keyspace.node.etcd.rpc.data_frames import OTHER_FRAMES, FrameSplitter, Window
+from django_keyspace.node.etcd.rpc.failures import CallFailed
 
 Header = tuple[bytes, bytes]
 """A name and a value."""
@@ -48,6 +48,7 @@ GATHER_S: Final = 0.04
 """While answers nobody waits for stream in, they are read so seldom: each time costs as much as reading tens of kilobytes."""
 PROMPT_S: Final = 0.1
 """For so long after :meth:`Connection.hurry` and after a call they are read as they come."""
+_SHUTTING_DOWN: Final = "the member is closing the connection"
 _STATUS_TEXT: Final = (
     "OK CANCELLED UNKNOWN INVALID_ARGUMENT DEADLINE_EXCEEDED NOT_FOUND ALREADY_EXISTS PERMISSION_DENIED RESOURCE_EXHAUSTED "
     "FAILED_PRECONDITION ABORTED OUT_OF_RANGE UNIMPLEMENTED INTERNAL UNAVAILABLE DATA_LOSS UNAUTHENTICATED"
@@ -226,8 +227,11 @@ class Connection(asyncio.Protocol):
         except CallFailed as failed:
             self.close(failed)
         except ProtocolError as error:
-            words = f"Failed parsing HTTP/2: {error}"
-            self.close(CallFailed("UNAVAILABLE", words if self.ready.done() else f"failed to connect: {words}"))
+            # A member that shuts down sends GOAWAY and then PING, and h2 rejects every frame after GOAWAY.
+            words = _SHUTTING_DOWN if self._splitter.has_seen_goaway else f"Failed parsing HTTP/2: {error}"
+            self.close(
+                CallFailed("UNAVAILABLE", words if self.ready.done() else f"failed to connect: last error: {words}")
+            )
         else:
             self._flush()
             if len(data) < READ_BYTES:
@@ -300,7 +304,7 @@ class Connection(asyncio.Protocol):
             for number in list(self._streams):
                 self._send(number)
         elif isinstance(event, ConnectionTerminated):
-            raise CallFailed("UNAVAILABLE", "the member ends the connection")
+            raise CallFailed("UNAVAILABLE", _SHUTTING_DOWN)
 
     def _finish(self, number: int, failure: CallFailed | None = None) -> None:
         stream = self._streams.pop(number, None)

@@ -5,12 +5,27 @@ from __future__ import annotations
 from enum import Enum
 from typing import Final, NamedTuple
 
-from django_keyspace.node.etcd.interfaces import EtcdCompacted, EtcdError, EtcdFull, EtcdLeaseLost
+from django_keyspace.node.etcd.interfaces import (
+    EtcdCompacted,
+    EtcdDenied,
+    EtcdError,
+    EtcdFull,
+    EtcdLeaseLost,
+    EtcdTooLarge,
+    EtcdTooManyOperations,
+)
 from django_keyspace.quoting import printable
 
 QUOTA_IS_FULL: Final = (
-    "etcd's quota is used up: it takes no more writes. Delete keys that nobody needs, run 'etcdctl compact REVISION' and "
-    "'etcdctl defrag --cluster', and then 'etcdctl alarm disarm'. A higher --quota-backend-bytes makes more room."
+    "etcd's quota is used up, so it accepts no writes. Delete unused keys, then run 'etcdctl compact REVISION', "
+    "'etcdctl defrag --cluster' and 'etcdctl alarm disarm'. Raise --quota-backend-bytes for more room."
+)
+LEASE_IS_LOST: Final = "The lease has expired or was revoked."
+_TOO_LARGE: Final = (
+    "The request is too large for etcd. Raise --max-request-bytes on all its members (1.5 MiB by default)."
+)
+_BAD_LOGIN: Final = (
+    "etcd does not accept the user and password. Check them with 'etcdctl --user USER get keyspace/NAME/head'."
 )
 
 
@@ -50,40 +65,31 @@ class Failure(NamedTuple):
 
 _REFUSALS: Final[tuple[tuple[str, type[EtcdError], str], ...]] = (
     ("database space exceeded", EtcdFull, QUOTA_IS_FULL),
-    (
-        "request is too large",
-        EtcdError,
-        "The request is too large for etcd. Raise --max-request-bytes on all its members (1.5 MiB by default).",
-    ),
-    (
-        "message larger than max",
-        EtcdError,
-        "The request is too large for etcd. Raise --max-request-bytes on all its members (1.5 MiB by default).",
-    ),
+    ("request is too large", EtcdTooLarge, _TOO_LARGE),
+    ("message larger than max", EtcdTooLarge, _TOO_LARGE),
     (
         "too many operations in txn",
-        EtcdError,
+        EtcdTooManyOperations,
         "The transaction has too many operations for etcd. Raise --max-txn-ops on all its members (128 by default).",
     ),
-    (
-        "required revision has been compacted",
-        EtcdCompacted,
-        "Etcd has forgotten this revision: it was compacted since then.",
-    ),
-    ("lease not found", EtcdLeaseLost, "The lease has ended: it was revoked, or not kept alive in time."),
-    (
-        "invalid user ID or password",
-        EtcdError,
-        "Etcd does not accept the user and the password. Check them with 'etcdctl --user USER:PASSWORD get x'.",
-    ),
+    ("required revision has been compacted", EtcdCompacted, "etcd has compacted this revision."),
+    ("lease not found", EtcdLeaseLost, LEASE_IS_LOST),
+    ("authentication failed", EtcdError, _BAD_LOGIN),  # has the status UNKNOWN for a user without a password
+    ("user name not found", EtcdDenied, "etcd does not know this user. Add it with 'etcdctl user add'."),
     (
         "permission denied",
+        EtcdDenied,
+        "etcd does not let this user read and write the log's keys. Run 'etcdctl role grant-permission ROLE readwrite "
+        "keyspace/NAME/ --prefix' for one of the user's roles.",
+    ),
+    (
+        "corrupt cluster",
         EtcdError,
-        "Etcd does not let this user read and write the keys of the log. Grant them to one of its roles: 'etcdctl role "
-        "grant-permission ROLE readwrite PREFIX --prefix'.",
+        "etcd has raised its CORRUPT alarm. Replace the member that 'etcdctl alarm list' names, then run 'etcdctl alarm disarm'.",
     ),
 )
 _NOT_DONE: Final = (
+    "not capable",  # a member that is starting; FAILED_PRECONDITION since 3.6
     "no leader",
     "too many requests",
     "proposal dropped",
@@ -106,7 +112,7 @@ def explain(failed: CallFailed) -> Failure:
         return Failure(
             Kind.TOKEN,
             EtcdError(
-                "Etcd wants to know who asks: give a user and a password, or a client certificate whose common name is a user."
+                "etcd requires authentication. Set --etcd-user and its password, or an --etcd-cert whose common name is a user."
             ),
         )
     if words := _certificate_trouble(details):
@@ -117,7 +123,7 @@ def explain(failed: CallFailed) -> Failure:
         return Failure(Kind.NOT_DONE, EtcdError(words))
     if failed.code in _TEMPORARY:
         return Failure(Kind.UNKNOWN, EtcdError(words))
-    return Failure(Kind.REFUSED, EtcdError(f"Etcd refused the request: {words}."))
+    return Failure(Kind.REFUSED, EtcdError(f"etcd refused the request: {words}."))
 
 
 def _certificate_trouble(details: str) -> str:
@@ -126,11 +132,11 @@ def _certificate_trouble(details: str) -> str:
         return "its certificate is for another host"
     if "CERTIFICATE_VERIFY_FAILED" in details:
         why = details.partition("CERTIFICATE_VERIFY_FAILED: ")[2].partition(":")[0]
-        return f"its certificate is not accepted ({why or 'unknown authority'}): see the file of authorities for etcd"
+        return f"its certificate is not accepted ({why or 'unknown authority'}): check --etcd-ca"
     if any(part in details for part in _WANTS_CERTIFICATE):
-        return "it wants a client certificate, signed by an authority that it knows"
+        return "it requires a client certificate from an authority that it trusts: check --etcd-cert"
     if "WRONG_VERSION_NUMBER" in details or "RECORD_LAYER_FAILURE" in details:
-        return "it does not speak TLS: its address begins with etcd://, not etcds://"
+        return "it does not speak TLS: use etcd://, not etcds://"
     return ""
 
 
@@ -139,11 +145,11 @@ def _connection_trouble(details: str) -> str:
     if "Connection refused" in details:
         return "connection refused"
     if "Failed parsing HTTP/2" in details:
-        return "it is no etcd: it speaks another protocol"
+        return "it speaks another protocol than etcd"
     if "errors resolving" in details:
         return "its name cannot be resolved"
     if "failed to connect" in details and "Socket closed" in details:
-        return "it closes the connection. With TLS, its address begins with etcds://, and without with etcd://"
+        return "it closes the connection. Use etcds:// if it has TLS, and etcd:// if not"
     if "failed to connect" in details:
         return printable(details.partition("last error: ")[2], 200) or "no connection"
     return ""

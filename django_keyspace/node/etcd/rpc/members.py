@@ -9,11 +9,11 @@ from collections.abc import Coroutine
 from typing import Any, Final
 
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.node.etcd import messages
-from django_keyspace.node.etcd.channel import Channel, Metadata
-from django_keyspace.node.etcd.failures import CallFailed, Kind, explain
-from django_keyspace.node.etcd.interfaces import EtcdError
+from django_keyspace.node.etcd.interfaces import EtcdDenied, EtcdError
 from django_keyspace.node.etcd.options import EtcdOptions
+from django_keyspace.node.etcd.rpc import messages
+from django_keyspace.node.etcd.rpc.channel import Channel, Metadata
+from django_keyspace.node.etcd.rpc.failures import CallFailed, Kind, explain
 from django_keyspace.protocol.addresses import Endpoint
 
 logger = logging.getLogger("django_keyspace.node")
@@ -25,8 +25,9 @@ ANSWER_S: Final = 1.0
 PAUSE_S: Final = 0.1
 PAUSE_MAX_S: Final = 0.5
 """Time before the next attempt when no member could be used: at first, and after several."""
+REFUSED_S: Final = 2.0
+"""Pause after all members have refused the login. Each attempt costs etcd a password hash."""
 _HAS_LEADER: Final = (b"hasleader", b"true")
-_NOT_FOR_US: Final = ("PERMISSION_DENIED", "UNAUTHENTICATED")
 
 
 class Member:
@@ -60,18 +61,22 @@ class Member:
         has_news, self.has_news = self.has_news, False
         return has_news and not self.waiting
 
-    async def ask_for_term(self) -> int:
-        """Return the term of the leader that it knows. Raises :class:`CallFailed` if it knows none."""
+    async def probe(self) -> None:
+        """Raise :class:`CallFailed` unless the member responds, and has the same leader as at the last probe."""
         try:
             answer = await self.channel.call("Maintenance/Status", b"", self.metadata, ANSWER_S)
         except CallFailed as failed:
-            if failed.code in _NOT_FOR_US:
-                return self.term  # it is there; that is all that it tells this user
+            kind, error = explain(failed)
+            if kind is Kind.TOKEN or isinstance(error, EtcdDenied):
+                # Current releases show the status only to a user, and 3.6.0 only to root. They check "hasleader" first.
+                return
             raise
         status = messages.read_status(answer)
         if not status.leader:
             raise CallFailed("UNAVAILABLE", "no leader")
-        return status.term
+        if self.term not in (0, status.term):  # a request that waited for the former leader may never be answered
+            raise CallFailed("UNAVAILABLE", "another leader was elected")
+        self.term = status.term
 
 
 class Members:
@@ -98,6 +103,9 @@ class Members:
         self._member: Member | None = None
         self._search = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._refusal = ""
+        self._refused_until_s = 0.0
+        self.connection = 0
         self.trouble = ""
 
     async def current(self) -> Member:
@@ -109,6 +117,8 @@ class Members:
         async with self._search:
             pause_s = PAUSE_S
             while self._member is None:
+                if self._loop.time() < self._refused_until_s:
+                    raise EtcdError(self._refusal)
                 self._member = await self._find()
                 if self._member is None:
                     await asyncio.sleep(pause_s)
@@ -119,8 +129,9 @@ class Members:
         """Use another member from now on. What is under way with this one fails."""
         if self._member is member:
             self._member = None
+            self.connection += 1
             self._turn += 1
-            logger.info("etcd's member %s is not used any more: %s", member.endpoint, why)
+            logger.info("Disconnected from etcd member %s: %s", member.endpoint, why)
             self._begin(member.channel.close())
 
     async def renew_token(self, member: Member, refused: str, error: EtcdError) -> None:
@@ -142,9 +153,9 @@ class Members:
                 await self._authenticate(member)
             except CallFailed as failed:
                 kind, error = explain(failed)
+                self.leave(member, str(error))
                 if kind is Kind.REFUSED:
                     raise error from None
-                self.leave(member, str(error))
 
     def hurry(self) -> None:
         """Have watches tell at once what they hear, for a moment."""
@@ -160,7 +171,7 @@ class Members:
     async def _find(self) -> Member | None:
         """Try each member once, and return the first that can be used."""
         causes: list[str] = []
-        refusals: list[EtcdError] = []
+        refusals: list[str] = []
         for _ in self._endpoints:
             endpoint = self._endpoints[self._turn % len(self._endpoints)]
             try:
@@ -169,7 +180,7 @@ class Members:
                 kind, error = explain(failed)
                 causes.append(f"{endpoint}: {error}")
                 if kind is Kind.REFUSED:
-                    refusals.append(EtcdError(f"etcd's member {endpoint} cannot be used: {error}"))
+                    refusals.append(f"etcd member {endpoint} cannot be used: {error}")
                 self._turn += 1
             else:
                 self.trouble = ""
@@ -179,16 +190,18 @@ class Members:
             logger.warning("No member of etcd can be used. %s", "; ".join(causes))
         self.trouble = "; ".join(causes)
         if len(refusals) == len(self._endpoints):
-            raise refusals[0]
+            self._refusal, self._refused_until_s = refusals[0], self._loop.time() + REFUSED_S
+            raise EtcdError(self._refusal)
         return None
 
     async def _open(self, endpoint: Endpoint) -> Member:
         """Connect to a member. Raises :class:`CallFailed` if it cannot be used now."""
         member = Member(endpoint, Channel(endpoint, self._read_tls()))
         try:
-            member.term = await member.ask_for_term()
+            await member.probe()  # finds a frozen member sooner than a login, which may take seconds
             if self._options.user:
                 await self._authenticate(member)
+                await member.probe()
         except BaseException:
             self._begin(member.channel.close())
             raise
@@ -197,7 +210,9 @@ class Members:
     async def _authenticate(self, member: Member) -> None:
         request = messages.authenticate(self._options.user, self._options.password)
         try:
-            answer = await member.channel.call("Auth/Authenticate", request, (), self._options.timeout_ms / 1000)
+            answer = await member.channel.call(
+                "Auth/Authenticate", request, (_HAS_LEADER,), self._options.timeout_ms / 1000
+            )
         except CallFailed as failed:
             if "authentication is not enabled" not in failed.details:
                 raise
@@ -210,9 +225,8 @@ class Members:
         try:
             while self._member is member:
                 await asyncio.sleep(PROBE_S)
-                if not member.is_surely_fine() and await member.ask_for_term() != member.term:
-                    # A request that waited for the former leader may never be answered.
-                    raise CallFailed("UNAVAILABLE", "another leader was elected")
+                if not member.is_surely_fine():
+                    await member.probe()
         except CallFailed as failed:
             self.leave(member, str(explain(failed).error))
 

@@ -10,8 +10,8 @@ from collections import deque
 from collections.abc import AsyncGenerator
 from typing import Any, Final
 
-from django_keyspace.node.etcd.failures import CallFailed
-from django_keyspace.node.etcd.http2 import Connection, Header
+from django_keyspace.node.etcd.rpc.failures import CallFailed
+from django_keyspace.node.etcd.rpc.http2 import Connection, Header
 from django_keyspace.protocol.addresses import Endpoint
 
 Metadata = tuple[Header, ...]
