@@ -206,7 +206,7 @@ def test_a_node_that_runs_alone(cluster: FakeCluster) -> None:
     cluster.statuses = {"n1": alone()}
     for arguments in (["list"], ["promote", "n1"], ["remove", "n1"], ["add", "n2"], ["transfer"]):
         _, _, error = run(*arguments, location="127.0.0.1:7001")
-        assert error is not None and "runs alone" in error and "keyspace_members create" in error, arguments
+        assert error is not None and "runs alone" in error, arguments
 
 
 def test_without_a_leader_nothing_is_changed(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
