@@ -1,4 +1,4 @@
-"""What the nodes of a cluster answered, and what to make of it: who leads, why nobody does, what else is wrong.
+"""Diagnoses a cluster from its nodes' answers: the leader, why there is none, and other problems.
 
 Everything here is worked out from what ``node_status`` answered, without asking anybody.
 """
@@ -24,7 +24,7 @@ class Answer:
         endpoint: where it was asked.
         status: what ``node_status`` said; None if it did not answer.
         error: why it did not.
-        name: its name, empty if nobody knows it.
+        name: its name, empty if unknown.
         member_id: its id in the cluster, as far as anybody knows it.
     """
 
@@ -99,7 +99,7 @@ def why_no_leader(answers: Answers) -> list[str]:
         return _why_no_leader_with_etcd(answers)
     voters = [member for member in known["members"] if member["role"] == "voter"]
     if not voters:
-        return ["The nodes that answer have joined a cluster and know none of its voters yet."]
+        return ["The reachable nodes have joined a cluster, but know none of its voters yet."]
     ids = {voter["id"] for voter in voters}
     present = [answer for answer in answers.answers if answer.status is not None and answer.member_id in ids]
     needed = len(voters) // 2 + 1
@@ -111,8 +111,8 @@ def why_no_leader(answers: Answers) -> list[str]:
         sentences += _silent(answers.answers)
         lost = needed - len(present)
         sentences.append(
-            f"Start {lost} more of {names}, with their data. Only if too many of them are lost for ever: keyspace_recover makes "
-            "a new cluster from what one node has."
+            f"Start {lost} more of {names}, with their data. If a majority is permanently lost, keyspace_recover "
+            "creates a new cluster from one node's data."
         )
         return sentences
     statuses = [answer.facts for answer in present]
@@ -146,13 +146,11 @@ def _links(statuses: list[dict[str, Any]], needed: int) -> list[str]:
             apart.append(f"{status['node']} reaches {', '.join(others) or 'no other voter'}")
     if not apart:
         return []
-    return [
-        f"Between the nodes there is no connection: {'; '.join(apart)}. Look at the network between them, and at their logs."
-    ]
+    return [f"The nodes cannot reach each other: {'; '.join(apart)}. Check the network and their logs."]
 
 
 def _electable(statuses: list[dict[str, Any]], needed: int) -> list[str]:
-    """Whose log is complete enough to be elected by those who answer."""
+    """Return sentences about which reachable nodes have a log recent enough to be elected."""
 
     def end(status: dict[str, Any]) -> tuple[int, int]:
         return status["last_term"], status["last_index"]
@@ -164,9 +162,11 @@ def _electable(statuses: list[dict[str, Any]], needed: int) -> list[str]:
     full = [status["node"] for status in statuses if status["is_full"]]
     sentences = [f"The logs end: {ends}."]
     if full:
-        sentences.append(f"The disk of {', '.join(full)} is full: such a node does not lead. Make room there.")
+        sentences.append(
+            f"The disk of {', '.join(full)} is full. Free some space: a node with a full disk cannot lead."
+        )
     if all(status["is_full"] for status in complete):
-        sentences.append("None of those with a log that is complete enough can lead.")
+        sentences.append("No node with an up-to-date log is able to lead.")
     elif len(complete) < len(statuses):
         sentences.append(
             f"Only {', '.join(status['node'] for status in complete)} can be elected: the others' logs are shorter."
@@ -177,7 +177,7 @@ def _electable(statuses: list[dict[str, Any]], needed: int) -> list[str]:
 def _votes(statuses: list[dict[str, Any]]) -> str:
     votes = ", ".join(f"{one['node']} voted for {one['vote'] or 'nobody'} in term {one['term']}" for one in statuses)
     timeout_ms = max(status["election_timeout_ms"] for status in statuses)
-    return f"Votes: {votes}. An election takes about {timeout_ms:,} ms; look again after that."
+    return f"Votes: {votes}. An election takes about {timeout_ms:,} ms; check again after that."
 
 
 # --- What else is wrong -------------------------------------------------------------------------------------------------
@@ -200,7 +200,7 @@ def _about_clusters(statuses: list[dict[str, Any]]) -> list[str]:
     if len(clusters) < 2:
         return []
     nodes = ", ".join(f"{status['node']} of {status['cluster'] or 'none'}" for status in statuses)
-    return [f"The nodes are of different clusters: {nodes}. Look at the addresses."]
+    return [f"The nodes belong to different clusters: {nodes}. Check the addresses."]
 
 
 def _about_doubles(statuses: list[dict[str, Any]]) -> list[str]:
@@ -212,8 +212,8 @@ def _about_doubles(statuses: list[dict[str, Any]]) -> list[str]:
         if member.get("second_place")
     }
     return [
-        f"{name} is there twice: at {address}, and at {second}. One of them has a copy of the other's data folder. The cluster "
-        "takes one of them only; stop the other."
+        f"{name} is running twice, at {address} and at {second}, from copies of one data folder. The cluster "
+        "accepts only one; stop the other."
         for name, address, second in sorted(seen, key=str)
     ]
 
@@ -225,8 +225,8 @@ def _about_members(answers: Answers) -> list[str]:
     voters = [member for member in known["members"] if member["role"] == "voter"]
     if voters and len(voters) % 2 == 0:
         found.append(
-            f"There are {len(voters)} voters: they survive the loss of {(len(voters) - 1) // 2}, as {len(voters) - 1} would. "
-            "Take an odd number."
+            f"There are {len(voters)} voters: that tolerates no more failures than {len(voters) - 1}. Add a voter to "
+            "get an odd number."
         )
     if leader is None:
         return found
@@ -237,12 +237,11 @@ def _about_members(answers: Answers) -> list[str]:
     for member in leader.facts["members"]:
         if member["id"] in silent:
             found.append(
-                f"{member['name']} does not answer." + ("" if member["is_connected"] else " Nor does it to the leader.")
+                f"{member['name']} is unreachable from here"
+                + ("." if member["is_connected"] else " and from the leader.")
             )
         elif not member["is_connected"]:
-            found.append(
-                f"{member['name']} has no connection to the leader. Look at the network between them, and at its log."
-            )
+            found.append(f"{member['name']} has no connection to the leader. Check the network and its log.")
         elif member["flow"] == "snapshot":
             found.append(f"{member['name']} is too far behind for the log; it is being sent a snapshot.")
         elif (member["lag"] or 0) > LAG_ENTRIES_MAX:
@@ -255,23 +254,26 @@ def _about_nodes(statuses: list[dict[str, Any]]) -> list[str]:
     for status in statuses:
         name = status["node"]
         if status.get("is_full"):
-            found.append(f"{name} takes no entries: its disk is full. Make room; it goes on by itself.")
+            found.append(f"{name} cannot accept writes: its disk is full. It resumes once you free some space.")
         elif status["disk_free_bytes"] < DISK_FREE_BYTES_MIN:
-            found.append(f"{name} has {status['disk_free_bytes'] // 2**20:,} MiB of its disk left.")
+            found.append(f"{name} has only {status['disk_free_bytes'] // 2**20:,} MiB of disk space left.")
         if status["is_draining"]:
             found.append(f"{name} is shutting down.")
         if status["role"] == "removed":
-            found.append(f"{name} was removed from the cluster and runs on. Stop it.")
+            found.append(f"{name} was removed from the cluster but is still running. Stop it.")
         found += [f"{name}: {warning}" for warning in status.get("warnings") or []]
         if status.get("etcd_warning"):
             found.append(f"{name}: {status['etcd_warning']}")
         if status["store"] is None:
-            found.append(f"{name} is replacing its store by a snapshot.")
+            found.append(f"{name} is replacing its store with a snapshot.")
     return found
 
 
 def _about_releases(statuses: list[dict[str, Any]]) -> list[str]:
-    releases = sorted({status["release"] for status in statuses})
-    if len(releases) < 2:
+    nodes: dict[str, list[str]] = {}
+    for status in statuses:
+        nodes.setdefault(status["release"], []).append(status["node"])
+    if len(nodes) < 2:
         return []
-    return [f"The nodes have different releases: {', '.join(releases)}. That is well for the time of an upgrade."]
+    releases = ", ".join(f"{release} ({', '.join(names)})" for release, names in sorted(nodes.items()))
+    return [f"The nodes have different releases: {releases}. This is expected during an upgrade."]

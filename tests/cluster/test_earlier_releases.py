@@ -71,7 +71,7 @@ def test_a_rolling_upgrade(release: str, tmp_path: Path, monkeypatch: pytest.Mon
     with running_cluster(3, secret=SECRET) as cluster:
         with writing(cluster.location, ours=OURS) as writers:
             restart(cluster, "n1", OURS)
-            assert f"different releases: 0.1.0, {__version__}" in status()
+            assert f"different releases: 0.1.0 (n2, n3), {__version__} (n1)" in status()
             for leader in ("n2", "n1"):
                 hand_over(cluster, leader)
                 visit()

@@ -73,7 +73,7 @@ def test_only_the_longest_log_can_be_elected() -> None:
 
 def test_the_only_one_that_could_lead_has_a_full_disk() -> None:
     text = " ".join(why_no_leader(answers_of(leaderless("n1", is_full=True), leaderless("n2", last_index=90), "n3")))
-    assert "The disk of n1 is full" in text and "None of those with a log that is complete enough can lead." in text
+    assert "The disk of n1 is full" in text and "No node with an up-to-date log is able to lead." in text
 
 
 def test_a_learner_is_no_voter() -> None:
@@ -91,13 +91,13 @@ def test_a_node_that_has_joined_and_knows_nobody() -> None:
 WARNINGS: list[tuple[str, list[Any]]] = [
     ("different clusters: n1 of c1, n2 of c2", [status("n1", "leader"), status("n2", cluster="c2")]),
     ("There are 4 voters", [status("n1", "leader", members=[member(f"n{number}") for number in range(1, 5)])]),
-    ("n3 does not answer.", [status("n1", "leader"), status("n2"), "n3"]),
+    ("n3 is unreachable from here.", [status("n1", "leader"), status("n2"), "n3"]),
     (
-        "n3 does not answer. Nor does it to the leader.",
+        "n3 is unreachable from here and from the leader.",
         [status("n1", "leader", members=[member("n1"), member("n3", is_connected=False)]), "n3"],
     ),
     (
-        "n3 has no connection to the leader. Look at the network",
+        "n3 has no connection to the leader. Check the network",
         [status("n1", "leader", members=[member("n1"), member("n3", is_connected=False)]), status("n3")],
     ),
     (
@@ -108,12 +108,12 @@ WARNINGS: list[tuple[str, list[Any]]] = [
         "n2 is 20,000 entries behind.",
         [status("n1", "leader", members=[member("n1"), member("n2", lag=20_000), member("n3")])],
     ),
-    ("n2 takes no entries: its disk is full", [status("n1", "leader"), status("n2", is_full=True)]),
-    ("n2 has 100 MiB of its disk left", [status("n1", "leader"), status("n2", disk_free_bytes=100 * 2**20)]),
+    ("n2 cannot accept writes: its disk is full", [status("n1", "leader"), status("n2", is_full=True)]),
+    ("n2 has only 100 MiB of disk space left", [status("n1", "leader"), status("n2", disk_free_bytes=100 * 2**20)]),
     ("n2 is shutting down.", [status("n1", "leader"), status("n2", is_draining=True)]),
     ("n2 was removed from the cluster and runs on", [status("n1", "leader"), status("n2", "removed")]),
     ("n2 is replacing its store", [status("n1", "leader"), status("n2", store=None)]),
-    ("different releases: 0.1.0, 0.2.0", [status("n1", "leader"), status("n2", release="0.2.0")]),
+    ("different releases: 0.1.0 (n1), 0.2.0 (n2)", [status("n1", "leader"), status("n2", release="0.2.0")]),
 ]
 
 

@@ -61,14 +61,14 @@ def test_who_does_not_answer_has_a_line_and_a_name(cluster: FakeCluster) -> None
     out, error = run("--location", LOCATION)
     assert error is None
     assert any(line.split()[:3] == ["n2", "no", "answer"] for line in out.splitlines())
-    assert "! n2 does not answer." in out
+    assert "! n2 is unreachable from here" in out
 
 
 def test_nobody_leads(cluster: FakeCluster) -> None:
     del cluster.statuses["n1"], cluster.statuses["n3"]
     cluster.statuses["n2"] |= {"leader": None, "leader_address": None}
     out, error = run("--location", LOCATION)
-    assert "nobody leads" in out and "n2" in out
+    assert "no leader" in out and "n2" in out
     assert error is not None and error.startswith("No node leads.\n  1 of 3 voters answer, and a majority is 2.")
 
 

@@ -169,7 +169,7 @@ def status_lines(answers: Answers) -> list[str]:
     known = answers.freshest
     if known is None:
         return lines
-    leader = f"{answers.leader.name} leads in term {known['term']}" if answers.leader else "nobody leads"
+    leader = f"{answers.leader.name} leads in term {known['term']}" if answers.leader else "no leader"
     if known.get("log") == ETCD:
         return [f"Cluster {known['cluster']}: {counted(len(known['members']), 'node')}, log in etcd; {leader}.", *lines]
     voters = sum(member["role"] == "voter" for member in known["members"])
