@@ -28,7 +28,7 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.management.backup_file import BackupWriter, Description, require_target
 from django_keyspace.management.diagnosis import Answer, Answers, lag_of
-from django_keyspace.management.node_client import Place, ask_all
+from django_keyspace.management.node_client import NodeGroup, ask_all
 from django_keyspace.management.node_reports import older_node
 from django_keyspace.management.targets import Target
 from django_keyspace.node.server.backup_copies import CRC_BYTES, copy_store
@@ -175,7 +175,7 @@ def _choose(answers: Answers, member: str | None) -> Answer:
     return min(able, key=lambda answer: (answer.facts["role"] == "leader", lag_of(answer, answers) or 0))
 
 
-def _await_index(place: Place, chosen: Answer, index: int) -> None:
+def _await_index(place: NodeGroup, chosen: Answer, index: int) -> None:
     call = ("at", "session", index, None, ("exists", 0, b"backup"))
     ask_node(chosen.endpoint, place.security, *call, timeout_ms=CATCH_UP_TIMEOUT_MS)
 

@@ -33,7 +33,7 @@ LOOK_AGAIN_S: Final = 0.2
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class NodeGroup:
     """The addresses of nodes, with their credentials.
 
     Attributes:
@@ -84,7 +84,7 @@ def add_timeout_argument(parser: ArgumentParser) -> None:
     )
 
 
-def place_from(options: dict[str, Any]) -> Place:
+def place_from(options: dict[str, Any]) -> NodeGroup:
     """The nodes that are meant.
 
     Raises:
@@ -100,14 +100,14 @@ def place_from(options: dict[str, Any]) -> Place:
         raise CommandError(str(error)) from error
 
 
-def _place_of_location(options: dict[str, Any]) -> Place:
+def _place_of_location(options: dict[str, Any]) -> NodeGroup:
     location = options["location"] if "://" in options["location"] else f"keyspace://{options['location']}"
     found = parse_location(location)
     tls = {name: options[f"tls_{name}"] for name in ("ca", "cert", "key") if options.get(f"tls_{name}")}
     security = make_security(uses_tls=found.uses_tls, tls=tls or None)
     if options.get("secret_file"):
         security = Security(find_secret(options["secret_file"], {}), security.tls)
-    return Place(found.endpoints, security, location)
+    return NodeGroup(found.endpoints, security, location)
 
 
 def config_from(options: Mapping[str, Any]) -> Config:
@@ -119,17 +119,17 @@ def config_from(options: Mapping[str, Any]) -> Config:
     return alias_config(options.get("using") or "default")
 
 
-def _place_of_alias(options: Mapping[str, Any]) -> Place:
+def _place_of_alias(options: Mapping[str, Any]) -> NodeGroup:
     alias, config = options.get("using") or "default", config_from(options)
     if not config.is_remote:
         raise NotSupported(
             f"The alias {alias!r} uses the folder {config.location}, so there are no nodes. Use keyspace_status for "
             "its health, or name nodes with --location keyspace://HOST:PORT."
         )
-    return Place(parse_location(config.location).endpoints, config.security, config.location)
+    return NodeGroup(parse_location(config.location).endpoints, config.security, config.location)
 
 
-def ask_all(place: Place, timeout_ms: int = ASK_TIMEOUT_MS) -> Answers:
+def ask_all(place: NodeGroup, timeout_ms: int = ASK_TIMEOUT_MS) -> Answers:
     """Ask every node of a place for its status, also those that the location does not list and the others know.
 
     Arguments:
@@ -156,14 +156,14 @@ def endpoint_of(address: str) -> Endpoint:
     return parse_location(f"keyspace://{address}").endpoints[0]
 
 
-def _ask_each(place: Place, endpoints: Sequence[Endpoint], timeout_ms: int) -> list[Answer]:
+def _ask_each(place: NodeGroup, endpoints: Sequence[Endpoint], timeout_ms: int) -> list[Answer]:
     if not endpoints:
         return []
     with ThreadPoolExecutor(min(len(endpoints), ASKED_AT_ONCE)) as threads:
         return list(threads.map(lambda endpoint: _ask(place, endpoint, timeout_ms), endpoints))
 
 
-def _ask(place: Place, endpoint: Endpoint, timeout_ms: int) -> Answer:
+def _ask(place: NodeGroup, endpoint: Endpoint, timeout_ms: int) -> Answer:
     try:
         status = ask_node(endpoint, place.security, "node_status", timeout_ms=timeout_ms)
     except KeyspaceError as error:
@@ -181,7 +181,7 @@ def _name_the_silent(found: Answers, members: Iterable[dict[str, Any]]) -> None:
             answer.name, answer.member_id = member["name"], member["id"]
 
 
-def ask_leader(place: Place, name: str, *arguments: Any, timeout_ms: int, patience_ms: int = 10_000) -> Any:
+def ask_leader(place: NodeGroup, name: str, *arguments: Any, timeout_ms: int, patience_ms: int = 10_000) -> Any:
     """Send a request to the leader, following changes of leadership.
 
     Arguments:
@@ -207,3 +207,6 @@ def ask_leader(place: Place, name: str, *arguments: Any, timeout_ms: int, patien
         if monotonic() >= give_up_s:
             raise error
         sleep(LOOK_AGAIN_S)
+
+
+Place = NodeGroup  # its name in 0.1.0

@@ -8,7 +8,7 @@ from typing import Any, Final
 from django_keyspace.client.remote import ask_node
 from django_keyspace.exceptions import KeyspaceError, NoConnection, NotSupported, UnknownOperation
 from django_keyspace.management.diagnosis import Answer
-from django_keyspace.management.node_client import Place, ask_all
+from django_keyspace.management.node_client import NodeGroup, ask_all
 
 PATIENCE_MS: Final = 120_000
 """A survey of a large store takes its time."""
@@ -19,7 +19,7 @@ def older_node(name: str) -> NotSupported:
     return NotSupported(f"Node {name} runs an older release that cannot do this. Upgrade the node, and try again.")
 
 
-def ask_reports(place: Place, subject: str, window_ms: int = 0) -> tuple[dict[str, list[Any]], list[str]]:
+def ask_reports(place: NodeGroup, subject: str, window_ms: int = 0) -> tuple[dict[str, list[Any]], list[str]]:
     """Have each node of a place report, all at the same time.
 
     Arguments:

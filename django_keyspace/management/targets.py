@@ -16,7 +16,7 @@ from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.client.remote import remote_engine
 from django_keyspace.conf import EMBEDDED_SCHEME
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoConnection
-from django_keyspace.management.node_client import Place, add_security_arguments, config_from, place_from
+from django_keyspace.management.node_client import NodeGroup, add_security_arguments, config_from, place_from
 from django_keyspace.node.data_folder import STORE_FOLDER
 from django_keyspace.node.identity import IDENTITY_FILE
 from django_keyspace.operations import DATABASES_DEFAULT
@@ -53,7 +53,7 @@ class Target:
     name: str
     engine: Engine
     database: int = 0
-    place: Place | None = None
+    place: NodeGroup | None = None
     store: Store | None = None
     max_bytes: int | None = None
     alias: str | None = None

@@ -121,7 +121,7 @@ def test_the_life_of_a_cluster() -> None:
 
         gone = next(name for name in ("n1", "n2", "n3") if name != target)
         out, error = run("keyspace_members", "remove", gone, "--location", place(cluster))
-        assert error is None and f"{gone} is no member any more" in out
+        assert error is None and f"{gone} is no longer a member" in out
         left = {"n1", "n2", "n3", "n4"} - {gone}
         assert set(members(cluster)) == left
 

@@ -111,7 +111,7 @@ WARNINGS: list[tuple[str, list[Any]]] = [
     ("n2 cannot accept writes: its disk is full", [status("n1", "leader"), status("n2", is_full=True)]),
     ("n2 has only 100 MiB of disk space left", [status("n1", "leader"), status("n2", disk_free_bytes=100 * 2**20)]),
     ("n2 is shutting down.", [status("n1", "leader"), status("n2", is_draining=True)]),
-    ("n2 was removed from the cluster and runs on", [status("n1", "leader"), status("n2", "removed")]),
+    ("n2 was removed from the cluster but is still running", [status("n1", "leader"), status("n2", "removed")]),
     ("n2 is replacing its store", [status("n1", "leader"), status("n2", store=None)]),
     ("different releases: 0.1.0 (n1), 0.2.0 (n2)", [status("n1", "leader"), status("n2", release="0.2.0")]),
 ]

@@ -22,10 +22,10 @@ from django_keyspace.exceptions import (
     UnknownOperation,
 )
 from django_keyspace.management.diagnosis import Answers, warnings_of, why_no_leader
-from django_keyspace.management.node_client import Place, add_place_arguments, ask_all, ask_leader, place_from
+from django_keyspace.management.node_client import NodeGroup, add_place_arguments, ask_all, ask_leader, place_from
 from django_keyspace.management.progress import Progress
 from django_keyspace.management.tables import table
-from django_keyspace.node.cluster.fencing import Place as FolderPlace
+from django_keyspace.node.cluster.fencing import NodeGroup as FolderPlace
 from django_keyspace.node.cluster.fencing import read_place, write_place
 from django_keyspace.node.config import format_address, parse_listen
 from django_keyspace.node.data_folder import DataFolder
@@ -97,7 +97,7 @@ class Command(BaseCommand):
 
     # --- What it does -------------------------------------------------------------------------------------------------
 
-    def list(self, place: Place, options: dict[str, Any]) -> None:
+    def list(self, place: NodeGroup, options: dict[str, Any]) -> None:
         """Show the members as the leader knows them, or as the longest log does."""
         answers = ask_all(place, options["timeout"])
         if answers.freshest is None:
@@ -112,7 +112,7 @@ class Command(BaseCommand):
         if answers.leader is None:
             self.stdout.write(self.style.WARNING("! There is no leader. Run keyspace_status to see why."))
 
-    def create(self, place: Place, options: dict[str, Any]) -> None:
+    def create(self, place: NodeGroup, options: dict[str, Any]) -> None:
         """Make a node that runs alone the first member of a cluster."""
         answers = ask_all(place, options["timeout"])
         if answers.freshest is not None:
@@ -129,7 +129,7 @@ class Command(BaseCommand):
             f"  {adding_command([node.name], options['location'] or '', options)}"
         )
 
-    def add(self, place: Place, options: dict[str, Any]) -> None:
+    def add(self, place: NodeGroup, options: dict[str, Any]) -> None:
         """Wait for a node that joins, and promote it."""
         name, give_up_s = options["member"], monotonic() + options["wait"]
         told = False
@@ -156,7 +156,7 @@ class Command(BaseCommand):
         else:
             self.promote(place, options)
 
-    def promote(self, place: Place, options: dict[str, Any]) -> None:
+    def promote(self, place: NodeGroup, options: dict[str, Any]) -> None:
         """Wait until a learner has caught up, and make a voter of it."""
         name, give_up_s = options["member"], monotonic() + options["wait"]
         refused_since_s: float | None = None
@@ -174,13 +174,13 @@ class Command(BaseCommand):
                 sleep(LOOK_AGAIN_S)
         self._changed(place, options, f"{name} is a voter now.")
 
-    def remove(self, place: Place, options: dict[str, Any]) -> None:
+    def remove(self, place: NodeGroup, options: dict[str, Any]) -> None:
         """Remove a member."""
         name = options["member"]
         self._ask(place, "change_member", "remove", name)
         self._changed(place, options, f"{name} is no longer a member. Stop it; its data folder cannot be reused.")
 
-    def move(self, place: Place, options: dict[str, Any]) -> None:
+    def move(self, place: NodeGroup, options: dict[str, Any]) -> None:
         """Write down the new address of a member."""
         name, address = options["member"], options["address"]
         try:
@@ -206,7 +206,7 @@ class Command(BaseCommand):
             f"{options['member']} will use {address} from its next start. Never start another copy of its folder."
         )
 
-    def transfer(self, place: Place, options: dict[str, Any]) -> None:
+    def transfer(self, place: NodeGroup, options: dict[str, Any]) -> None:
         """Transfer leadership."""
         self._ask(place, "transfer_leadership", options["member"])
         give_up_s = monotonic() + REFUSALS_S
@@ -223,13 +223,13 @@ class Command(BaseCommand):
 
     # --- Steps --------------------------------------------------------------------------------------------------------
 
-    def _ask(self, place: Place, name: str, *arguments: Any) -> None:
+    def _ask(self, place: NodeGroup, name: str, *arguments: Any) -> None:
         try:
             ask_leader(place, name, *arguments, timeout_ms=CHANGE_TIMEOUT_MS)
         except DeadlineExceeded as error:
             raise CommandError(f"{error} The outcome is unknown: check with keyspace_members list.") from error
 
-    def _wait_until_caught_up(self, place: Place, options: dict[str, Any], give_up_s: float) -> None:
+    def _wait_until_caught_up(self, place: NodeGroup, options: dict[str, Any], give_up_s: float) -> None:
         name = options["member"]
         quiet = options["verbosity"] < 1
         first = find(_of_leader(ask_all(place, options["timeout"])), name)
@@ -253,7 +253,7 @@ class Command(BaseCommand):
                     )
                 sleep(LOOK_AGAIN_S)
 
-    def _changed(self, place: Place, options: dict[str, Any], sentence: str) -> None:
+    def _changed(self, place: NodeGroup, options: dict[str, Any], sentence: str) -> None:
         self._say(sentence)
         if options["verbosity"] >= 1:
             for warning in warnings_of(ask_all(place, options["timeout"])):
@@ -263,7 +263,7 @@ class Command(BaseCommand):
         self.stdout.write(self.style.SUCCESS(sentence))
 
 
-def _needs(place: Place, options: dict[str, Any]) -> str:
+def _needs(place: NodeGroup, options: dict[str, Any]) -> str:
     """Return what a new node has to be given besides its command."""
     needs = (
         ["the cluster's secret in KEYSPACE_SECRET_FILE"] if place.security.secret and not options["secret_file"] else []
@@ -273,7 +273,7 @@ def _needs(place: Place, options: dict[str, Any]) -> str:
     return f", with {' and '.join(needs)}" if needs else ""
 
 
-ACTIONS: Final[dict[str, tuple[str, Callable[[Command, Place, dict[str, Any]], None]]]] = {
+ACTIONS: Final[dict[str, tuple[str, Callable[[Command, NodeGroup, dict[str, Any]], None]]]] = {
     "list": ("Show the members.", Command.list),
     "create": ("Turn a single node into the first member of a cluster, without downtime.", Command.create),
     "add": ("Wait for a node to join and catch up, then promote it to voter.", Command.add),
