@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+from django.db.models.signals import post_migrate
+
+from django_keyspace.kv import checks as checks
 from django_keyspace.kv.aggregates import Avg, Count, Max, Min, Sum
 from django_keyspace.kv.cursor import ScanWarning
 from django_keyspace.kv.errors import (
     Conflict,
     DuplicateValue,
     InvalidValue,
+    ModelChanged,
     ModelsNotReady,
+    NotSupported,
+    QueryError,
     UnknownField,
 )
 from django_keyspace.kv.expressions import F, Value
 from django_keyspace.kv.forms import ModelForm, modelform_factory
-from django_keyspace.kv.lookups import QueryError
 from django_keyspace.kv.manager import Manager
 from django_keyspace.kv.model import Model
+from django_keyspace.kv.permissions import create_permissions
 from django_keyspace.kv.queryset import QuerySet
 from django_keyspace.kv.registry import get_model, get_models
 from django_keyspace.kv.signals import post_delete, post_save, pre_delete, pre_save
@@ -31,8 +39,11 @@ __all__ = [
     "Max",
     "Min",
     "Model",
+    "ModelAdmin",
+    "ModelChanged",
     "ModelForm",
     "ModelsNotReady",
+    "NotSupported",
     "QueryError",
     "QuerySet",
     "ScanWarning",
@@ -47,3 +58,17 @@ __all__ = [
     "pre_delete",
     "pre_save",
 ]
+
+post_migrate.connect(create_permissions)
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.admin import ModelAdmin
+else:
+
+    def __getattr__(name: str) -> type:
+        """Import Django's admin only for sites that use it."""
+        if name != "ModelAdmin":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from django_keyspace.kv.admin import ModelAdmin
+
+        return ModelAdmin

@@ -1,21 +1,17 @@
-"""Figures over all objects of a query: ``aggregate(Max("last_seen"), total=Sum("visits"))``.
+"""Aggregates: ``aggregate(Max("last_seen"), total=Sum("visits"))``.
 
 An aggregate takes the values of one field, one after the other, and leaves out None, as SQL does.
 """
 
 from __future__ import annotations
 
-import copy
+import datetime
+from collections.abc import Hashable, Iterable
 from decimal import Context, Decimal
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
-from django.db import models
-
-from django_keyspace.kv.lookups import QueryError
-from django_keyspace.kv.ordered_encoding import ordered
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.meta_options import Options
+from django_keyspace.kv.errors import QueryError
+from django_keyspace.kv.terms import NUMBERS, Json, Row, Term, identity
 
 ANY: Final = "*"
 """The name that stands for the object itself: ``Count("*")``."""
@@ -25,7 +21,7 @@ _EXACT: Final = Context(prec=1_000)
 
 
 class Aggregate:
-    """One figure.
+    """Base class of aggregates.
 
     Arguments:
         field: name of the field.
@@ -42,38 +38,15 @@ class Aggregate:
 
     @property
     def default_alias(self) -> str:
-        """The name of the figure if none is given: ``visits__sum``."""
+        """The name of the result if none is given: ``visits__sum``."""
         return f"{self.field}__{self.function}"
 
-    def of(self, field: str) -> Aggregate:
-        """Return the same aggregate for another field."""
-        other = copy.copy(self)
-        other.field = field
-        return other
-
-    def check(self, meta: Options, field: models.Field[Any, Any]) -> None:
-        """Refuse a field that there is no such figure of.
-
-        Raises:
-            QueryError: its values have no order, or do not add up.
-        """
-        if not meta.plans[field.name].is_ordered and (self.distinct or not isinstance(self, Count)):
-            raise QueryError(f"{self!r}: the values of {meta.label}.{field.name} have no order.")
-        if isinstance(self, Sum | Avg) and not isinstance(field, _ADDED):
-            raise QueryError(
-                f"{self!r}: {meta.label}.{field.name} is a {type(field).__name__}, whose values do not add up."
-            )
-
-    def accumulator(self) -> Accumulator:
-        """A new sum of nothing yet."""
-        return Accumulator(self)
-
     def add(self, total: Any, value: Any) -> Any:
-        """The figure with one more value."""
+        """The result with one more value."""
         raise NotImplementedError
 
     def finish(self, total: Any, count: int) -> Any:
-        """The figure of ``count`` values, at least one."""
+        """The result of ``count`` values, at least one."""
         return total
 
     def __repr__(self) -> str:
@@ -81,11 +54,7 @@ class Aggregate:
 
 
 class Accumulator:
-    """An aggregate at work.
-
-    Arguments:
-        aggregate: which.
-    """
+    """The running result of an aggregate."""
 
     __slots__ = ("_aggregate", "_count", "_seen", "_total")
 
@@ -93,22 +62,21 @@ class Accumulator:
         self._aggregate = aggregate
         self._count = 0
         self._total: Any = None
-        self._seen: set[bytes] | None = set() if aggregate.distinct else None
+        self._seen: set[Hashable] | None = set() if aggregate.distinct else None
 
     def add(self, value: Any) -> None:
         """Take one more value."""
         if value is None:
             return
         if self._seen is not None:
-            identity = ordered(value)
-            if identity in self._seen:
+            if (key := identity(value)) in self._seen:
                 return
-            self._seen.add(identity)
+            self._seen.add(key)
         self._count += 1
         self._total = value if self._count == 1 else self._aggregate.add(self._total, value)
 
     def result(self) -> Any:
-        """The figure."""
+        """The result."""
         if isinstance(self._aggregate, Count):
             return self._count
         if not self._count:
@@ -182,5 +150,57 @@ class Avg(Aggregate):
         return total / count
 
 
-_ADDED: Final = (models.IntegerField, models.FloatField, models.DecimalField, models.DurationField)
-"""Fields whose values can be summed."""
+BY_NAME: Final[dict[str, type[Aggregate]]] = {cls.__name__: cls for cls in (Count, Min, Max, Sum, Avg)}
+
+
+class Reduction(Term):
+    """An aggregate of a term. The row of a group has its result under the key ``slot``."""
+
+    def __init__(self, aggregate: Aggregate, value: Term) -> None:
+        self.aggregate, self.children, self.kind, self.slot = aggregate, (value,), value.kind, object()
+        if isinstance(aggregate, Count):
+            self.kind = int
+        elif value.kind is Json:
+            raise QueryError(f"{aggregate!r}: JSON values have no order and no sum. Convert them with Cast().")
+        elif isinstance(aggregate, Sum | Avg) and value.kind not in (*NUMBERS, datetime.timedelta, object):
+            raise QueryError(f"{aggregate!r}: values of the type {value.kind.__name__} do not add up.")
+        elif isinstance(aggregate, Avg) and value.kind is int:
+            self.kind = float
+
+    def evaluate(self, row: Row) -> Any:
+        if self.slot not in row:
+            raise QueryError(f"{self} cannot be used here. Name it in annotate() first.")
+        return row[self.slot]
+
+    def __str__(self) -> str:
+        return repr(self.aggregate)
+
+
+def reductions_of(terms: Iterable[Term]) -> list[Reduction]:
+    """Return the outermost aggregates in some terms."""
+    return [
+        found for term in terms for found in ([term] if isinstance(term, Reduction) else reductions_of(term.children))
+    ]
+
+
+def loose_fields(term: Term) -> list[str]:
+    """Return the fields that a term reads outside of its aggregates."""
+    if isinstance(term, Reduction):
+        return []
+    return [name for child in term.children for name in loose_fields(child)] if term.children else list(term.fields())
+
+
+class Totals:
+    """The running results of several aggregates over the same rows."""
+
+    def __init__(self, reductions: Iterable[Reduction]) -> None:
+        self._running = {each.slot: (each.children[0], Accumulator(each.aggregate)) for each in reductions}
+
+    def add(self, row: Row) -> None:
+        """Take one more row."""
+        for value, accumulator in self._running.values():
+            accumulator.add(value.evaluate(row))
+
+    def results(self) -> Row:
+        """Return the results by their slots."""
+        return {slot: accumulator.result() for slot, (_, accumulator) in self._running.items()}

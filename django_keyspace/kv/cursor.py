@@ -1,93 +1,118 @@
-"""Runs a query over the store, page by page.
+"""Finds the records of a query, page by page.
 
-Between two pages nothing is held: no transaction, no snapshot. So an object that is changed while a query is under way is
-found as it was or as it is, and one whose place in an index moves may be found twice or not at all. What is found is always
-an object that is there: an index's entry counts only if the object's record, read after it, still belongs to it.
+Between two pages nothing is held: no transaction, no snapshot. An object that changes during a query is found as it was or as
+it is, and one that moves in an index may be found twice or not at all. An index entry leads to an object only if the record,
+which is read after it, still has the entry's values.
+
+There are no statistics. If several plans are possible, the cursor counts their keys in growing steps, which costs a fraction
+of reading objects, and takes the first plan that turns out to be small.
 """
 
 from __future__ import annotations
 
+import bisect
 import heapq
 import os
 import sys
 import warnings
-from collections.abc import Callable, Sequence
-from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from operator import itemgetter
+from typing import TYPE_CHECKING, Final
 
-from django_keyspace.kv.key_layout import ordered_of
-from django_keyspace.kv.lookups import EVERYTHING, Group
-from django_keyspace.kv.planner import Order, Plan, make_plan
+from django_keyspace.kv.lookups import Condition, joined
+from django_keyspace.kv.planner import Plan, Range, make_plans, total_order
+from django_keyspace.kv.records import Found
+from django_keyspace.kv.terms import Order, Term
 from django_keyspace.operations import AFTER, KEY_BYTES_MAX, PAGE_ROWS_MAX
+from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import HEADER_BYTES, revision_of
 
 if TYPE_CHECKING:
     from django_keyspace.kv.storage import Storage
-    from django_keyspace.operations.steps import Steps
 
 _FIRST_ROWS: Final = 50
-"""Rows of the first page; each further page has twice as many, up to the most that a listing answers."""
-_INVERT: Final = bytes(255 - number for number in range(256))
+"""Rows of the first page; each further page has twice as many, up to the most that a listing returns."""
+_FEW: Final = 10
+_PROBES: Final = (64, 512, 4096)
+"""How many keys of each plan are counted, step by step, before the planner's own ranking decides."""
+_KEYS_PER_OBJECT: Final = 4
+"""While a sliced query reads one object in the wanted order, it counts so many keys of the other plans."""
 _PACKAGE: Final = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
-
-Row = tuple[bytes, bytes]
-"""``(key, record)``."""
 
 
 class ScanWarning(RuntimeWarning):
-    """A query looks at many objects that it does not want, because no key and no index leads to those that it does."""
+    """A query reads many objects that it does not need, because neither the key nor an index narrows it."""
 
 
 class Walk:
-    """The rows of a plan, in pages.
+    """Reads the records of a plan in the order of its source.
 
     Arguments:
-        storage: where.
-        plan: how.
-        rows: how many rows may be enough, for the first page; None if that is not known.
+        rows: how many rows may be enough; None if that is not known.
 
     Attributes:
-        examined: how many records were looked at.
+        examined: how many records were read.
     """
 
-    __slots__ = ("_entry_of", "_position", "_rest", "_rest_of", "_rows", "_start", "examined", "plan", "storage")
-
-    def __init__(self, storage: Storage, plan: Plan, rows: int | None) -> None:
+    def __init__(self, storage: Storage, plan: Plan, rows: int | None = None) -> None:
         self.storage, self.plan = storage, plan
         self.examined = 0
-        self._rows = min(max(rows or _FIRST_ROWS, 1), PAGE_ROWS_MAX)
+        self._rows = min(rows or _FIRST_ROWS, PAGE_ROWS_MAX)
         self._position = 0
         self._start: bytes | None = None
         """The key that the next page begins after; None at the beginning of a range."""
-        self._rest_of = _passes(storage, plan.rest)
-        self._entry_of = _entry_of(storage, plan)
+        self._passes = storage.evaluator(plan.rest) if plan.rest.children else None
+        self._branches = [Walk(storage, branch, rows) for branch in reversed(plan.branches)]
+        self._seen: set[bytes] = set()
 
-    def next_page(self) -> Steps[list[bytes] | None]:
-        """The next records that pass, perhaps none of this page; None at the end."""
-        rows = yield from (self._walk() if self.plan.keys is None else self._look_up())
-        if rows is None:
+    def next_page(self) -> Steps[list[Found] | None]:
+        """Return the next records that match, which may be none; None at the end."""
+        found = yield from (self._next_branch() if self.plan.branches else self._next_records())
+        if found is None:
             return None
-        self.examined += len(rows)
-        if self.plan.source.index is None:
-            records = [record for _, record in rows]
+        self._count_examined(len(found))
+        if (passes := self._passes) is None:
+            return found
+        return [each for each in found if passes(self.storage.current_data(each[1]))]
+
+    def _next_branch(self) -> Steps[list[Found] | None]:
+        while self._branches:
+            if (page := (yield from self._branches[-1].next_page())) is not None:
+                page = [each for each in page if each[0] not in self._seen]
+                self._seen.update(key for key, _ in page)
+                return page
+            self._branches.pop()
+        return None
+
+    def _next_records(self) -> Steps[list[Found] | None]:
+        storage, index = self.storage, self.plan.source.index
+        rows = yield from (self._list() if self.plan.keys is None else self._look_up(self.plan.keys))
+        if not rows:
+            return rows
+        if index is None:
+            skip = len(self.plan.source.prefix)
+            found = [(key[skip:], record) for key, record in rows]
         else:
-            records = yield from self._records(rows)
-        return records if self._rest_of is None else list(filter(self._rest_of, records))
+            keys = [value[HEADER_BYTES:] for _, value in rows]
+            records = yield from storage.read_many(keys)
+            # An entry and a record of the same revision belong together, unless upgrade() changes the values.
+            trusts = storage.meta.version == 1
+            found = [
+                (key, record)
+                for (entry, value), key, record in zip(rows, keys, records, strict=True)
+                if record is not None
+                if (trusts and revision_of(value) == revision_of(record))
+                or index.entry(storage.current_data(record), key) == entry
+            ]
+        return found if storage.schema.is_settled else (yield from storage.filled(found))
 
-    def _page_rows(self) -> int:
-        rows, self._rows = self._rows, min(2 * self._rows, PAGE_ROWS_MAX)
-        return rows
-
-    def _look_up(self) -> Steps[list[Row] | None]:
-        keys = (self.plan.keys or ())[self._position : self._position + PAGE_ROWS_MAX]
-        if not keys:
-            return None
+    def _look_up(self, wanted: tuple[bytes, ...]) -> Steps[list[Found] | None]:
+        keys = wanted[self._position : self._position + PAGE_ROWS_MAX]
         self._position += len(keys)
-        records = yield "get_many", self.storage.database, list(keys)
-        return [(key, record) for key, record in zip(keys, records, strict=True) if record is not None]
+        records = yield from self.storage.read_keys(keys)
+        return [(key, record) for key, record in zip(keys, records, strict=True) if record] if keys else None
 
-    def _walk(self) -> Steps[list[Row] | None]:
-        """One page of a range; the next range begins when one is at its end."""
+    def _list(self) -> Steps[list[Found] | None]:
+        """Read one page of a range; the next range begins when one is at its end."""
         if self._position >= len(self.plan.ranges):
             return None
         wanted, forward = self.plan.ranges[self._position], self.plan.forward
@@ -95,187 +120,210 @@ class Walk:
         if self._start is not None:
             start, skip = self._start, AFTER
         elif forward:
-            start = wanted.low[:KEY_BYTES_MAX]
+            start, skip = wanted.start
         else:
             start = (wanted.high or b"")[:KEY_BYTES_MAX]
             # A bound that had to be cut short is itself below the bound.
             skip = wanted.high is not None and len(wanted.high) <= KEY_BYTES_MAX and AFTER
-        rows, more = yield "list", self.storage.database, wanted.prefix, start, skip, forward, self._page_rows(), True
-        rows = [tuple(row) for row in rows]
+        rows: list[Found]
+        rows, more = yield "list", self.storage.database, wanted.prefix, start, skip, forward, self._rows, True
         if rows:
             self._start = rows[-1][0]
             if forward and wanted.high is not None and self._start >= wanted.high:
                 rows, more = [row for row in rows if row[0] < wanted.high], False
             elif not forward and self._start < wanted.low:
                 rows, more = [row for row in rows if row[0] >= wanted.low], False
-            if forward and len(wanted.low) > KEY_BYTES_MAX:
-                rows = [row for row in rows if row[0] >= wanted.low]
-        if not more:
+        if more:
+            self._rows = min(2 * self._rows, PAGE_ROWS_MAX)
+        else:
             self._position, self._start = self._position + 1, None
-        return rows
+        return list(rows)
 
-    def _records(self, rows: list[Row]) -> Steps[list[bytes]]:
-        """The records that entries of an index lead to, without those that an entry does not belong to any more."""
-        keys = [entry[HEADER_BYTES:] for _, entry in rows]
-        records = yield from self.storage.read_many(keys)
-        found = []
-        for (entry_key, entry), key_bytes, record in zip(rows, keys, records, strict=True):
-            # Written by the same commit, an entry and its record belong together. Others are compared.
-            if record is not None and (
-                (self._trusts and revision_of(entry) == revision_of(record))
-                or self._entry_of(record, key_bytes) == entry_key
-            ):
-                found.append(record)
-        return found
-
-    @property
-    def _trusts(self) -> bool:
-        """Return True if index entries have the values that records are loaded with. Upgrades of old data can change these."""
-        return self.storage.meta.version == 1
-
-    def count(self) -> Steps[int]:
-        """The number of records that are still to come."""
-        number = 0
-        if self.plan.source.index is None and self._rest_of is None and self.plan.keys is None:
-            if all(wanted.is_whole for wanted in self.plan.ranges):
-                for wanted in self.plan.ranges:
-                    number += yield from self.storage.count_keys(wanted.prefix)
-                return number
-        while (page := (yield from self.next_page())) is not None:
-            number += len(page)
-        return number
+    def _count_examined(self, number: int) -> None:
+        most = self.storage.runtime.config.scan_warning_keys
+        self.examined += number
+        if most and self.examined - number <= most < self.examined and self.plan.is_scan:
+            warnings.warn(
+                f"A query for {self.storage.meta.label} has looked at more than {most:,} objects: {self.plan}. Add the field "
+                "that narrows it most to Meta.indexes and run keyspace_reindex, or raise the option scan_warning_keys.",
+                ScanWarning,
+                stacklevel=_stack_level(),
+            )
 
 
-def _passes(storage: Storage, rest: Group) -> Callable[[bytes], bool] | None:
-    """A test of records; None if all pass."""
-    if rest == EVERYTHING:
-        return None
-    names = tuple(dict.fromkeys(rest.fields()))
-    get = storage.value_getter(names)
+class _Top:
+    """Collects the first ``most`` records of a plan in the wanted order, and reads no further than necessary."""
 
-    def passes(record: bytes) -> bool:
-        return rest.passes(dict(zip(names, get(record), strict=True)))
+    def __init__(self, storage: Storage, plan: Plan, where: Term, order: Order, most: int | None) -> None:
+        self.walk = Walk(storage, plan, most and (most + _FEW if plan.sort or plan.rest.children else most))
+        self._storage, self._plan, self._where, self._order, self._most = storage, plan, where, order, most
+        self._read = storage.row_reader(sort.term for sort in (*plan.presorted, *plan.sort))
+        self._rows: list[tuple[bytes, bytes, Found]] = []
+        """The sort key in two parts, of which the walk is ordered by the first, and the record."""
 
-    return passes
+    def advance(self, examined_max: float) -> Steps[list[Found] | None]:
+        """Return the result, or None if it takes more than so many records."""
+        plan, most = self._plan, self._most
+        while (page := (yield from self.walk.next_page())) is not None:
+            rows = self._rows
+            rows += map(self._keyed, page)
+            if most is not None and len(rows) >= most:
+                if not plan.sort or rows[most - 1][0] != rows[-1][0]:
+                    break
+                if plan.presorted and len(rows) > 2 * most + _FIRST_ROWS:
+                    return (yield from self._split_tie(most))
+                if len(rows) > 2 * most + PAGE_ROWS_MAX:
+                    self._rows = heapq.nsmallest(most, rows, key=itemgetter(0, 1))
+            if self.walk.examined >= examined_max:
+                return None
+        return self._sorted()[:most]
 
+    def _keyed(self, found: Found) -> tuple[bytes, bytes, Found]:
+        plan = self._plan
+        if not plan.sort:
+            return b"", b"", found
+        row = self._read(self._storage.current_data(found[1]))
+        first = b"".join([sort.key(row) for sort in plan.presorted])
+        return first, b"".join([sort.key(row) for sort in plan.sort]), found
 
-def _entry_of(storage: Storage, plan: Plan) -> Callable[[bytes, bytes], bytes | None]:
-    """A function from a record and the key values in it to the key of its entry in the plan's index."""
-    index = plan.source.index
-    if index is None:
-        return lambda record, key_bytes: None
-    names = index.field_names
-    get = storage.value_getter(names)
+    def _sorted(self) -> list[Found]:
+        return [found for _, _, found in sorted(self._rows, key=itemgetter(0, 1))]
 
-    def entry_of(record: bytes, key_bytes: bytes) -> bytes | None:
-        return index.entry(dict(zip(names, get(record), strict=True)), key_bytes)
-
-    return entry_of
+    def _split_tie(self, most: int) -> Steps[list[Found]]:
+        """The slice ends inside a long run of equal values: ask for the best of that run with a query of its own."""
+        tie, _, (_, record) = self._rows[-1]
+        row = self._read(self._storage.current_data(record))
+        names = [str(sort.field) for sort in self._plan.presorted]
+        equal = [Condition(name, *(("isnull", True) if row[name] is None else ("exact", row[name]))) for name in names]
+        self._rows = [each for each in self._rows if each[0] != tie]
+        rest = Cursor(self._storage, joined(self._where, *equal), self._order, 0, most - len(self._rows))
+        return self._sorted() + (yield from rest.all())
 
 
 class Cursor:
-    """The records that a query answers, in order and in pages.
+    """The records of a query, in order and in pages.
 
     Arguments:
-        storage: where.
-        where: what they have to pass.
-        order: what they are ordered by.
-        low, high: the slice; ``high`` may be None.
+        where, order: bound terms.
+        low, high: the slice.
     """
 
-    __slots__ = ("_is_done", "_left", "_order", "_skip", "_walk", "_warned", "_where", "storage")
-
-    def __init__(self, storage: Storage, where: Group, order: Order, low: int, high: int | None) -> None:
-        self.storage = storage
-        self._where, self._order = where, order
-        self._skip = low
-        self._left = None if high is None else max(high - low, 0)
+    def __init__(self, storage: Storage, where: Term, order: Order = (), low: int = 0, high: int | None = None) -> None:
+        self.storage, self._where = storage, where
+        self._order = total_order(storage.meta, where, order) if order else ()
+        self._low, self._high = low, high
         self._walk: Walk | None = None
-        self._is_done = self._warned = False
+        self._position = 0
+        self._is_done = high is not None and high <= low
+
+    def _plans(self) -> Steps[list[Plan]]:
+        state = yield from self.storage.schema.for_reading()
+        return make_plans(self.storage.meta, self._where, self._order, state.ready)
 
     def plan(self) -> Steps[Plan]:
-        """Return the plan by which the records are found."""
-        meta = self.storage.meta
-        ready = (yield from self.storage.ready_indexes()) if meta.indexes else frozenset()
-        return make_plan(meta, self._where, self._order, ready)
+        """Return the plan for reading all results."""
+        return (yield from self._choose((yield from self._plans())))
 
-    def next_page(self) -> Steps[list[bytes] | None]:
-        """The next records, perhaps none; None at the end."""
-        if self._left == 0 or self._is_done:
+    def _choose(self, plans: list[Plan]) -> Steps[Plan]:
+        rivals = [plan for plan in plans if plan.is_narrowed]
+        if rivals not in ([], plans[:1]):
+            for most in _PROBES:
+                if small := (yield from self._smallest(rivals, most)):
+                    return small
+        return plans[0]
+
+    def _smallest(self, plans: list[Plan], most: int) -> Steps[Plan | None]:
+        best = None
+        for plan in plans:
+            if (size := (yield from _size(self.storage, plan, most))) < most:
+                best, most = plan, size
+        return best
+
+    def _top(self, plan: Plan) -> _Top:
+        return _Top(self.storage, plan, self._where, self._order, self._high)
+
+    def _first_in_order(self, plans: list[Plan], high: int) -> Steps[list[Found] | None]:
+        """Read a source that has the order, unless a condition turns out to leave so few objects that sorting is cheaper."""
+        ordered = [plan for plan in plans if not plan.sort or plan.presorted]
+        if not ordered:
+            return (yield from self._top((yield from self._choose(plans))).advance(sys.maxsize))
+        top, most = self._top(ordered[0]), max(_PROBES[0], _KEYS_PER_OBJECT * high)
+        rivals = [plan for plan in plans if plan.is_narrowed and plan is not ordered[0] and ordered[0].rest.children]
+        while (small := (yield from self._smallest(rivals, most))) is None:
+            if (found := (yield from top.advance(most // _KEYS_PER_OBJECT))) is not None:
+                return found
+            most *= 4
+        return (yield from self._top(small).advance(sys.maxsize))
+
+    def next_page(self) -> Steps[list[Found] | None]:
+        """Return the next records, which may be none; None at the end."""
+        if self._is_done:
             return None
-        if self._walk is None:
-            plan = yield from self.plan()
-            self._walk = Walk(self.storage, plan, None if plan.rest.children or plan.sort else self._rows())
-        page = yield from (self._sorted(self._walk) if self._walk.plan.sort else self._walk.next_page())
+        if self._walk is not None:
+            page = yield from self._walk.next_page()
+        elif self._order and self._high is not None:
+            page = yield from self._first_in_order((yield from self._plans()), self._high)
+        elif (plan := (yield from self.plan())).sort:
+            page = yield from self._top(plan).advance(sys.maxsize)
+        else:
+            self._walk = Walk(self.storage, plan, None if plan.rest.children else self._high)
+            page = yield from self._walk.next_page()
         if page is None:
             return None
-        self._warn()
-        if self._skip:
-            self._skip, page = max(self._skip - len(page), 0), page[self._skip :]
-        if self._left is not None:
-            page = page[: self._left]
-            self._left -= len(page)
-        return page
+        start, self._position = self._position, self._position + len(page)
+        self._is_done = self._walk is None or (self._high is not None and self._position >= self._high)
+        return page[max(self._low - start, 0) : None if self._high is None else self._high - start]
+
+    def all(self) -> Steps[list[Found]]:
+        """Return all remaining records."""
+        found = []
+        while (page := (yield from self.next_page())) is not None:
+            found += page
+        return found
 
     def count(self) -> Steps[int]:
-        """Return the number of records, after the slice."""
-        if self._left == 0:
-            return 0
-        self._order = ()
-        walk = self._walk = Walk(self.storage, (yield from self.plan()), None)
-        number = max((yield from walk.count()) - self._skip, 0)
-        self._warn()
-        return number if self._left is None else min(number, self._left)
-
-    def _rows(self) -> int | None:
-        return None if self._left is None else self._skip + self._left
-
-    def _sorted(self, walk: Walk) -> Steps[list[bytes] | None]:
-        """All records at once, sorted; only as many as the slice needs are kept of them."""
-        key_of = _sort_key(self.storage, walk.plan.sort)
-        records: list[tuple[bytes, bytes]] = []
-        most = self._rows()
-        while (page := (yield from walk.next_page())) is not None:
-            records += [(key_of(record), record) for record in page]
-            self._warn()
-            if most is not None and len(records) > 2 * most + PAGE_ROWS_MAX:
-                records = heapq.nsmallest(most, records, key=_first)
-        self._is_done = True
-        records.sort(key=_first)
-        return [record for _, record in islice(records, most)]
-
-    def _warn(self) -> None:
-        """Warn once, when a scan has looked at more records than the alias's option ``scan_warning_keys`` says."""
-        walk, most = self._walk, self.storage.runtime.config.scan_warning_keys
-        if self._warned or walk is None or not most or walk.examined <= most or not walk.plan.is_scan:
-            return
-        self._warned = True
-        warnings.warn(
-            f"A query for {self.storage.meta.label} has looked at more than {most:,} objects: {walk.plan}. "
-            "Give Meta.indexes the field that narrows it most, or raise the option scan_warning_keys.",
-            ScanWarning,
-            stacklevel=_stack_level(),
-        )
+        """Return the number of records in the slice."""
+        plan, most = (yield from self.plan()), sys.maxsize if self._high is None else self._high
+        number = 0
+        if plan.ranges and not plan.rest.children and most > _FEW:
+            number = yield from _size(self.storage, plan, most)
+        # A few entries are checked against their records, so that count() agrees with get() even on a damaged index.
+        if number <= _FEW:
+            walk, number = Walk(self.storage, plan, None if plan.rest.children else self._high), 0
+            while number < most and (page := (yield from walk.next_page())) is not None:
+                number += len(page)
+        return max(min(number, most) - self._low, 0)
 
 
-def _first(row: tuple[bytes, bytes]) -> bytes:
-    return row[0]
+def _size(storage: Storage, plan: Plan, most: int) -> Steps[int]:
+    """Count the keys that a plan would read; stops when it has reached ``most``."""
+    number = len(plan.keys or ())
+    for branch in plan.branches:
+        number += yield from _size(storage, branch, most - number)
+    for wanted in plan.ranges:
+        number += yield from _count_range(storage.database, wanted, most - number)
+    return number
 
 
-def _sort_key(storage: Storage, order: Order) -> Callable[[bytes], bytes]:
-    """A function from a record to bytes that sort as the order says."""
-    names = [name for name, _ in order]
-    get = storage.value_getter(names)
-    columns: Sequence[tuple[Any, bool]] = [(storage.meta.plans[name], descends) for name, descends in order]
-
-    def key_of(record: bytes) -> bytes:
-        parts = []
-        for (plan, descends), value in zip(columns, get(record), strict=True):
-            part = ordered_of(plan, value)
-            parts.append(part.translate(_INVERT) if descends else part)
-        return b"".join(parts)
-
-    return key_of
+def _count_range(database: int, wanted: Range, most: int) -> Steps[int]:
+    number, (start, skip) = 0, wanted.start
+    while number < most:
+        rows = min(most - number, PAGE_ROWS_MAX)
+        # The store counts to the end of the prefix. The slice in which the range ends is therefore listed, and so is a first
+        # short one, which is all that a narrow range needs.
+        if wanted.high is None or number:
+            counted, last = yield "count", database, wanted.prefix, start, skip, True, min(most - number, 2**31)
+            if wanted.high is None and last is None:
+                return number + int(counted)
+            if wanted.high is None or (last is not None and last < wanted.high):
+                number, start, skip = number + counted, last, AFTER
+                continue
+        keys, more = yield "list", database, wanted.prefix, start, skip, True, rows if number else _PROBES[0], False
+        number += bisect.bisect_left(keys, wanted.high)
+        if not more or keys[-1] >= wanted.high:
+            break
+        start, skip = keys[-1], AFTER
+    return number
 
 
 def _stack_level() -> int:

@@ -3,6 +3,8 @@
 Values are what Django's own serializers make of them, so that ``dumpdata --format jsonl`` and these lines look alike. There
 is one thing more, ``"expires"``: the moment at which an object expires, in ISO 8601, or null if it never does in a model whose
 objects usually do. Moments and times keep their microseconds, which Django's encoder cuts: they may be keys.
+
+The first line of each model also has ``"format"``, and ``"last_id"`` if the model has automatic ids. Format 1 had neither.
 """
 
 from __future__ import annotations
@@ -20,8 +22,10 @@ from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.errors import DuplicateValue, UnknownField, nearest, unknown_field
 from django_keyspace.kv.registry import get_model
 from django_keyspace.kv.storage import Storage, storage_of
+from django_keyspace.operations import INT64_MAX
 from django_keyspace.quoting import shown
 from django_keyspace.store.clock import wall_ms
+from django_keyspace.units import checked_integer
 
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
@@ -31,7 +35,8 @@ LOADED, EXPIRED, KEPT = "loaded", "expired", "there already"
 
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _MILLISECOND: Final = datetime.timedelta(milliseconds=1)
-_PARTS: Final = frozenset({"model", "pk", "fields", "expires"})
+_PARTS: Final = frozenset({"model", "pk", "fields", "expires", "format", "last_id"})
+DUMP_FORMAT: Final = 2
 
 
 class _Encoder(DjangoJSONEncoder):
@@ -50,16 +55,22 @@ def dumped(storage: Storage) -> Iterator[list[str]]:
     Raises:
         DamagedStore: a record is no object.
     """
-    last: bytes | None = None
-    while True:
-        records, last = storage._run(storage.page_of_records(last))
-        yield [line_of(storage.instance(record)) for record in records]
-        if last is None:
-            return
+    heading = {"format": DUMP_FORMAT}
+    if storage.meta.auto_field is not None:
+        heading["last_id"] = storage._run(storage.raise_sequence(0))
+    (_, state), prefix = storage._run(storage.schema.read()), storage.meta.record_prefix
+    for page in storage.pages(prefix):
+        if state.has_key and state.unfilled:
+            page = storage._run(storage.filled([(key.removeprefix(prefix), record) for key, record in page]))
+        lines = []
+        for _, record in page:
+            lines.append(line_of(storage.instance(record), **heading))
+            heading = {}
+        yield lines
 
 
-def line_of(obj: Model) -> str:
-    """The line of an object that is stored."""
+def line_of(obj: Model, **more: int) -> str:
+    """Return the line of a stored object."""
     meta = obj._meta
     key = [_plain(field, obj) for field in meta.key_fields]
     line: dict[str, Any] = {"model": meta.label_lower, "pk": key[0] if len(key) == 1 else key}
@@ -69,7 +80,7 @@ def line_of(obj: Model) -> str:
         line["expires"] = _EPOCH + deadline_ms * _MILLISECOND
     elif meta.expire is not None:
         line["expires"] = None
-    return json.dumps(line, cls=_Encoder, ensure_ascii=False)
+    return json.dumps(line | more, cls=_Encoder, ensure_ascii=False)
 
 
 def _plain(field: Any, obj: Model) -> Any:
@@ -88,12 +99,14 @@ class Dumped(NamedTuple):
         obj: the object, not stored yet.
         timeout: how long it has left; None if it does not expire.
         unknown: names of fields in the dump that the model does not have.
+        last_id: the last automatic id that the dumped store had handed out.
     """
 
     storage: Storage
     obj: Model
     timeout: Any
     unknown: tuple[str, ...]
+    last_id: int = 0
 
     @property
     def has_expired(self) -> bool:
@@ -116,7 +129,8 @@ def read_object(line: bytes | dict[str, Any], *, using: str | None = None, ignor
     unknown = _unknown_of(storage, parts["fields"], ignore_unknown)
     values = _values_of(storage, parts, unknown)
     timeout = _left_of(parts["expires"]) if "expires" in parts else storage.meta.timeout
-    return Dumped(storage, storage.model(**values), timeout, unknown)
+    last_id = checked_integer("last_id", parts.get("last_id", 0), 0, INT64_MAX)
+    return Dumped(storage, storage.model(**values), timeout, unknown, last_id)
 
 
 def store(item: Dumped, *, keep_existing: bool = False) -> str:
@@ -174,6 +188,10 @@ def _parts_of(line: bytes | dict[str, Any]) -> dict[str, Any]:
         raise InvalidArgument(f"it is no JSON: {error}.") from error
     if not isinstance(parts, dict):
         raise InvalidArgument(f"a line is an object with model, pk and fields, not {shown(parts, 80)}.")
+    if parts.get("format", 1) not in (1, DUMP_FORMAT):
+        raise InvalidArgument(
+            f"it has format {shown(parts['format'], 80)}, and this release reads up to {DUMP_FORMAT}. Upgrade django-keyspace."
+        )
     if strange := sorted(set(parts) - _PARTS):
         raise InvalidArgument(f"a line has no {shown(strange[0], 80)}; it has {', '.join(sorted(_PARTS))}.")
     if not isinstance(parts.get("model"), str) or not isinstance(parts.get("fields"), dict):

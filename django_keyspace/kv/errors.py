@@ -6,8 +6,8 @@ import difflib
 from collections.abc import Iterable, Sequence
 from typing import Any, ClassVar
 
-from django.core.exceptions import AppRegistryNotReady, FieldError
-from django.db import IntegrityError
+from django.core.exceptions import AppRegistryNotReady, FieldError, ValidationError
+from django.db import IntegrityError, NotSupportedError
 
 from django_keyspace.exceptions import InvalidArgument, LocalError
 from django_keyspace.quoting import shown
@@ -59,6 +59,39 @@ class InvalidValue(InvalidArgument, TypeError):
         self.field = field
 
 
+class ConstraintViolation(InvalidValue, IntegrityError):
+    """An invalid value for which the ORM raises ``IntegrityError``: None, or a negative number in a positive field."""
+
+
+class MalformedValue(InvalidValue, ValidationError):  # type: ignore[misc]
+    """An invalid value for which the ORM raises ``ValidationError``, such as text that is not a date."""
+
+    def __init__(self, message: str, field: str = "") -> None:
+        ValidationError.__init__(self, message, InvalidValue.code)
+        self.args, self.field = (message,), field
+
+    def __str__(self) -> str:
+        return str(self.args[0])
+
+
+class QueryError(InvalidArgument, FieldError):
+    """A query cannot be answered as written: an unknown lookup, or an expression that needs SQL."""
+
+    code: ClassVar[str] = "query"
+
+
+class NotSupported(LocalError, NotSupportedError, AttributeError):
+    """A method of the ORM needs SQL. It is an ``AttributeError``, so that ``hasattr`` reports the method as missing."""
+
+    code: ClassVar[str] = "not-supported"
+
+
+class ModelChanged(LocalError):
+    """The stored objects do not fit the model's class any more. The message names the remedy."""
+
+    code: ClassVar[str] = "model-changed"
+
+
 class UnknownField(InvalidArgument, FieldError):
     """A model has no such field; the message lists those that it has. (``FieldError``, as Django raises.)"""
 
@@ -86,6 +119,4 @@ def unknown_field(label: str, name: str, known: Iterable[str]) -> UnknownField:
         known: names of the fields.
     """
     known = list(known)
-    return UnknownField(
-        f"{label} has no field {shown(name, 80)}.{nearest(name, known)} It has: {', '.join(known)}. Nothing was changed."
-    )
+    return UnknownField(f"{label} has no field {shown(name, 80)}.{nearest(name, known)} It has: {', '.join(known)}.")

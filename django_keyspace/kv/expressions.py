@@ -1,8 +1,4 @@
-"""Changes that are worked out where the object is stored: ``update(visits=F("visits") + 1)``.
-
-An expression is evaluated with the values that the record has at the moment of the write. The write happens only if the
-record has not changed since then, and is worked out again otherwise, so that no update is lost.
-"""
+"""``kv.F`` and ``kv.Value``: expressions with Python's arithmetic, where Django's have that of SQL."""
 
 from __future__ import annotations
 
@@ -11,6 +7,8 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.kv.aggregates import Aggregate
+from django_keyspace.kv.terms import Term
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "+": operator.add,
@@ -160,3 +158,11 @@ class Combined(Expression):
 
     def __repr__(self) -> str:
         return f"({self.left!r} {self.sign} {self.right!r})"
+
+
+def is_expression(value: object) -> bool:
+    """Return True for an expression, ours or Django's, and False for a plain value."""
+    return hasattr(value, "resolve_expression") or isinstance(value, _OURS)
+
+
+_OURS: Final = (Expression, Aggregate, Term)

@@ -15,6 +15,8 @@ JSON                            the JSON value itself
 any other                       what its ``get_prep_value`` makes; read by ``from_db_value`` or ``to_python``
 ==============================  ========================================================================================
 
+Queries, keys and indexes work on *column values*: Python values, but for a custom field the result of ``get_prep_value``.
+
 A :class:`Plan` is what is known of one field of one model: how to clean, store, load and order its values. Validators,
 choices and lengths are ``full_clean``'s, as with Django's own models; what a table's column would refuse (a wrong type, None,
 a negative number in a positive field) is refused at each save.
@@ -27,7 +29,8 @@ import json
 import uuid
 from collections.abc import Callable
 from decimal import Decimal, InvalidOperation
-from typing import Any, Final
+from types import SimpleNamespace
+from typing import Any, Final, NamedTuple
 
 from django.conf import settings
 from django.core.exceptions import ValidationError
@@ -35,8 +38,10 @@ from django.db import models
 from django.utils import timezone
 from django.utils.functional import Promise
 
-from django_keyspace.kv.errors import InvalidValue
-from django_keyspace.kv.expressions import Expression
+from django_keyspace.kv.errors import ConstraintViolation, InvalidValue, MalformedValue, ModelChanged
+from django_keyspace.kv.expressions import is_expression
+from django_keyspace.kv.functions import text_of
+from django_keyspace.kv.terms import Json
 from django_keyspace.operations import INT64_MAX, INT64_MIN
 from django_keyspace.quoting import shown
 
@@ -71,52 +76,49 @@ def _is_json(value: Any) -> bool:
     return kind is dict and set(map(type, value)) <= {str} and all(map(_is_json, value.values()))
 
 
-def _exactly(*kinds: type) -> frozenset[type]:
-    return frozenset(kinds)
+def _load_date(text: str) -> datetime.date:
+    return datetime.datetime.fromisoformat(text).date()  # the field may have been a DateTimeField
 
 
-class _Kind:
+class _Kind(NamedTuple):
     """The properties that all fields of a class share.
 
     Attributes:
-        exact: values of exactly these types need no ``to_python``.
-        dump, load: Python value to stored value and back; None if they are the same.
-        is_ordered: whether it may be in a key or an index.
+        python: the type of their values.
+        dump, load: from a Python value to the stored value and back; None if they are the same.
+        is_ordered: whether they may be in a key or an index.
+        is_custom: whether the field itself defines how it is stored.
     """
 
-    __slots__ = ("dump", "exact", "is_ordered", "load")
-
-    def __init__(
-        self,
-        exact: frozenset[type] = frozenset(),
-        dump: Function | None = None,
-        load: Function | None = None,
-        is_ordered: bool = True,
-    ) -> None:
-        self.exact, self.dump, self.load, self.is_ordered = exact, dump, load, is_ordered
+    python: type
+    dump: Function | None = None
+    load: Function | None = None
+    is_ordered: bool = True
+    is_custom: bool = False
 
 
 _KINDS: Final[dict[type, _Kind]] = {
-    models.BooleanField: _Kind(_exactly(bool)),
-    models.IntegerField: _Kind(_exactly(int)),
-    models.FloatField: _Kind(_exactly(float)),
-    models.CharField: _Kind(_exactly(str)),
-    models.TextField: _Kind(_exactly(str)),
-    models.FilePathField: _Kind(_exactly(str)),
-    models.GenericIPAddressField: _Kind(),
-    models.DateTimeField: _Kind(frozenset(), _dump_datetime, _load_datetime),
-    models.DateField: _Kind(_exactly(datetime.date), datetime.date.isoformat, datetime.date.fromisoformat),
-    models.TimeField: _Kind(_exactly(datetime.time), datetime.time.isoformat, datetime.time.fromisoformat),
-    models.DurationField: _Kind(_exactly(datetime.timedelta), lambda value: value // _MICROSECOND, _load_duration),
-    models.DecimalField: _Kind(frozenset(), str, Decimal),
-    models.UUIDField: _Kind(_exactly(uuid.UUID), str, uuid.UUID),
-    models.BinaryField: _Kind(_exactly(bytes), bytes),
-    models.JSONField: _Kind(is_ordered=False),
-    models.FileField: _Kind(_exactly(str), str, is_ordered=False),
+    models.BooleanField: _Kind(bool),
+    models.IntegerField: _Kind(int),
+    models.FloatField: _Kind(float),
+    models.CharField: _Kind(str),
+    models.TextField: _Kind(str),
+    models.FilePathField: _Kind(str),
+    models.GenericIPAddressField: _Kind(str),
+    models.DateTimeField: _Kind(datetime.datetime, _dump_datetime, _load_datetime),
+    models.DateField: _Kind(datetime.date, datetime.date.isoformat, _load_date),
+    models.TimeField: _Kind(datetime.time, datetime.time.isoformat, datetime.time.fromisoformat),
+    models.DurationField: _Kind(datetime.timedelta, lambda value: value // _MICROSECOND, _load_duration),
+    models.DecimalField: _Kind(Decimal, str, lambda stored: Decimal(str(stored))),
+    models.UUIDField: _Kind(uuid.UUID, str, uuid.UUID),
+    models.BinaryField: _Kind(bytes),
+    models.JSONField: _Kind(Json, is_ordered=False),
+    models.FileField: _Kind(str, is_ordered=False),
+    models.Field: _Kind(object, is_custom=True),
 }
 """By class of Django; a field goes by the first of its bases that is here."""
 
-_CUSTOM: Final = _Kind()
+_CONVERSION_ERRORS: Final = (ValidationError, TypeError, ValueError, ArithmeticError, AttributeError)
 _HOOKS: Final = ("to_python", "get_prep_value", "from_db_value")
 """Methods of a field that say how it is stored; who overrides one has the last word."""
 
@@ -136,159 +138,171 @@ REFUSED: Final[tuple[tuple[type, str], ...]] = (
 
 def kind_of(field: models.Field[Any, Any]) -> _Kind:
     """Return the properties of a field's class: Django's class that it derives from, or a custom one."""
-    for base in type(field).__mro__:
-        kind = _KINDS.get(base)
-        if kind is not None:
-            is_changed = any(getattr(type(field), hook, None) is not getattr(base, hook, None) for hook in _HOOKS)
-            is_known = type(field).__module__.startswith("django.db.models.")
-            return _CUSTOM if is_changed and not is_known else kind
-    return _CUSTOM
-
-
-def is_custom(field: models.Field[Any, Any]) -> bool:
-    """Return True if a field defines how it is stored, so that it is ordered by its ``get_prep_value``."""
-    return kind_of(field) is _CUSTOM
+    cls = type(field)
+    base = next(base for base in cls.__mro__ if base in _KINDS)
+    is_changed = any(getattr(cls, hook, None) is not getattr(base, hook, None) for hook in _HOOKS)
+    if is_changed and not cls.__module__.startswith("django.db.models."):
+        return _KINDS[base]._replace(is_custom=True, is_ordered=True)
+    return _KINDS[base]
 
 
 class Plan:
-    """Cleans, stores, loads and orders one field of a model.
-
-    Arguments:
-        field: a field that belongs to a model.
+    """Cleans, stores and loads the values of one field.
 
     Attributes:
-        name, attname: of the field.
-        has_pre_save: whether the field does something at each save.
-        load: from the stored value, which is not None, to the Python value; None if they are the same.
+        kind: the type of its column values.
+        plain: stored values of this type are Python values already.
         is_ordered: whether it may be in a key or an index.
+        has_pre_save: whether the field does something at each save.
+        is_volatile: whether its default differs from call to call, so that an old object has to store it.
     """
 
-    __slots__ = (
-        "_dump",
-        "_exact",
-        "_least",
-        "_refine",
-        "attname",
-        "field",
-        "has_pre_save",
-        "is_ordered",
-        "load",
-        "name",
-    )
-
     def __init__(self, field: models.Field[Any, Any]) -> None:
-        kind = kind_of(field)
-        self.field, self.name, self.attname = field, field.name, field.attname
-        self.is_ordered, self._exact = kind.is_ordered, kind.exact
-        self.load, self._dump = kind.load, kind.dump
+        self.kind, self._dump, self._load, self.is_ordered, self.is_custom = kind_of(field)
+        self.field, self.name, self.attname = field, field.name, field.get_attname()
+        self.plain = None if self.is_custom or self._load else self.kind
+        always_converts = self.is_custom or isinstance(field, models.GenericIPAddressField | models.DecimalField)
+        self._exact = None if always_converts else self.kind
         automatic = getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False)
         self.has_pre_save = automatic or type(field).pre_save not in (models.Field.pre_save, *_AUTOMATIC_PRE_SAVES)
-        self._least = INT64_MIN
-        self._refine: Function | None = None
-        if kind is _CUSTOM:
-            self.load, self._dump = self._load_custom, self._dump_custom
-        elif isinstance(field, models.IntegerField):
-            self._refine = self._whole
-            if isinstance(
-                field, models.PositiveIntegerField | models.PositiveBigIntegerField | models.PositiveSmallIntegerField
-            ):
-                self._least = 0
-        elif isinstance(field, models.DateTimeField):
-            self._refine = self._moment
-        elif isinstance(field, models.DecimalField):
-            self._refine = self._rounded
-        elif isinstance(field, models.JSONField):
-            self._refine = self._json
+        self._is_stamped = automatic and not field.null
+        is_computed = field.has_default() and callable(field.default) and not isinstance(field.default, type)
+        self.is_volatile = self._is_stamped or is_computed or is_expression(field.db_default)
+        self._least = 0 if field.get_internal_type().startswith("Positive") else INT64_MIN
+        refiners: dict[type, Function] = {
+            int: self._whole,
+            datetime.datetime: self._moment,
+            Decimal: self._rounded,
+            Json: self._json,
+        }
+        self._refine = None if self.is_custom else refiners.get(self.kind)
 
-    def pre_save(self, obj: Any, adding: bool) -> Any:
-        """The object's value, after what the field does at each save: ``auto_now``, storing a file."""
-        return self.field.pre_save(obj, adding)
+    @property
+    def label(self) -> str:
+        """The field's name for messages."""
+        model = getattr(self.field, "model", None)
+        return type(self.field).__name__ if model is None else f"{model._meta.label}.{self.name}"
 
-    def clean(self, value: Any) -> Any:
-        """Return the Python value that will be stored for an assigned value.
+    @property
+    def encoding(self) -> str:
+        """A name for the form that values have in keys. If it changes, indexes must be built again."""
+        if self.is_custom:
+            return f"{self.kind.__name__} of {type(self.field).__name__}"
+        return "naive datetime" if self.kind is datetime.datetime and not settings.USE_TZ else self.kind.__name__
 
-        Raises:
-            InvalidValue: the field does not take it; the message names model, field and value.
-        """
+    def stored(self, value: Any) -> Any:
+        """Return what is stored for an assigned value. Raises InvalidValue if the field does not take it."""
+        if type(value) is not self._exact and value is not None:
+            value = self._convert(value)
         if value is None:
             if not self.field.null:
-                raise self.refusal(value, "the field is not null")
+                raise self.refusal(value, "the field is not null", ConstraintViolation)
             return None
-        if type(value) in self._exact:
-            return value if self._refine is None else self._refine(value)
-        return self._convert(value)
+        if self.is_custom:
+            return self._plain_form(self.field.get_prep_value(value))
+        if self._refine is not None:
+            value = self._refine(value)
+        try:
+            return value if self._dump is None else self._dump(value)
+        except OverflowError as error:
+            raise self.refusal(value, str(error)) from error
 
-    def convert(self, value: Any) -> Any:
-        """As :meth:`clean`, for a value to compare with: None is legal."""
-        return None if value is None else self.clean(value)
+    def prepared(self, value: Any) -> Any:
+        """Return the column value to compare with. It may be one that no object can have, such as a huge number."""
+        if type(value) is not self._exact and value is not None:
+            value = self._convert(value)
+        if value is None or self.is_custom:
+            return None if value is None else self.field.get_prep_value(value)
+        return value if self._refine is None or self.kind in (int, Decimal) else self._refine(value)
 
     def _convert(self, value: Any) -> Any:
         if isinstance(value, Promise):
             value = str(value)
-        elif isinstance(value, Expression):
-            raise self.refusal(value, "only update() and save(update_fields=...) work out an expression")
+        elif is_expression(value):
+            raise self.refusal(value, "an expression cannot be used here")
         try:
-            if isinstance(self.field, models.FileField):
-                converted: Any = str(value)
-            elif isinstance(self.field, models.JSONField):
-                converted = value
-            else:
-                converted = self.field.to_python(value)
+            converted = self.field.to_python(value)
+            if converted is None or self.is_custom or self.kind is Json or type(converted) is self.kind:
+                return converted
+            # Subclasses, such as members of TextChoices, become plain values, as in a table.
+            if self.kind is str:
+                return str.__str__(converted if issubclass(type(converted), str) else str(converted))
+            if self.kind is bytes:
+                return bytes(memoryview(converted))
+            return self.kind(converted) if self.kind in (int, float) else converted
         except ValidationError as error:
-            raise self.refusal(value, " ".join(error.messages)) from error
-        except (TypeError, ValueError, OverflowError, AttributeError) as error:
+            raise self.refusal(value, " ".join(error.messages), MalformedValue) from error
+        except _CONVERSION_ERRORS as error:
             raise self.refusal(value, str(error)) from error
-        if converted is None:
-            return self.clean(None)
-        if type(converted) not in self._exact:
-            for kind in self._exact:
-                if isinstance(converted, kind):  # a member of TextChoices, a SafeString: as a table would keep it
-                    is_text = kind is str and issubclass(type(converted), str)  # a lazy object only says that it is
-                    converted = str.__str__(converted) if is_text else kind(converted)
-        return converted if self._refine is None else self._refine(converted)
-
-    def dump(self, value: Any) -> Any:
-        """The stored value of what :meth:`clean` has made."""
-        if value is None or self._dump is None:
-            return value
-        return self._dump(value)
 
     def loaded(self, stored: Any) -> Any:
-        """The Python value of a stored value."""
-        return stored if stored is None or self.load is None else self.load(stored)
+        """Return the Python value of a stored value, which the field may have written when it had another type.
 
-    def order_value(self, value: Any) -> Any:
-        """Return the value that keys and indexes hold: the value itself, or a custom field's ``get_prep_value``."""
-        if value is None or self._dump != self._dump_custom:
-            return value
-        return self.field.get_prep_value(value)
+        Raises:
+            ModelChanged: the value cannot be converted.
+        """
+        if type(stored) is self.plain or stored is None:
+            return stored
+        try:
+            if self.is_custom:
+                return self._load_custom(stored)
+            if self.kind in (Json, type(stored)):
+                return stored
+            if self.kind is int and isinstance(stored, str | float):
+                if Decimal(stored) % 1:
+                    raise ValueError("it has a fraction")
+                return int(Decimal(stored))
+            if self.kind in (str, bytes) and isinstance(stored, str | bytes | dict | list):
+                text = stored.decode() if isinstance(stored, bytes) else text_of(stored)
+                return text if self.kind is str else text.encode()
+            return (self._load or self._convert)(stored)
+        except _CONVERSION_ERRORS as error:
+            raise ModelChanged(
+                f"{self.label} is a {type(self.field).__name__}, but an object has the value {shown(stored, 80)}. Raise "
+                "Meta.version, convert the value in upgrade(), and run manage.py keyspace_reindex."
+            ) from error
+
+    def column(self, stored: Any) -> Any:
+        """Return the column value of a stored value."""
+        if type(stored) is self.plain or stored is None:
+            return stored
+        if not self.is_custom:
+            return self.loaded(stored)
+        return stored if type(stored) is self.kind else self.field.get_prep_value(self.loaded(stored))
+
+    def from_column(self, value: Any) -> Any:
+        """Return the Python value of a column value."""
+        return self._load_custom(self._plain_form(value)) if self.is_custom else value
 
     def default(self) -> Any:
-        """The value of an object that was stored before the field existed."""
-        return self.field.get_default()
+        """Return the value, or the expression, for an object that was stored before the field existed."""
+        holder: Any = SimpleNamespace()
+        return self.field.pre_save(holder, True) if self._is_stamped else self.field.get_default()
 
-    def refusal(self, value: Any, reason: str) -> InvalidValue:
-        """The error for a value that the field does not take."""
-        label = self.field.model._meta.label
+    def refusal(self, value: Any, reason: str, error: type[InvalidValue] = InvalidValue) -> InvalidValue:
+        """Return the error for a value that the field does not take."""
         quoted = shown(value, 80)
         if isinstance(value, str) and (len(value) > 80 or not value.isprintable()):
             # Django's messages repeat the value as it is.
             reason = reason.replace(value, quoted)
-        return InvalidValue(
-            f"{label}.{self.name} does not take {quoted}: {reason.rstrip('.')}. Nothing was changed.", self.name
-        )
+        return error(f"{self.label} does not take {quoted}: {reason.rstrip('.')}. Nothing was changed.", self.name)
 
-    # --------------------------------------------------------------------------------- what a column would look at
+    # --------------------------------------------------------------------------------- the limits of a column
 
     def _whole(self, value: int) -> int:
         if not self._least <= value <= INT64_MAX:
-            raise self.refusal(value, f"the number is not between {self._least:,} and {INT64_MAX:,}")
+            raise self.refusal(
+                value, f"the number is not between {self._least:,} and {INT64_MAX:,}", ConstraintViolation
+            )
         return value
 
     def _moment(self, value: datetime.datetime) -> datetime.datetime:
-        if settings.USE_TZ:
-            return value if value.tzinfo is not None else self.field.get_prep_value(value)  # which warns, as in a table
-        return value if value.tzinfo is None else timezone.make_naive(value)
+        if not settings.USE_TZ:
+            return value if value.tzinfo is None else timezone.make_naive(value)
+        if value.tzinfo is None:
+            value = self.field.get_prep_value(value)  # which warns, as in a table
+        # In the hour that a zone repeats, Python finds no moment equal to one of another zone.
+        return value.astimezone(datetime.UTC) if 1 < value.year < 9999 else value
 
     def _rounded(self, value: Decimal) -> Decimal:
         field: Any = self.field
@@ -300,18 +314,17 @@ class Plan:
             raise self.refusal(value, f"it has more than {field.max_digits} digits") from error
 
     def _json(self, value: Any) -> Any:
-        if _is_json(value):
-            return value
         field: Any = self.field
         try:
+            if _is_json(value):
+                return value
             return json.loads(json.dumps(value, cls=field.encoder), cls=field.decoder)
         except (TypeError, ValueError, RecursionError) as error:
             raise self.refusal(value, str(error)) from error
 
     # ------------------------------------------------------------------------------------------- custom fields
 
-    def _dump_custom(self, value: Any) -> Any:
-        stored = self.field.get_prep_value(value)
+    def _plain_form(self, stored: Any) -> Any:
         if type(stored) in _PLAIN or type(stored) is bytes:
             return stored
         if isinstance(stored, datetime.datetime | datetime.date | datetime.time):
@@ -320,18 +333,12 @@ class Plan:
             return str(stored)
         if _is_json(stored):
             return stored
-        raise self.refusal(value, f"its get_prep_value makes a {type(stored).__name__}, which cannot be stored")
+        raise self.refusal(stored, f"its get_prep_value makes a {type(stored).__name__}, which cannot be stored")
 
     def _load_custom(self, stored: Any) -> Any:
         from_db_value = getattr(self.field, "from_db_value", None)
         return self.field.to_python(stored) if from_db_value is None else from_db_value(stored, None, None)
 
 
-def python_value(field: models.Field[Any, Any], value: Any) -> Any:
-    """The Python value of a field for something to compare it with, such as ``"3"`` for a number.
-
-    Raises:
-        InvalidValue: the field does not take it; the message names model, field and value.
-    """
-    plan: Plan = field.model._meta.plans[field.name]  # type: ignore[attr-defined]
-    return plan.convert(value)
+STOCK_PLANS: Final = {kind.python: Plan(cls()) for cls, kind in reversed(_KINDS.items())}
+"""A plan for each kind of term: it has the lookups of an annotation, and converts the values that it is compared with."""

@@ -118,7 +118,7 @@ def _version_of(instance: Model) -> int:
 def _loaded(instance: Model) -> Model | None:
     """The object as it is stored now."""
     storage = instance._own_storage()
-    key_bytes = storage.key_of_record(instance._state.record)
+    key_bytes = instance.key_bytes()
     found: Model | None = storage._run(storage.load(key_bytes))
     return found
 

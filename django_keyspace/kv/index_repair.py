@@ -6,29 +6,25 @@ consistent view, and mended in one atomic block under the revisions of that view
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from django_keyspace.exceptions import DamagedStore, InvalidArgument, KeyTooLong
-from django_keyspace.kv.bulk_writes import BulkSteps
+from django_keyspace.kv.errors import ModelChanged
+from django_keyspace.kv.indexed_writes import ENTRY_TAG, UNSET, Writer
 from django_keyspace.kv.key_layout import Index
-from django_keyspace.operations import AFTER, Call
-from django_keyspace.operations.range_scans import RangeCount
+from django_keyspace.kv.records import Data
+from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import payload_of, unchanged, unpack_header
 
-PAGE_ROWS: Final = 200
+if TYPE_CHECKING:
+    from django_keyspace.kv.storage import Storage
 
-MISSING, WRONG, DEADLINE, ORPHAN, UNREADABLE, DUPLICATE = (
-    "missing",
-    "wrong",
-    "other deadline",
-    "orphan",
-    "unreadable",
-    "duplicate",
-)
+SAMPLE_ROWS: Final = 2_000
+MISSING, WRONG, DEADLINE, ORPHAN = "missing", "wrong", "other deadline", "orphan"
+UNREADABLE, DUPLICATE, UNFILLED, MISPLACED = "unreadable", "duplicate", "unfilled", "misplaced"
 
-
-_UNUSABLE: Final = (DamagedStore, InvalidArgument, KeyTooLong, KeyError, TypeError, ValueError)
+_UNUSABLE: Final = (DamagedStore, ModelChanged, InvalidArgument, KeyTooLong, KeyError, TypeError, ValueError)
 """What reading a record may raise that is no object: its map may have any values."""
 
 
@@ -37,16 +33,19 @@ class Drift(NamedTuple):
 
     Attributes:
         kind: ``missing``, ``wrong`` or ``other deadline``: an entry of a record; ``orphan``: an entry without a record that has
-            it; ``unreadable``: a record that is no object; ``duplicate``: two objects with the values of a unique index.
+            it; ``unreadable``: a record that is no object; ``duplicate``: two objects with the values of a unique index;
+            ``unfilled``: an object that lacks a default; ``misplaced``: an object under a former key.
         index_name: name of the index; empty for a record.
         key: the object's key values in their ordered form.
         entry: the entry's key in the store; empty for a record.
+        reason: why a record is unreadable.
     """
 
     kind: str
     index_name: str
     key: bytes
     entry: bytes
+    reason: str = ""
 
 
 class Page(NamedTuple):
@@ -63,235 +62,264 @@ class Page(NamedTuple):
     last: bytes | None
 
 
-class UpkeepSteps(BulkSteps):
-    """The upkeep of one model on one alias."""
+# ------------------------------------------------------------------------------------------- records
 
-    # ------------------------------------------------------------------------------------------- records
 
-    def inspect_records(self, last: bytes | None) -> Steps[Page]:
-        """Look at the entries of a page of records.
+def inspect_records(storage: Storage, last: bytes | None, indexes: frozenset[str] | None = None) -> Steps[Page]:
+    """Check a page of records and their entries.
 
-        Arguments:
-            last: where the page before ended, None for the first one.
-        """
-        rows, more = yield from self._rows(self._prefix, last)
-        suspects: dict[bytes, None] = {}
-        wanted: list[tuple[bytes, bytes, bytes]] = []
-        for key, record in rows:
-            key_bytes = key[len(self._prefix) :]
-            try:
-                wanted += [(entry, key_bytes, record) for entry in self._wanted(self.values(record), key_bytes)]
-            except _UNUSABLE:
-                suspects[key_bytes] = None
-        found = (yield "get_many", self.database, [entry for entry, _, _ in wanted]) if wanted else []
-        for (_, key_bytes, record), other in zip(wanted, found, strict=True):
-            if self._fault(record, key_bytes, other):
-                suspects[key_bytes] = None
-        drifts: list[Drift] = []
-        for key_bytes in suspects:
-            drifts += yield from self.inspect_object(key_bytes)
-        return Page(len(rows), drifts, rows[-1][0] if more else None)
+    Arguments:
+        last: where the previous page ended; None for the first one.
+        indexes: the names of those to check; all if None.
+    """
+    prefix = storage.meta.record_prefix
+    rows, last = yield from storage.page(prefix, last)
+    drifts: list[Drift] = []
+    wanted: list[tuple[bytes, bytes, bytes]] = []
+    for full_key, record in rows:
+        key = full_key[len(prefix) :]
+        faults, entries = _examine(storage, key, record)
+        drifts += faults
+        wanted += [(entry, key, record) for entry, index in entries.items() if indexes is None or index.name in indexes]
+    found = yield from storage.read_keys([entry for entry, _, _ in wanted])
+    suspects = [key for (_, key, record), other in zip(wanted, found, strict=True) if _fault(record, key, other)]
+    for key in dict.fromkeys(suspects):
+        drifts += (yield from _look(storage, key))[1]
+    return Page(len(rows), list(dict.fromkeys(drifts)), last)
 
-    def inspect_object(self, key_bytes: bytes) -> Steps[list[Drift]]:
-        """Return the faults of one object's index entries, read in one view."""
-        return (yield from self._look(key_bytes))[1]
 
-    def _look(
-        self, key_bytes: bytes
-    ) -> Steps[tuple[bytes | None, list[Drift], dict[str, Any], dict[bytes, bytes | None]]]:
-        """A record, what is wrong with it, its values, and its entries as they are, all of one moment."""
-        key = self._prefix + key_bytes
-        while True:
-            record = yield "get", self.database, key
-            if record is None:
-                return None, [], {}, {}
-            try:
-                values = self.values(record)
-                wanted = self._wanted(values, key_bytes)
-            except _UNUSABLE:
-                return record, [Drift(UNREADABLE, "", key_bytes, b"")], {}, {}
-            calls: list[Call] = [("get", self.database, entry) for entry in wanted]
-            conditions = [(self.database, unchanged(key, record))]
-            done, found = yield "atomic", conditions, calls
-            if done:
-                break
-        drifts = []
-        for (entry, index), other in zip(wanted.items(), found, strict=True):
-            fault = self._fault(record, key_bytes, other)
-            if fault == WRONG and index.unique and (yield from self._has_entry(payload_of(other), entry)):
-                fault = DUPLICATE
-            if fault:
-                drifts.append(Drift(fault, index.name, key_bytes, entry))
-        return record, drifts, values, dict(zip(wanted, found, strict=True))
+def _examine(storage: Storage, key: bytes, record: bytes) -> tuple[list[Drift], dict[bytes, Index]]:
+    """Return the faults of a record itself, and the entries that it should have."""
+    meta = storage.meta
+    try:
+        data = storage.current_data(record)
+        if not _has_key(storage, data, key):
+            return [Drift(MISPLACED, "", key, b"")], {}
+        storage.instance(record)
+        if storage.unfilled(record) or _without_none(storage, data) != data:
+            return [Drift(UNFILLED, "", key, b"")], storage.entries(data, key)
+        for plan in (plan for index in meta.indexes.values() if index.unique for plan in index.plans):
+            if data[plan.name] is None:
+                plan.stored(None)  # queries expect every object in the unique index of a field that is not null
+        return [], storage.entries(data, key)
+    except _UNUSABLE as error:
+        return [Drift(UNREADABLE, "", key, b"", str(error))], {}
 
-    def mend_object(self, key_bytes: bytes) -> Steps[list[Drift]]:
-        """Write the entries that an object should have.
 
-        Returns:
-            What could not be mended: duplicates, and records that cannot be read.
-        """
-        key = self._prefix + key_bytes
-        while True:
-            record, drifts, values, entries = yield from self._look(key_bytes)
-            left = [drift for drift in drifts if drift.kind in (DUPLICATE, UNREADABLE)]
-            if record is None or not drifts or left:
-                return left
-            revision, deadline_ms = unpack_header(record)[3:5]
-            conditions: list[Any] = [(self.database, ("revision", key, revision))]
-            for entry, other in entries.items():
-                state = unchanged(entry, other)
-                conditions.append((self.database, state))
-            expire = ("at", deadline_ms) if deadline_ms else None
-            value = self.entry_value(key_bytes)
-            # The record is written whole, so that what is stored says which entries belong to it: a default that is worked
-            # out anew each time would find others at the next look.
-            data = self.dumped(values, self.unknown_of(self.current_data(record)))
-            schema = yield from self.schema_condition()
-            owned = yield from self.owned_entries(record, key_bytes)
-            stale = [entry for entry in owned.entries if entry not in entries]
-            calls: list[Call] = [("set_many", self.database, [(entry, value) for entry in entries], expire)]
-            if data != self.data_of(record):
-                calls.append(("set", self.database, key, self.record_value(self.pack(data)), expire, "always"))
-            if stale:
-                calls.append(("delete_many", self.database, stale))
-            done, answer = yield "atomic", [schema, *conditions], calls
-            if done:
-                return []
-            if answer == 0:
-                self.forget_schema()
+def _has_key(storage: Storage, data: Data, key: bytes) -> bool:
+    try:
+        return storage.meta.key_of(data) == key
+    except _UNUSABLE:
+        return False
 
-    def _wanted(self, values: dict[str, Any], key_bytes: bytes) -> dict[bytes, Index]:
-        """The entries that an object of these values should have.
 
-        Raises:
-            DamagedStore: its values make another key than that of its record.
-        """
-        if self.meta.key_of(values) != key_bytes:
-            raise DamagedStore(f"An object of {self.meta.label} lies under a key that is not its own.")
-        return self.entries(values, key_bytes)
+def _without_none(storage: Storage, data: Data) -> Data:
+    """Return data with defaults in the fields that are no longer null."""
+    plans = [plan for name, plan in storage.meta.plans.items() if data[name] is None and not plan.field.null]
+    return data | {plan.name: storage.default(plan) for plan in plans if plan.field.has_default() or plan.is_volatile}
 
-    def _fault(self, record: bytes, key_bytes: bytes, other: bytes | None) -> str:
-        """Return the fault of a record's index entry; empty if there is none."""
+
+def _look(storage: Storage, key: bytes) -> Steps[tuple[bytes | None, list[Drift], dict[bytes, bytes | None]]]:
+    """Return a record, its faults and its entries, all as of one moment."""
+    database = storage.database
+    while True:
+        record = yield "get", database, storage.record_key(key)
+        drifts, wanted = _examine(storage, key, record) if record else ([], {})
+        if not wanted:
+            return record, drifts, {}
+        again, *found = yield "get_many", database, [storage.record_key(key), *wanted]
+        if again == record:
+            break
+    for (entry, index), other in zip(wanted.items(), found, strict=True):
+        fault = _fault(record, key, other)
+        if fault == WRONG and index.unique and (yield from _has_entry(storage, payload_of(other), entry)):
+            fault = DUPLICATE
+        if fault:
+            drifts.append(Drift(fault, index.name, key, entry))
+    return record, drifts, dict(zip(wanted, found, strict=True))
+
+
+def mend_object(storage: Storage, key: bytes) -> Steps[list[Drift]]:
+    """Write the defaults and the entries that an object should have. Returns the faults that remain."""
+    database = storage.database
+    while True:
+        record, drifts, entries = yield from _look(storage, key)
+        left = [drift for drift in drifts if drift.kind in (DUPLICATE, UNREADABLE, MISPLACED)]
+        if record is None or not drifts or left:
+            return left
+        data = storage.data_of(record)
+        if drifts[0].kind == UNFILLED or storage.completed(data) is not data:
+            writer = Writer(
+                storage, lambda key, old, data: data and _without_none(storage, data), tolerates_duplicates=True
+            )
+            yield from writer.run([(key, record)])
+            continue
+        state = yield from storage.schema.for_writing()
+        conditions = [(database, unchanged(*each)) for each in {**entries, storage.record_key(key): record}.items()]
+        pairs = [(entry, (ENTRY_TAG, 0, key)) for entry in entries]
+        calls = [("set_many", database, pairs, storage.expire_of(UNSET, record))]
+        done, _ = yield "atomic", [*state.conditions, *conditions], calls
+        if done:
+            return []
+        storage.schema.forget()
+
+
+def _fault(record: bytes, key_bytes: bytes, other: bytes | None) -> str:
+    """Return the fault of a record's index entry; empty if there is none."""
+    if other is None:
+        return MISSING
+    if payload_of(other) != key_bytes:
+        return WRONG
+    return DEADLINE if unpack_header(other)[4] != unpack_header(record)[4] else ""
+
+
+def _has_entry(storage: Storage, key_bytes: bytes, entry: bytes) -> Steps[bool]:
+    """Return True if an object has the values of this entry."""
+    record = yield "get", storage.database, storage.meta.record_prefix + key_bytes
+    return _owns(storage, record, key_bytes, entry)
+
+
+def _owns(storage: Storage, record: bytes | None, key_bytes: bytes, entry: bytes) -> bool:
+    try:
+        if record is None:
+            return False
+        data = storage.current_data(record)
+        return entry in storage.entries(data, key_bytes) or not _has_key(storage, data, key_bytes)
+    except _UNUSABLE:
+        return True  # unknown; the record itself is reported
+
+
+# ------------------------------------------------------------------------------------------- entries
+
+
+def entry_prefixes(storage: Storage) -> tuple[bytes, bytes]:
+    """Return the key prefixes of all index entries, those of former indexes included."""
+    tail = f"{storage.meta.prefix}\0".encode()
+    return b"i" + tail, b"u" + tail
+
+
+def inspect_entries(storage: Storage, prefix: bytes, last: bytes | None) -> Steps[Page]:
+    """Look for entries on a page that belong to no object.
+
+    Arguments:
+        prefix: one of :func:`entry_prefixes`, or that of an index.
+        last: where the page before ended, None for the first one.
+    """
+    rows, last = yield from storage.page(prefix, last)
+    owners = [payload_of(other) for _, other in rows]
+    records = yield from storage.read_many(owners)
+    found = []
+    for (entry, _), owner, record in zip(rows, owners, records, strict=True):
+        if not _owns(storage, record, owner, entry) and (yield from _as_orphan(storage, entry, [])):
+            name = entry.split(b"\0", 2)[1].decode("utf-8", "replace")
+            found.append(Drift(ORPHAN, name, owner, entry))
+    return Page(len(rows), found, last)
+
+
+def drop_orphan(storage: Storage, drift: Drift) -> Steps[bool]:
+    """Delete an entry that belongs to no object. False if it does by now, or is gone."""
+    return (yield from _as_orphan(storage, drift.entry, [("delete_many", storage.database, [drift.entry])]))
+
+
+def _as_orphan(storage: Storage, entry: bytes, calls: list[Call]) -> Steps[bool]:
+    """Carry out calls if an entry belongs to no object, in one view. False if it belongs to one, or is gone."""
+    while True:
+        other = yield "get", storage.database, entry
         if other is None:
-            return MISSING
-        if payload_of(other) != key_bytes:
-            return WRONG
-        return DEADLINE if unpack_header(other)[4] != unpack_header(record)[4] else ""
+            return False
+        key = storage.meta.record_prefix + payload_of(other)
+        record = yield "get", storage.database, key
+        if _owns(storage, record, payload_of(other), entry):
+            return False
+        state = unchanged(key, record)
+        conditions = [(storage.database, unchanged(entry, other)), (storage.database, state)]
+        if calls:
+            conditions += (yield from storage.schema.for_writing()).conditions
+        done, answer = yield "atomic", conditions, calls
+        if done:
+            return True
+        if answer >= 2:
+            storage.schema.forget()
 
-    def _has_entry(self, key_bytes: bytes, entry: bytes) -> Steps[bool]:
-        """Return True if an object has the values of this entry."""
-        record = yield "get", self.database, self._prefix + key_bytes
-        return self._owns(record, key_bytes, entry)
 
-    def _owns(self, record: bytes | None, key_bytes: bytes, entry: bytes) -> bool:
-        try:
-            return record is not None and entry in self._wanted(self.values(record), key_bytes)
-        except _UNUSABLE:
-            return True  # nobody knows: leave it to those who look at the record
-
-    # ------------------------------------------------------------------------------------------- entries
-
-    def entry_prefixes(self) -> tuple[bytes, bytes]:
-        """Return the key prefixes of all index entries, those of former indexes included."""
-        tail = f"{self.meta.prefix}\0".encode()
-        return b"i" + tail, b"u" + tail
-
-    def inspect_entries(self, prefix: bytes, last: bytes | None) -> Steps[Page]:
-        """Look for entries on a page that belong to no object.
-
-        Arguments:
-            prefix: one of :meth:`entry_prefixes`, or that of an index.
-            last: where the page before ended, None for the first one.
-        """
-        rows, more = yield from self._rows(prefix, last)
-        owners = [payload_of(other) for _, other in rows]
-        records = yield from self.read_many(owners)
-        found = []
-        for (entry, _), owner, record in zip(rows, owners, records, strict=True):
-            if not self._owns(record, owner, entry) and (yield from self._as_orphan(entry, [])):
-                name = entry.split(b"\0", 2)[1].decode("utf-8", "replace")
-                found.append(Drift(ORPHAN, name, owner, entry))
-        return Page(len(rows), found, rows[-1][0] if more else None)
-
-    def drop_orphan(self, drift: Drift) -> Steps[bool]:
-        """Delete an entry that belongs to no object. False if it does by now, or is gone."""
-        return (yield from self._as_orphan(drift.entry, [("delete_many", self.database, [drift.entry])]))
-
-    def _as_orphan(self, entry: bytes, calls: list[Call]) -> Steps[bool]:
-        """Carry out calls if an entry belongs to no object, in one view. False if it belongs to one, or is gone."""
+def former_prefixes(storage: Storage) -> Steps[list[bytes]]:
+    """Return the key prefixes of entries whose indexes the model no longer has."""
+    kept = {index.prefix for index in storage.meta.indexes.values()}
+    found = []
+    for prefix in entry_prefixes(storage):
+        start = b""
         while True:
-            other = yield "get", self.database, entry
-            if other is None:
-                return False
-            key = self._prefix + payload_of(other)
-            record = yield "get", self.database, key
-            if self._owns(record, payload_of(other), entry):
-                return False
-            state = unchanged(key, record)
-            conditions = [(self.database, unchanged(entry, other)), (self.database, state)]
-            if calls:
-                conditions.append((yield from self.schema_condition()))
-            done, answer = yield "atomic", conditions, calls
-            if done:
-                return True
-            if answer == 2:
-                self.forget_schema()
+            keys, _ = yield "list", storage.database, prefix, start, False, True, 1, False
+            if not keys:
+                break
+            name = keys[0][len(prefix) :].partition(b"\0")[0]
+            if prefix + name + b"\0" not in kept:
+                found.append(prefix + name + b"\0")
+            start = prefix + name + b"\1"
+    return found
 
-    def former_prefixes(self) -> Steps[list[bytes]]:
-        """Return the key prefixes of entries whose indexes the model no longer has."""
-        kept = {index.prefix for index in self.meta.indexes.values()}
-        found = []
-        for prefix in self.entry_prefixes():
-            start = b""
-            while True:
-                keys, _ = yield "list", self.database, prefix, start, False, True, 1, False
-                if not keys:
-                    break
-                name = keys[0][len(prefix) :].partition(b"\0")[0]
-                if prefix + name + b"\0" not in kept:
-                    found.append(prefix + name + b"\0")
-                start = prefix + name + b"\1"
-        return found
 
-    def drop_former(self, prefix: bytes) -> Steps[int]:
-        """Delete a page of entries of an index that the model has no more.
+def drop_former(storage: Storage, prefix: bytes) -> Steps[int]:
+    """Delete a page of entries of an index that the model has no more.
 
-        Arguments:
-            prefix: one of :meth:`former_prefixes`.
-        Returns:
-            How many; 0 at the end.
-        """
-        while True:
-            rows, _ = yield from self._rows(prefix, None)
-            if not rows:
-                return 0
-            # While the schema does not have the index, nobody writes or trusts such entries.
-            schema = yield from self.schema_condition()
-            done, _ = yield "atomic", [schema], [("delete_many", self.database, [entry for entry, _ in rows])]
-            if done:
-                return len(rows)
-            self.forget_schema()
+    Arguments:
+        prefix: one of :func:`former_prefixes`.
+    Returns:
+        How many; 0 at the end.
+    """
+    while True:
+        rows, _ = yield from storage.page(prefix, None)
+        if not rows:
+            return 0
+        # While the schema does not have the index, nobody writes or trusts such entries.
+        state = yield from storage.schema.for_writing()
+        done, _ = yield "atomic", state.conditions, [("delete_many", storage.database, [entry for entry, _ in rows])]
+        if done:
+            return len(rows)
+        storage.schema.forget()
 
-    # ------------------------------------------------------------------------------------------- pages
 
-    def number_of_records(self) -> Steps[int]:
-        """Return the number of objects, unreadable ones included."""
-        return (yield from self.count_keys(self._prefix))
+# ------------------------------------------------------------------------------------------- samples
 
-    def count_keys(self, prefix: bytes) -> Steps[int]:
-        """Return the number of keys that begin with a prefix."""
-        total = RangeCount(self.database, prefix)
-        for call in total:
-            total.take((yield call))
-        return total.number
 
-    def page_of_records(self, last: bytes | None) -> Steps[tuple[list[bytes], bytes | None]]:
-        """A page of records in the order of the key, and where it ended; None at the end."""
-        rows, more = yield from self._rows(self._prefix, last)
-        return [record for _, record in rows], rows[-1][0] if more else None
+class Sample(NamedTuple):
+    """What the first objects and entries say about a model whose layout is unknown.
 
-    def _rows(self, prefix: bytes, last: bytes | None) -> Steps[tuple[list[Any], bool]]:
-        """A page of keys and records, and whether there are more."""
-        skip = AFTER if last else False
-        rows, more = yield "list", self.database, prefix, last or b"", skip, True, PAGE_ROWS, True
-        return rows, more
+    Attributes:
+        sound: the indexes without faults.
+        kinds: of the faults that were found.
+        is_whole: whether the sample was everything.
+    """
+
+    sound: frozenset[str]
+    kinds: set[str]
+    is_whole: bool
+
+
+def survey(storage: Storage, indexes: frozenset[str]) -> Steps[Sample]:
+    """Check some thousand objects and their entries in the given indexes, without writing."""
+    meta, kinds, is_whole = storage.meta, set(), True
+    # Entries of the other sort remain from a change of ``unique``.
+    former = {prefix[1:] for prefix in (yield from former_prefixes(storage))}
+    indexes = frozenset(name for name in indexes if meta.indexes[name].prefix[1:] not in former)
+    for name in (None, *indexes):
+        last: bytes | None = b""
+        rows = 0
+        while last is not None and rows < SAMPLE_ROWS and (name is None or name in indexes):
+            if name is None:
+                page = yield from inspect_records(storage, last, indexes)
+            else:
+                page = yield from inspect_entries(storage, meta.indexes[name].prefix, last)
+            rows, last = rows + page.looked_at, page.last
+            kinds |= {drift.kind for drift in page.found}
+            indexes -= {drift.index_name for drift in page.found}
+        is_whole &= last is None
+    return Sample(indexes, kinds, is_whole and UNREADABLE not in kinds)
+
+
+def is_empty(storage: Storage) -> Steps[bool]:
+    """Return True if there are no objects, and no entries in the model's indexes."""
+    for prefix in (storage.meta.record_prefix, *(index.prefix for index in storage.meta.indexes.values())):
+        if (yield "list", storage.database, prefix, b"", False, True, 1, False)[0]:
+            return False
+    return True

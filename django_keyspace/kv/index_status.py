@@ -1,158 +1,191 @@
-"""A model's schema record: which indexes are complete.
+"""What the store knows about a model's definition, in two records.
 
-``{"indexes": {name: "ready" or "building"}}``, with a ``"version"`` where ``Meta.version`` is not 1. A query may use an index
-that is ready. One that is new to a store with objects is being built until ``keyspace_reindex`` has visited them all; writes
-keep it in step from the first moment on. Another version has all indexes built again: what ``Model.upgrade`` makes of an
-object may belong elsewhere.
+The *schema* is ``{"indexes": {name: "ready" or "building"}}``, with a ``"version"`` if ``Meta.version`` is not 1. Queries use
+only ready indexes. Writes keep all indexes up to date, and ``keyspace_reindex`` completes them.
 
-Every write has the condition that the schema is what the writing process knows. So a process that runs older code, and
-would not keep a new index in step, cannot write behind its back: its first write drops the index from the schema, and the
-index is built again once only processes are left that know it.
+The *layout* has the definitions by which keys and entries were made, and says which computed defaults all objects have stored.
+Release 0.1.0 writes only the schema, and drops what it does not know from it; that is why the layout is a record of its own.
+Where the layout is missing, a sample of the objects decides what can be trusted.
+
+Every write has the condition that both records are as the process knows them. A process with another definition has to
+rewrite them first, so it cannot write behind the back of an index.
 """
 
 from __future__ import annotations
 
 import time
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgpack
 
-from django_keyspace.kv.key_layout import Index
-from django_keyspace.kv.meta_options import VERSION_NAME
-from django_keyspace.kv.records import Access
-from django_keyspace.operations import Value
+from django_keyspace.exceptions import NoSpace
+from django_keyspace.kv import index_repair
+from django_keyspace.kv.errors import ModelChanged
+from django_keyspace.kv.indexed_writes import RECORD_TAG, attempts
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import Tag, payload_of, revision_of
+from django_keyspace.store.record import payload_of, unchanged
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.storage import Storage
 
 READY, BUILDING = "ready", "building"
+LAYOUT_FORMAT: Final = 1
 _TRUSTED_S: Final = 1.0
-"""A reader looks at the schema again after so long."""
+"""A reader looks at the records again after so long."""
+
+Records = list[bytes | None]
+"""The schema and the layout."""
 
 
-class Owned(NamedTuple):
-    """The index entries of a record that is in the store.
+class State(NamedTuple):
+    """How far the stored objects fit the model.
 
     Attributes:
-        entries: those that it has.
-        unsure: keys of entries that it has not, but may get at any moment: the index is being built. A block that changes
-            the record must have the condition that they are absent.
+        ready: the indexes that have every object.
+        unfilled: the fields with a computed default that some objects may lack.
+        has_key: whether the objects are stored under the model's present key.
+        is_verified: False if all this is known only from a sample.
+        conditions: under which a write may rely on this state.
     """
 
-    entries: dict[bytes, Index]
-    unsure: list[bytes]
+    ready: frozenset[str]
+    unfilled: frozenset[str] = frozenset()
+    has_key: bool = True
+    is_verified: bool = True
+    conditions: tuple[tuple[int, tuple[object, ...]], ...] = ()
 
 
-class SchemaSteps(Access):
-    """The schema of one model on one alias."""
+class Schema:
+    """The state of one model on one alias.
 
-    _payload: bytes | None = None
-    _ready: frozenset[str] = frozenset()
-    _ready_until_s = 0.0
+    Attributes:
+        complete: the state in which nothing needs repair.
+        is_settled: records can be read by key without looking at the state.
+    """
 
-    def ready_indexes(self) -> Steps[frozenset[str]]:
-        """Names of the indexes that hold every record of the model. Others must not be used to find objects."""
-        if time.monotonic() < self._ready_until_s:
-            return self._ready
-        record = yield "get", self.database, self.meta.schema_key
-        if record is None and not (yield from self.has_records()):
-            return frozenset(self.meta.indexes)
-        self._note(None if record is None else payload_of(record))
-        return self._ready
+    def __init__(self, storage: Storage) -> None:
+        self._storage, meta = storage, storage.meta
+        self._keys = [meta.schema_key, meta.schema_key + b"layout"]
+        self._key = [meta.version, *([plan.name, plan.encoding] for plan in meta.key_plans)]
+        self._definitions = {
+            name: [index.unique, *([plan.encoding, index.unique and plan.field.null] for plan in index.plans)]
+            for name, index in sorted(meta.indexes.items())
+        }
+        self.complete = State(frozenset(meta.indexes))
+        self.forget()
 
-    def owned_entries(self, record: bytes, key_bytes: bytes) -> Steps[Owned]:
-        """The index entries that a record has. To be asked after :meth:`schema_condition`, whose condition makes it hold.
+    def forget(self) -> None:
+        """Read the records again at the next use."""
+        self._seen: tuple[Records, State] | None = None
+        self._writable: State | None = None
+        self._trusted_until_s = 0.0
+        self.is_settled = False
 
-        Where an index is being built, the store is looked at: an entry may be missing, or belong to another object.
-        """
-        entries = self.stored_entries(record, key_bytes)
-        is_complete = len(self._ready) == len(self.meta.indexes)
-        if not entries or (is_complete and self.data_of(record).get(VERSION_NAME, 1) == self.meta.version):
-            return Owned(entries, [])
-        found = yield "get_many", self.database, list(entries)
-        pairs = list(zip(entries.items(), found, strict=True))
-        owned = {entry: index for (entry, index), other in pairs if other and payload_of(other) == key_bytes}
-        return Owned(owned, [entry for (entry, _), other in pairs if other is None])
+    def for_reading(self) -> Steps[State]:
+        """Return the state for a query. Raises ModelChanged if the objects have another key."""
+        seen = self._seen
+        if seen is None or time.monotonic() >= self._trusted_until_s:
+            seen = yield from self.read()
+        return self._usable(seen[1])
 
-    def has_records(self) -> Steps[bool]:
-        """Return True if there are objects."""
-        rows, _ = yield "list", self.database, self._prefix, b"", False, True, 1, False
-        return bool(rows)
+    def for_writing(self) -> Steps[State]:
+        """Return the state with its conditions, after storing this process's definition of the model."""
+        state = self._writable
+        if state is None:
+            records, state = yield from self.agree()
+            conditions = tuple(
+                (self._storage.database, ("value", key, None, payload_of(record)) if record else ("absent", key))
+                for key, record in zip(self._keys, records, strict=True)
+            )
+            state = self._writable = state._replace(conditions=conditions)
+        return state
 
-    def schema_condition(self) -> Steps[tuple[int, tuple[Any, ...]]]:
-        """The condition of each write: the schema is what this process knows. Makes the schema at the first write."""
-        payload = self._payload
-        while payload is None:
-            payload = yield from self._agree()
-        return (self.database, ("value", self.meta.schema_key, None, payload))
+    def _usable(self, state: State) -> State:
+        if not state.has_key:
+            label = self._storage.meta.label
+            raise ModelChanged(
+                f"The objects of {label} are stored under another key than ({', '.join(self._storage.meta.key_names)}). "
+                f"Run manage.py keyspace_reindex {label} to move them."
+            )
+        return state
 
-    def forget_schema(self) -> None:
-        """Look at the schema again: a write has found another one."""
-        self._payload, self._ready_until_s = None, 0.0
+    def read(self) -> Steps[tuple[Records, State]]:
+        """Read both records, and return them with the state that they mean for this definition of the model."""
+        records = yield from self._storage.read_keys(self._keys)
+        seen = self._seen
+        if seen is None or seen[0] != records or not any(records):
+            seen = self._seen = records, (yield from self._assess(records))
+        self._trusted_until_s = time.monotonic() + _TRUSTED_S
+        self.is_settled = seen[1].has_key and not seen[1].unfilled
+        return seen
 
-    def _agree(self) -> Steps[bytes | None]:
-        """Update the schema in the store to match the model. Returns None if another process changed it meanwhile: try again."""
-        stored = yield "get", self.database, self.meta.schema_key
-        payload = None if stored is None else payload_of(stored)
-        states = self._states(payload)
-        wanted = {name: states.get(name, BUILDING) for name in self.meta.indexes}
-        if payload != self._packed(wanted):
-            payload = yield from self._swap(payload, wanted)
-            if payload is None:
-                return None
-            if BUILDING in wanted.values() and not (yield from self.has_records()):
-                # Announced first and looked then: whoever writes from now on knows of the indexes.
-                wanted = dict.fromkeys(wanted, READY)
-                payload = yield from self._swap(payload, wanted)
-        if payload is not None:
-            self._note(payload)
-        return payload
+    def _assess(self, records: Records) -> Steps[State]:
+        meta = self._storage.meta
+        schema, layout = (msgpack.unpackb(payload_of(record)) if record else dict[str, Any]() for record in records)
+        states = schema.get("indexes", {}) if schema.get("version", 1) == meta.version else {}
+        ready = frozenset(name for name in meta.indexes if states.get(name) == READY)
+        if layout.get("format") != LAYOUT_FORMAT:
+            if not schema and (yield from index_repair.is_empty(self._storage)):
+                return self.complete
+            sound, faults, is_whole = yield from index_repair.survey(self._storage, ready)
+            unfilled = meta.volatile_names if index_repair.UNFILLED in faults or not is_whole else frozenset()
+            return State(sound, unfilled, index_repair.MISPLACED not in faults, is_whole)
+        ready = frozenset(name for name in ready if layout["definitions"].get(name) == self._definitions[name])
+        unfilled = frozenset(name for name in meta.volatile_names if not layout["filled"].get(name))
+        if layout["key"] in (self._key, None):
+            return State(ready, unfilled, layout["key"] is not None, layout["verified"])
+        sample = yield from index_repair.survey(self._storage, frozenset())  # a renamed field gives the same keys
+        return State(
+            ready, unfilled, index_repair.MISPLACED not in sample.kinds, layout["verified"] and sample.is_whole
+        )
 
-    def schema_revision(self) -> Steps[int]:
-        """The revision of the schema record, after it was brought into line with the model."""
-        while True:
-            self.forget_schema()
-            _, (_, _, _, payload) = yield from self.schema_condition()
-            record = yield "get", self.database, self.meta.schema_key
-            if record is not None and payload_of(record) == payload:  # and nobody has replaced it in between
-                return int(revision_of(record)[0])
+    def agree(self) -> Steps[tuple[Records, State]]:
+        """Bring both records into line with the model, and return them with the state."""
+        for _ in attempts(self._storage):
+            records, state = yield from self.read()
+            stored, wanted = [record and payload_of(record) for record in records], self._payloads(self._usable(state))
+            try:
+                if stored != wanted:
+                    yield from self.replace(records, state)
+                # The definition is stored first, so any write that this look misses has kept the indexes up to date.
+                elif state != self.complete and (yield from index_repair.is_empty(self._storage)):
+                    yield from self.replace(records, self.complete)
+                else:
+                    break
+            except NoSpace:
+                if stored[0] != wanted[0] or stored[1] not in (None, wanted[1]):
+                    raise
+                break  # a full store must still take deletes
+        return records, state
 
-    def mark_ready(self, revision: int) -> Steps[bool]:
-        """Say that every index holds every record. False if the schema was written since, so that they may not.
+    def replace(self, records: Records, state: State) -> Steps[bool]:
+        """Store a state. Returns False if the records were written since they were read."""
+        database = self._storage.database
+        conditions = [(database, unchanged(key, record)) for key, record in zip(self._keys, records, strict=True)]
+        pairs = [(key, (RECORD_TAG, 0, each)) for key, each in zip(self._keys, self._payloads(state), strict=True)]
+        done, _ = yield "atomic", conditions, [("set_many", database, pairs, None)]
+        self.forget()
+        return bool(done)
 
-        Arguments:
-            revision: that of the schema, from before the first record was looked at.
-        """
-        packed = self._packed(dict.fromkeys(self.meta.indexes, READY))
-        value: Value = (int(Tag.MSGPACK), 0, packed)
-        swapped, _ = yield "cas", self.database, ("revision", self.meta.schema_key, revision), value, None
-        self.forget_schema()
-        return bool(swapped)
+    def _payloads(self, state: State) -> list[bytes]:
+        meta = self._storage.meta
+        states = {name: READY if name in state.ready else BUILDING for name in self._definitions}
+        schema = {"indexes": states, **({} if meta.version == 1 else {"version": meta.version})}
+        layout = {
+            "format": LAYOUT_FORMAT,
+            "key": self._key if state.has_key else None,
+            "definitions": self._definitions,
+            "filled": {name: name not in state.unfilled for name in sorted(meta.volatile_names)},
+            "verified": state.is_verified,
+        }
+        return [msgpack.packb(schema), msgpack.packb(layout)]
 
-    def _swap(self, payload: bytes | None, states: dict[str, str]) -> Steps[bytes | None]:
-        """Replace the schema. Its new payload, or None if it is not any more what was read."""
-        key = self.meta.schema_key
-        condition = ("absent", key) if payload is None else ("value", key, None, payload)
-        packed = self._packed(states)
-        value: Value = (int(Tag.MSGPACK), 0, packed)
-        swapped, _ = yield "cas", self.database, condition, value, None
-        return packed if swapped else None
-
-    def _note(self, payload: bytes | None) -> None:
-        states = self._states(payload)
-        self._payload = payload if payload and payload == self._packed(states) else None
-        self._ready = frozenset(name for name in self.meta.indexes if states.get(name) == READY)
-        self._ready_until_s = time.monotonic() + _TRUSTED_S
-
-    def _packed(self, states: dict[str, str]) -> bytes:
-        schema: dict[str, Any] = {"indexes": {name: states.get(name, BUILDING) for name in sorted(self.meta.indexes)}}
-        if self.meta.version != 1:
-            schema["version"] = self.meta.version
-        packed: bytes = msgpack.packb(schema)
-        return packed
-
-    def _states(self, payload: bytes | None) -> dict[str, str]:
-        """The state of each index in a schema; of none, if it is one of another version."""
-        if payload is None:
-            return {}
-        schema = msgpack.unpackb(payload)
-        return dict(schema["indexes"]) if schema.get("version", 1) == self.meta.version else {}
+    def pending_repairs(self) -> Steps[list[str]]:
+        """Describe what ``keyspace_reindex`` has to do."""
+        self.forget()
+        _, state = yield from self.read()
+        if not state.has_key:
+            return ["the objects are stored under another key"]
+        found = [f"the index on {name} is incomplete" for name in sorted(self.complete.ready - state.ready)]
+        found += [f"older objects may lack a value for {name}" for name in sorted(state.unfilled)]
+        return found if state.is_verified else [*found, "only a sample of the objects has been verified"]

@@ -1,6 +1,7 @@
 """The keys of objects, index entries and schema records in the store.
 
-With P for the model's prefix (``Meta.prefix``, by default ``app_label.model_name``), all in the sub-store for models:
+With P for the model's prefix (``Meta.prefix``, by default ``app_label.model_name``), all in the sub-store for models.
+The alias's option ``model_prefix`` and a colon come before P.
 
 ==========  ================================================  ========================================================
 what        key                                               value
@@ -10,6 +11,7 @@ index       ``i`` P 0 name 0 values, key values               the key values
 unique      ``u`` P 0 name 0 values                           the key values
 sequence    ``s`` P 0                                         the last automatic id
 schema      ``m`` P 0                                         msgpack: which indexes hold every record (``index_status.py``)
+layout      ``m`` P 0 ``layout``                              msgpack: the definitions that key and indexes were built by
 ==========  ================================================  ========================================================
 
 Values are in the order-preserving form of ``ordered_encoding.py``, so listings come in the order of Python's values. The name
@@ -24,6 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
+from operator import itemgetter
 from typing import Any, Final
 
 from django_keyspace.exceptions import InvalidArgument, KeyTooLong
@@ -52,7 +55,7 @@ class Index:
         prefix: how the keys of all its entries begin.
     """
 
-    __slots__ = ("fields", "field_names", "name", "plans", "prefix", "unique")
+    __slots__ = ("fields", "field_names", "name", "plans", "prefix", "unique", "values_of")
 
     def __init__(self, prefix: str, plans: Sequence[Plan], unique: bool) -> None:
         self.plans = tuple(plans)
@@ -60,6 +63,7 @@ class Index:
         self.field_names = tuple(plan.name for plan in plans)
         self.name = ",".join(self.field_names)
         self.unique = unique
+        self.values_of = itemgetter(*self.field_names)
         self.prefix = (b"u" if unique else b"i") + f"{prefix}\0{self.name}\0".encode()
 
     def __repr__(self) -> str:
@@ -69,7 +73,7 @@ class Index:
         """The key of an object's entry; None if it has none.
 
         Arguments:
-            values: the object's Python values by field name.
+            values: the object's stored values by field name.
             key_bytes: its key values in their ordered form.
         Raises:
             InvalidValue: a value has no place in an order.
@@ -93,13 +97,13 @@ def short_entry(entry: bytes) -> bytes:
 
 
 def ordered_of(plan: Plan, value: Any) -> bytes:
-    """A field's value in its ordered form.
+    """Return a field's stored value in its ordered form.
 
     Raises:
         InvalidValue: it has no place in an order.
     """
     try:
-        return ordered(plan.order_value(value))
+        return ordered(value if type(value) is plan.plain else plan.column(value))
     except InvalidArgument as error:
         raise plan.refusal(value, f"as part of a key or an index it must have an order: {error}") from error
 
@@ -116,7 +120,7 @@ def too_long(plans: Sequence[Plan], values: Mapping[str, Any], key_bytes: int, w
 
 
 def key_encoder(plans: Sequence[Plan], prefix_bytes: int) -> Callable[[Mapping[str, Any]], bytes]:
-    """A function from Python values by name to the ordered form of the key.
+    """A function from stored values by name to the ordered form of the key.
 
     Arguments:
         plans: of the key fields, in order.

@@ -5,9 +5,12 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
 
-from django_keyspace.exceptions import InvalidArgument
+from django.db import models
+
+from django_keyspace.exceptions import InvalidArgument, KeyTooLong
 from django_keyspace.kv.queryset import QuerySet
 from django_keyspace.kv.storage import storage_of
 
@@ -20,10 +23,19 @@ _HIDDEN: Final = frozenset({"as_manager", "delete", "adelete"})
 
 
 _PLAIN: Final[Any] = QuerySet
+T = TypeVar("T")
+
+if TYPE_CHECKING:
+
+    class _Base(QuerySet[T]):
+        """Gives type checkers the methods that managers forward to a query set."""
+
+else:
+    _Base = models.Manager
 
 
-class BaseManager:
-    """Base class of managers, without the methods of a query set.
+class BaseManager(_Base[T]):
+    """Base class of managers.
 
     Attributes:
         model: the model that it belongs to.
@@ -33,16 +45,18 @@ class BaseManager:
     _queryset_class: ClassVar[type[Any]] = QuerySet
     model: type[Model]
     name = ""
+    _db: str | None = None
     _is_plain = False
 
     def contribute_to_class(self, model: type[Model], name: str) -> None:
         """Become a model's manager."""
         self.model, self.name = model, name
         own = type(self)
-        # Whoever changes how objects are found is asked each time; otherwise a get by key takes the short way.
+        # Fast path: a get by key needs no query set, unless a subclass changes how objects are found.
         self._is_plain = (
             own.get_queryset is BaseManager.get_queryset
             and self._queryset_class.get is _PLAIN.get
+            and self._queryset_class.aget is _PLAIN.aget
             and self._queryset_class.filter is _PLAIN.filter
         )
         setattr(model, name, self)
@@ -67,10 +81,10 @@ class BaseManager:
         methods = _methods_for(cls, queryset_class)
         return type(name, (cls,), {"_queryset_class": queryset_class, **methods})
 
-    def get_queryset(self) -> QuerySet[Any]:
+    def get_queryset(self) -> QuerySet[T]:
         """A new query set: where every query of this manager starts. Override it to leave objects out."""
-        made: QuerySet[Any] = self._queryset_class(self.model)
-        return made
+        made: QuerySet[T] = self._queryset_class(self.model)
+        return made if self._db is None else made.using(self._db)
 
     @property
     def db(self) -> str:
@@ -91,7 +105,7 @@ def _methods_for(cls: type, queryset_class: type) -> dict[str, Callable[..., Any
 
     def forwarded(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(method)
-        def forward(self: BaseManager, *args: Any, **kwargs: Any) -> Any:
+        def forward(self: BaseManager[Any], *args: Any, **kwargs: Any) -> Any:
             return getattr(self.get_queryset(), name)(*args, **kwargs)
 
         return forward
@@ -105,38 +119,43 @@ def _methods_for(cls: type, queryset_class: type) -> dict[str, Callable[..., Any
             continue
         # What a class of managers got from another query set is replaced; what is written in it stays.
         inherited = getattr(cls, name, None)
-        if inherited is None or hasattr(inherited, "__wrapped__"):
+        if inherited is getattr(models.Manager, name, None) or hasattr(inherited, "__wrapped__"):
             methods[name] = forwarded(name, method)
     return methods
 
 
-_FromQuerySet: Any = BaseManager.from_queryset(QuerySet)
+if TYPE_CHECKING:
+    _FromQuerySet = BaseManager
+else:
+    _FromQuerySet = BaseManager.from_queryset(QuerySet)
 
 
-class Manager(_FromQuerySet):  # type: ignore[misc]
+class Manager(_FromQuerySet[T]):
     """A manager with all methods of :class:`~django_keyspace.kv.queryset.QuerySet` but ``delete``.
 
     ``objects = Manager()`` is there by itself. Subclasses may override :meth:`get_queryset` and add methods.
     """
 
-    def get(self, *trees: Any, **keywords: Any) -> Any:
+    def get(self, /, *trees: Any, **keywords: Any) -> T:
         """The one object that passes. See ``QuerySet.get``; a get by key alone takes the shortest way."""
         found = self._by_key(trees, keywords)
         if found is not None:
             storage, key_bytes = found
             record = storage._do("get", storage.database, storage.record_key(key_bytes))
             if record is not None:
-                return storage.instance(record)
+                obj: T = storage.instance(record)
+                return obj
         return self.get_queryset().get(*trees, **keywords)
 
-    async def aget(self, *trees: Any, **keywords: Any) -> Any:
+    async def aget(self, /, *trees: Any, **keywords: Any) -> T:
         """The one object that passes, see :meth:`get`."""
         found = self._by_key(trees, keywords)
         if found is not None:
             storage, key_bytes = found
             record = await storage._ado("get", storage.database, storage.record_key(key_bytes))
             if record is not None:
-                return storage.instance(record)
+                obj: T = storage.instance(record)
+                return obj
         return await self.get_queryset().aget(*trees, **keywords)
 
     def _by_key(self, trees: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Storage, bytes] | None:
@@ -147,7 +166,10 @@ class Manager(_FromQuerySet):  # type: ignore[misc]
         ((name, value),) = keywords.items()
         if len(meta.key_names) != 1 or (name != "pk" and name != meta.key_names[0]):
             return None
+        storage = storage_of(self.model, self._db)
+        if not storage.schema.is_settled or meta.key_plans[0].kind is Decimal:  # storing a decimal would round it
+            return None
         try:
-            return storage_of(self.model), meta.make_key(value)
-        except InvalidArgument:
+            return storage, storage.meta.make_key(value)
+        except (InvalidArgument, KeyTooLong):
             return None

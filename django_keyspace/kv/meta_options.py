@@ -1,24 +1,28 @@
-"""``Model._meta``: the checked options of ``class Meta``.
-
-It has as much of Django's own ``_meta`` as model fields, forms and generic views ask for, so that they work with models that
-have no table.
-"""
+"""``Model._meta``: the checked options of ``class Meta``."""
 
 from __future__ import annotations
 
+import copy
+import datetime
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from django.core.exceptions import FieldDoesNotExist
+import msgpack
+from django.core.exceptions import FieldDoesNotExist, ValidationError
 from django.db import models
 from django.utils.functional import cached_property
-from django.utils.text import camel_case_to_spaces
+from django.utils.text import camel_case_to_spaces, format_lazy
+from django.utils.translation import gettext, override
 
 from django_keyspace.backend.timeouts import make_expire
 from django_keyspace.exceptions import ConfigurationError, InvalidArgument
+from django_keyspace.kv.django_internals import OptionsBase, mark_unique
 from django_keyspace.kv.errors import UnknownField, nearest, unknown_field
+from django_keyspace.kv.expressions import is_expression
 from django_keyspace.kv.fields import REFUSED, Plan
-from django_keyspace.kv.key_layout import PREFIX_BYTES_MAX, Index, key_encoder
+from django_keyspace.kv.key_layout import PREFIX_BYTES_MAX, Index, key_encoder, ordered_of
+from django_keyspace.kv.terms import Json
 from django_keyspace.operations import Expire
 from django_keyspace.quoting import shown
 from django_keyspace.units import checked_integer
@@ -31,6 +35,11 @@ META: Final[dict[str, str]] = {
     "using": "alias in CACHES, by default 'default'",
     "indexes": "names of fields, or tuples of names: what queries may use to filter and order",
     "unique": "names of fields, or tuples of names: values that only one object may have",
+    "unique_together": "as in Django; another way to write unique",
+    "constraints": "Django's UniqueConstraint with plain fields; another way to write unique",
+    "get_latest_by": "the default fields of latest() and earliest()",
+    "permissions": "further permissions, as pairs of a code name and a name",
+    "default_permissions": "by default add, change, delete and view",
     "timeout": "seconds or a timedelta after which an object that is created vanishes, by default None: never",
     "ordering": "names of fields, with a minus for the other direction",
     "abstract": "True for a class that only others inherit from",
@@ -46,14 +55,21 @@ VERSION_NAME: Final = "@version"
 """The member of a stored map that has the version, unless that is 1. No field can have the name."""
 
 Names = tuple[str, ...]
+_DJANGO_FORMS: Final = {"indexes": models.Index, "constraints": models.UniqueConstraint}
 
 
 def _names(option: str, label: str, value: Any) -> list[Names]:
     """``["a", ("b", "c")]`` as a list of tuples of names."""
-    if isinstance(value, str):
+    if isinstance(value, str) or (option == "unique_together" and value and isinstance(value[0], str)):
         value = [value]
     groups = []
     for group in value if isinstance(value, list | tuple) else [value]:
+        if group.__class__ == _DJANGO_FORMS.get(option):
+            _, expressions, given = group.deconstruct()
+            if not expressions and given.keys() <= {"fields", "name"}:
+                group = [name.removeprefix("-") for name in group.fields]
+        elif option == "constraints":
+            raise ConfigurationError(f"{label}.Meta.constraints takes only UniqueConstraint, not {shown(group, 80)}.")
         names = (group,) if isinstance(group, str) else group
         if not isinstance(names, list | tuple) or not names or not all(isinstance(name, str) for name in names):
             raise ConfigurationError(
@@ -63,7 +79,7 @@ def _names(option: str, label: str, value: Any) -> list[Names]:
     return groups
 
 
-class Options:
+class Options(OptionsBase):
     """``Model._meta``. See :data:`META` for the attributes that ``class Meta`` gives.
 
     Arguments:
@@ -75,23 +91,10 @@ class Options:
         fields: all fields in the order of their declaration.
         plans: how each is stored, by name.
         key_fields: the fields of the key.
-        key_bytes: function from Python values by name to the ordered form of the key.
+        key_of: function from stored values by name to the ordered form of the key.
         indexes: ordered and unique indexes, by name.
         problems: ``(kind, message, hint)`` for the system checks; objects of such a model cannot be used.
     """
-
-    # What Django's fields and forms look at, and what it always is here.
-    private_fields: tuple[Field, ...] = ()
-    many_to_many: tuple[Field, ...] = ()
-    local_many_to_many: tuple[Field, ...] = ()
-    related_objects: tuple[Any, ...] = ()
-    parents: Mapping[Any, Any] = {}
-    unique_together: tuple[Any, ...] = ()
-    total_unique_constraints: tuple[Any, ...] = ()
-    constraints: tuple[Any, ...] = ()
-    required_db_features: tuple[str, ...] = ()
-    db_table = db_tablespace = ""
-    proxy = managed = swapped = auto_created = False
 
     def __init__(self, meta: type | None, object_name: str, app_label: str | None) -> None:
         given = {name: value for name, value in vars(meta).items() if not name.startswith("_")} if meta else {}
@@ -105,17 +108,25 @@ class Options:
         self.object_name = object_name
         self.model_name = object_name.lower()
         self.verbose_name: Any = given.get("verbose_name", camel_case_to_spaces(object_name))
-        self.verbose_name_plural: Any = given.get("verbose_name_plural", f"{self.verbose_name}s")
+        self.verbose_name_plural: Any = given.get("verbose_name_plural", format_lazy("{}s", self.verbose_name))
         self.using: str = given.get("using", "default")
         self.version = self._version(given.get("version", 1))
         self.timeout = given.get("timeout")
         self.expire = self._expire_of(self.timeout)
         self.prefix = self._prefix(given.get("prefix", self.label_lower))
-        self.ordering: Names = tuple(names[0] for names in _names("ordering", self.label, given.get("ordering", ())))
+        ordering = given.get("ordering", ())
+        self.ordering: tuple[Any, ...] = tuple(
+            item if is_expression(item) else _names("ordering", self.label, [item])[0][0]
+            for item in (ordering if isinstance(ordering, list | tuple) else [ordering])
+        )
+        self.get_latest_by: str | Sequence[str] = given.get("get_latest_by", ())
+        self.permissions: Sequence[tuple[str, str]] = given.get("permissions", ())
+        self.default_permissions: Sequence[str] = given.get("default_permissions", ("add", "change", "delete", "view"))
         self.fields: tuple[Field, ...] = ()
         self.auto_field: Field | None = None
         self.model: Any = None
         self.default_manager: Any = None
+        self.base_manager: Any = None
         self.problems: list[tuple[str, str, str]] = []
         self.plans: dict[str, Plan] = {}
         self.indexes: dict[str, Index] = {}
@@ -145,19 +156,8 @@ class Options:
     @property
     def verbose_name_raw(self) -> str:
         """The verbose name, not translated."""
-        return str(self.verbose_name)
-
-    @property
-    def concrete_model(self) -> Any:
-        """The model itself."""
-        return self.model
-
-    @property
-    def concrete_fields(self) -> tuple[Field, ...]:
-        """All fields: each has a stored value."""
-        return self.fields
-
-    local_fields = local_concrete_fields = concrete_fields
+        with override(None):
+            return str(self.verbose_name)
 
     @cached_property
     def field_names(self) -> Names:
@@ -174,7 +174,9 @@ class Options:
         """The key field; None if the key has several."""
         return self.key_fields[0] if len(self.key_fields) == 1 else None
 
-    pk_fields = property(lambda self: list(self.key_fields))
+    def get_fields(self, include_parents: bool = True, include_hidden: bool = False) -> tuple[Field, ...]:
+        """Return all fields."""
+        return self.fields
 
     def get_field(self, name: str) -> Field:
         """A field by its name; ``pk`` is the key field if there is one.
@@ -192,8 +194,9 @@ class Options:
                 return field
         raise _NoSuchField(str(unknown_field(self.label, name, self.field_names)))
 
-    def get_ancestor_link(self, ancestor: Any) -> None:
-        """None: no field leads to a parent's table."""
+    def plan_of(self, name: str) -> Plan:
+        """Return the plan of a field. See :meth:`get_field`."""
+        return self.plans[self.get_field(name).name]
 
     # --------------------------------------------------------------------------------------------- the class is made
 
@@ -202,13 +205,16 @@ class Options:
         setattr(cls, name, self)
         self.model = cls
 
-    def add_field(self, field: Field, private: bool = False) -> None:
-        """Take a field in: Django's fields call this when they are put on a class."""
+    def refuse_unsupported(self, name: str, field: Field) -> None:
+        """Raise ConfigurationError for a field that needs a table, before it registers itself with Django."""
         for refused, instead in REFUSED:
             if isinstance(field, refused):
                 raise ConfigurationError(
-                    f"{self.label}.{field.name} is a {type(field).__name__}, which a key-value model cannot have: {instead}."
+                    f"{self.label}.{name} is a {type(field).__name__}, which a key-value model cannot have: {instead}."
                 )
+
+    def add_field(self, field: Field, private: bool = False) -> None:
+        """Take a field in: Django's fields call this when they are put on a class."""
         if any(field.name == other.name for other in self.fields):
             self.fields = tuple(other for other in self.fields if other.name != field.name)
         self.fields = tuple(sorted([*self.fields, field]))
@@ -227,21 +233,53 @@ class Options:
             )
         self.plans = {field.name: Plan(field) for field in self.fields}
         self.indexes = {}
-        for option in ("unique", "indexes"):
+        for option in ("unique", "unique_together", "constraints", "indexes"):
             for names in self._index_names(option):
                 fields = tuple(map(self._declared(option), names))
-                index = Index(self.prefix, [self.plans[field.name] for field in fields], option == "unique")
+                index = Index(self.prefix, [self.plans[field.name] for field in fields], option != "indexes")
                 if index.name not in self.indexes:  # a unique index serves for both
                     self.indexes[index.name] = index
         for name in self.ordering:
-            self._declared("ordering")(name.removeprefix("-"))
-        key_plans = [self.plans[field.name] for field in self.key_fields]
-        self.record_prefix = b"r" + f"{self.prefix}\0".encode()
-        self.sequence_key = b"s" + f"{self.prefix}\0".encode()
-        self.schema_key = b"m" + f"{self.prefix}\0".encode()
-        self.key_of = key_encoder(key_plans, len(self.record_prefix))
-        self.loaders = tuple((plan.name, plan.attname, plan.load, plan.default) for plan in self.plans.values())
-        self._find_problems(key_plans)
+            if isinstance(name, str) and name != "?":
+                self._declared("ordering")(name.removeprefix("-").partition("__")[0])
+        self.key_plans = tuple(self.plans[name] for name in self.key_names)
+        self.volatile_names = frozenset(name for name, plan in self.plans.items() if plan.is_volatile)
+        unique = [index.field_names for index in self.indexes.values() if index.unique]
+        self.unique_groups = list(dict.fromkeys([self.key_names, *unique]))
+        self.unique_together = tuple(names for names in self.unique_groups if len(names) > 1)
+        for names in self.unique_groups:
+            if len(names) == 1:
+                mark_unique(self.get_field(names[0]))
+        self._lay_out(self.prefix)
+        self._find_problems(self.key_plans)
+        for plan in self.plans.values():
+            if plan.kind in (Json, float, datetime.datetime, datetime.timedelta) or plan in self.key_plans:
+                plan.field.validators.append(partial(self._validate_storable, plan))
+
+    def _validate_storable(self, plan: Plan, value: object) -> None:
+        """Make the limits of the store errors of forms and serializers, which copy a field's validators."""
+        try:
+            msgpack.packb(stored := plan.stored(value))
+            if plan in self.key_plans or any(plan in index.plans for index in self.indexes.values()):
+                ordered_of(plan, stored)
+            if plan in self.key_plans:
+                self.key_of(dict.fromkeys(self.key_names) | {plan.name: stored})
+        except (ValueError, OverflowError) as error:
+            raise ValidationError(gettext("This value is too large or cannot be stored."), "unstorable") from error
+
+    def _lay_out(self, prefix: str) -> None:
+        self.prefix = prefix
+        self.record_prefix, self.sequence_key, self.schema_key = (f"{mark}{prefix}\0".encode() for mark in "rsm")
+        self.key_of = key_encoder(self.key_plans, len(self.record_prefix))
+        self.indexes = {name: Index(prefix, index.plans, index.unique) for name, index in self.indexes.items()}
+
+    def under(self, model_prefix: str | None) -> Options:
+        """Return the options with the keys of an alias that has the option ``model_prefix``."""
+        if not model_prefix:
+            return self
+        other = copy.copy(self)
+        other._lay_out(f"{model_prefix}:{self.prefix}")
+        return other
 
     def _key_names(self) -> Sequence[str]:
         if "key" in self._given:
@@ -251,7 +289,7 @@ class Options:
 
     def _index_names(self, option: str) -> list[Names]:
         groups = _names(option, self.label, self._given.get(option, ()))
-        attribute = "unique" if option == "unique" else "db_index"
+        attribute = "db_index" if option == "indexes" else "unique"
         for field in self.fields:
             if getattr(field, attribute) and field not in self.key_fields and (field.name,) not in groups:
                 groups.append((field.name,))
@@ -311,7 +349,7 @@ class Options:
             raise InvalidArgument(
                 f"The key of {self.label} is ({', '.join(names)}), not {pk!r:.80}. Nothing was changed."
             )
-        return self.key_of({name: self.plans[name].clean(value) for name, value in zip(names, values, strict=True)})
+        return self.key_of({name: self.plans[name].stored(value) for name, value in zip(names, values, strict=True)})
 
     # --------------------------------------------------------------------------------------------- checks of Meta
 

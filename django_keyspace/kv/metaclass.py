@@ -11,12 +11,16 @@ from django.db import models
 
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kv import registry
+from django_keyspace.kv.django_internals import Metaclass
 from django_keyspace.kv.manager import Manager
 from django_keyspace.kv.meta_options import Options
 
 
-class ModelBase(type):
-    """Makes the classes: takes fields and managers in, works ``Meta`` out, registers what is not abstract."""
+class ModelBase(Metaclass):
+    """Makes the classes: takes fields and managers in, works ``Meta`` out, registers what is not abstract.
+
+    It inherits Django's metaclass, by which the admin recognizes models, but skips its constructor.
+    """
 
     def __new__(mcs, name: str, bases: tuple[type, ...], attributes: dict[str, Any], **kwargs: Any) -> Any:
         """Make a model's class.
@@ -26,7 +30,7 @@ class ModelBase(type):
         """
         parents: list[Any] = [base for base in bases if isinstance(base, ModelBase)]
         if not parents:
-            return super().__new__(mcs, name, bases, attributes, **kwargs)
+            return type.__new__(mcs, name, bases, attributes, **kwargs)
         for parent in parents:
             if "_meta" in vars(parent) and not parent._meta.abstract:
                 raise ConfigurationError(
@@ -35,7 +39,7 @@ class ModelBase(type):
                 )
         contributors = {key: value for key, value in attributes.items() if _contributes(value)}
         plain = {key: value for key, value in attributes.items() if key not in contributors and key != "Meta"}
-        cls: Any = super().__new__(mcs, name, bases, plain, **kwargs)
+        cls: Any = type.__new__(mcs, name, bases, plain, **kwargs)
         meta = attributes.get("Meta") or _inherited_meta(parents)
         is_abstract = bool(meta and vars(meta).get("abstract", False))
         has_label = is_abstract or (meta is not None and hasattr(meta, "app_label"))
@@ -98,10 +102,12 @@ def _add_fields(cls: Any, parents: list[Any], contributors: Mapping[str, Any]) -
     inherited = {name: copy.deepcopy(value) for name, value in cls._contributors.items()}
     cls._contributors.update(contributors)
     for name, value in {**inherited, **contributors}.items():
-        if isinstance(value, models.Field) and (hasattr(root, name) or name.startswith("_") or "__" in name):
+        if isinstance(value, models.Field) and (name in dir(root) or name.startswith("_") or "__" in name):
             raise ConfigurationError(
                 f"{cls.__name__}.{name} cannot be a field: {_why_reserved(name)}. Choose another name."
             )
+        if isinstance(value, models.Field):
+            cls._meta.refuse_unsupported(name, value)
         value.contribute_to_class(cls, name)
 
 
@@ -117,7 +123,7 @@ def _finish(cls: Any) -> None:
     """Complete a class that has objects: key, indexes, errors of its own, a manager, an entry in the registry."""
     meta: Options = cls._meta
     if not meta._key_names():
-        automatic = models.BigAutoField(primary_key=True, auto_created=True, verbose_name="ID")
+        automatic = models.BigAutoField(primary_key=True, auto_created=True, serialize=False, verbose_name="ID")
         if any(field.name == "id" for field in meta.fields):
             raise ConfigurationError(
                 f'{meta.label} has a field "id" and no key. Name the key in Meta.key, or give the field primary_key=True.'
@@ -132,8 +138,10 @@ def _finish(cls: Any) -> None:
         setattr(cls, name, made)
     managers = [value for value in vars(cls).values() if isinstance(value, Manager)]
     if not any(isinstance(value, Manager) for value in cls._contributors.values()) and not managers:
-        manager = Manager()
+        manager: Manager[Any] = Manager()
         manager.contribute_to_class(cls, "objects")
         managers = [manager]
-    meta.default_manager = cls._default_manager = managers[0] if managers else getattr(cls, "objects", None)
+    meta.default_manager = managers[0] if managers else getattr(cls, "objects", None)
+    meta.base_manager = Manager()
+    meta.base_manager.model = cls
     registry.register(cls)

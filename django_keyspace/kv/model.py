@@ -2,81 +2,62 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import functools
-from collections.abc import Callable, Collection, Coroutine, Mapping
-from typing import Any, ClassVar, Concatenate, ParamSpec, Self, TypeVar
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, ClassVar, Self
 
 from django.core.exceptions import NON_FIELD_ERRORS, MultipleObjectsReturned, ObjectDoesNotExist, ValidationError
-from django.db import models
-from django.utils.encoding import force_str
-from django.utils.hashable import make_hashable
+from django.db.models import Q
 from django.utils.text import capfirst
 
 from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.kv.django_internals import ModelHooks
 from django_keyspace.kv.errors import unknown_field
-from django_keyspace.kv.expressions import F
+from django_keyspace.kv.expressions import F, is_expression
 from django_keyspace.kv.indexed_writes import UNSET
+from django_keyspace.kv.manager import Manager
 from django_keyspace.kv.meta_options import Options
 from django_keyspace.kv.metaclass import ModelBase
 from django_keyspace.kv.records import Data, ModelState
+from django_keyspace.kv.steps import CALL, twins
 from django_keyspace.kv.storage import Storage, storage_of
 from django_keyspace.operations.steps import Steps
 from django_keyspace.quoting import shown
 
-P = ParamSpec("P")
-R = TypeVar("R")
-M = TypeVar("M", bound="Model")
 
-
-def _twins(
-    steps: Callable[Concatenate[M, P], Steps[R]],
-) -> tuple[Callable[Concatenate[M, P], R], Callable[Concatenate[M, P], Coroutine[Any, Any, R]]]:
-    """The sync and the async method of some steps, which the storage of the object carries out (or that of ``using``)."""
-
-    @functools.wraps(steps)
-    def method(self: M, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        storage = self._own_storage(kwargs.get("using"))  # type: ignore[arg-type]
-        return storage._run(steps(self, *args, **kwargs))
-
-    @functools.wraps(steps)
-    async def amethod(self: M, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        storage = self._own_storage(kwargs.get("using"))  # type: ignore[arg-type]
-        return await storage._arun(steps(self, *args, **kwargs))
-
-    name = steps.__name__.removeprefix("_")
-    for twin, twin_name in ((method, name), (amethod, f"a{name}")):
-        twin.__name__ = twin_name
-        twin.__qualname__ = f"Model.{twin_name}"
-    return method, amethod
-
-
-class Model(metaclass=ModelBase):
+class Model(ModelHooks, metaclass=ModelBase):
     """Base of key-value models: an object is one record of an alias.
 
     Fields are Django's own (``django.db.models.CharField`` and so on). ``class Meta`` says what the key is, which indexes there
     are and where the objects live; its options are in ``docs/models.md``.
 
     Arguments:
+        *ordered: values in the order of the fields.
         **values: by field name. Fields that are not given get their defaults.
     Raises:
         TypeError: there is no such field, or the class is abstract.
 
-    Two objects are equal if they are of one model and have the same key. Methods have async twins with an ``a`` before the
-    name: ``await visitor.asave()``.
+    Two objects are equal if they are of one model and have the same key. Methods that write or reload have async
+    twins: ``await visitor.asave()``.
     """
 
     _meta: ClassVar[Options]
-    objects: ClassVar[Any]
-    _default_manager: ClassVar[Any]
+    objects: ClassVar[Manager[Self]]
     DoesNotExist: ClassVar[type[ObjectDoesNotExist]]
     MultipleObjectsReturned: ClassVar[type[MultipleObjectsReturned]]
     _state: ModelState
 
-    def __init__(self, **values: Any) -> None:
+    def __init__(self, /, *ordered: Any, **values: Any) -> None:
         meta = getattr(type(self), "_meta", None)
         if meta is None or meta.abstract:
             raise TypeError(f"{type(self).__name__} is abstract: only classes that inherit from it have objects.")
         self._state = ModelState()
+        if ordered:
+            if len(ordered) > len(meta.fields) or values.keys() & meta.field_names[: len(ordered)]:
+                raise TypeError(f"{meta.label} takes at most one value for each of: {', '.join(meta.field_names)}.")
+            values.update(zip(meta.field_names, ordered, strict=False))
         for field in meta.fields:
             if field.name in values:
                 setattr(self, field.attname, values.pop(field.name))
@@ -116,10 +97,6 @@ class Model(metaclass=ModelBase):
         """The revision of the record that the object was read from or written to; 0 before the first save."""
         return self._state.revision
 
-    def _is_pk_set(self) -> bool:
-        """Return True if every field of the key has a value. Django's fields call this."""
-        return all(getattr(self, field.attname) is not None for field in self._meta.key_fields)
-
     def key_bytes(self) -> bytes:
         """The key's values in their ordered form."""
         return self._meta.make_key(self.pk)
@@ -131,7 +108,8 @@ class Model(metaclass=ModelBase):
         *,
         force: bool = False,
         force_insert: bool = False,
-        update_fields: Collection[str] | None = None,
+        force_update: bool = False,
+        update_fields: Iterable[str] | None = None,
         timeout: Any = UNSET,
         using: str | None = None,
     ) -> Steps[None]:
@@ -142,7 +120,8 @@ class Model(metaclass=ModelBase):
 
         Arguments:
             force: store over whatever is there, changed or not.
-            force_insert: it must not be there yet.
+            force_insert: the object must not exist yet.
+            force_update: the object must exist; it is overwritten.
             update_fields: write only these fields over what is stored, whatever the others are.
             timeout: seconds, a timedelta or None for never. Without it, a new object gets ``Meta.timeout`` and another
                 keeps its deadline.
@@ -152,17 +131,22 @@ class Model(metaclass=ModelBase):
             DuplicateValue: another object has the key or the values of a unique index.
             InvalidValue, KeyTooLong: a field does not take its value; the message names it.
         """
-        if update_fields is not None and isinstance(update_fields, str):
-            raise InvalidArgument(
-                f"update_fields takes several names, not {shown(update_fields, 80)}. Nothing was changed."
-            )
         storage = self._own_storage(using)
-        yield from storage.save(self, force=force, insert=force_insert, update_fields=update_fields, timeout=timeout)
+        if isinstance(update_fields, str):
+            raise InvalidArgument(f"update_fields takes several names, not {shown(update_fields, 80)}.")
+        names = None if update_fields is None else frozenset(storage.changeable(name).name for name in update_fields)
+        if names is not None and not names:
+            return
+        if (names or force_update) and (force_insert or not self._is_pk_set() or (names and self._state.adding)):
+            raise InvalidArgument(f"{self!r} was never stored, or has force_insert, so there is nothing to update.")
+        yield from storage.save(
+            self, force=force, insert=force_insert, update=force_update, update_fields=names, timeout=timeout
+        )
 
-    save, asave = _twins(_save)
+    save, asave = twins(_save, alters_data=True)
 
-    def _delete(self, *, using: str | None = None) -> Steps[tuple[int, dict[str, int]]]:
-        """Delete the object, even if it was changed since it was read.
+    def _delete(self, using: str | None = None, keep_parents: bool = False) -> Steps[tuple[int, dict[str, int]]]:
+        """Delete the object, even if it was changed since it was read. ``keep_parents`` has no effect.
 
         Returns:
             ``(number deleted, {label: number})``, as Django's models answer.
@@ -170,45 +154,46 @@ class Model(metaclass=ModelBase):
         if self._state.adding:
             raise InvalidArgument(f"{self!r} is not stored, so it cannot be deleted. Nothing was changed.")
         storage = self._own_storage(using)
-        deleted = int((yield from storage.delete_object(self)))
+        deleted = int((yield from storage.delete(self, self)))
         return deleted, {self._meta.label: deleted} if deleted else {}
 
-    delete, adelete = _twins(_delete)
+    delete, adelete = twins(_delete, alters_data=True)
 
     def _refresh(self, fields: Collection[str] | None = None, *, using: str | None = None) -> Steps[Self]:
         """Read the object again.
 
         Arguments:
-            fields: names of the fields to read; with them, the object stays as old as it was for conflicts.
+            fields: names of the fields to read. A change of other fields still conflicts with the next save.
         Returns:
             The object itself.
         Raises:
             DoesNotExist: it was deleted, or has expired.
         """
-        storage = self._own_storage(using)
-        key_bytes = storage.key_of_record(self._state.record) if self._state.record else self.key_bytes()
-        fresh = yield from storage.load(key_bytes)
-        if fresh is None:
-            raise self.DoesNotExist(f"{self!r} was deleted, or has expired.")
-        names = self._meta.field_names if fields is None else tuple(fields)
-        for name in names:
-            if name not in self._meta.plans:
-                raise unknown_field(self._meta.label, name, self._meta.field_names)
-            attname = self._meta.plans[name].attname
-            self.__dict__[attname] = fresh.__dict__[attname]
-        if fields is None:
-            self._state = fresh._state
+        yield from self._refresh_from_db(using, fields)
         return self
 
-    refresh, arefresh = _twins(_refresh)
+    refresh, arefresh = twins(_refresh)
 
-    def refresh_from_db(self, using: str | None = None, fields: Collection[str] | None = None) -> None:
-        """Read the object again: :meth:`refresh` by Django's name."""
-        self.refresh(fields, using=using)
+    def _refresh_from_db(
+        self, using: str | None = None, fields: Collection[str] | None = None, from_queryset: Any = None
+    ) -> Steps[None]:
+        """Like :meth:`refresh`, with Django's arguments. The object must be in ``from_queryset``, if that is given."""
+        meta, storage, state = self._meta, self._own_storage(using), self._state
+        plans = [meta.plan_of(name) for name in (meta.field_names if fields is None else fields)]
+        if not plans:
+            return
+        if from_queryset is not None:
+            source = from_queryset.using(using) if using else from_queryset
+            fresh = yield CALL, source if fields is None else source.only(*fields), "get", {"pk": self.pk}
+        elif not self._is_pk_set() or (fresh := (yield from storage.load(self.key_bytes()))) is None:
+            raise self.DoesNotExist(f"{self!r} was deleted, or has expired.")
+        plans = [plan for plan in plans if plan.attname in vars(fresh)]
+        vars(self).update({plan.attname: vars(fresh)[plan.attname] for plan in plans})
+        others = meta.plans.keys() - {plan.name for plan in plans} - self.get_deferred_fields()
+        if not others or (state.record and storage.agree(state.record, fresh._state.record, others)):
+            self._state = fresh._state
 
-    async def arefresh_from_db(self, using: str | None = None, fields: Collection[str] | None = None) -> None:
-        """Read the object again: :meth:`refresh` by Django's name."""
-        await self.arefresh(fields, using=using)
+    refresh_from_db, arefresh_from_db = twins(_refresh_from_db)
 
     def _incr(self, field: str, delta: Any = 1) -> Steps[Any]:
         """Add to a number field in the store. No addition is lost, however old the object in memory is.
@@ -222,12 +207,12 @@ class Model(metaclass=ModelBase):
             DoesNotExist: the object was deleted, or has expired.
             InvalidValue: the field does not take the sum. Nothing was changed.
         """
-        changed = yield from self._change({field: F(field) + delta})
-        return getattr(changed, field)
+        yield from self._update(**{field: F(field) + delta})
+        return getattr(self, field)
 
-    incr, aincr = _twins(_incr)
+    incr, aincr = twins(_incr, alters_data=True)
 
-    def _update(self: M, /, **changes: Any) -> Steps[M]:
+    def _update(self, /, **changes: Any) -> Steps[Self]:
         """Write some fields in the store, however old the object in memory is: ``obj.update(visits=F("visits") + 1)``.
 
         Arguments:
@@ -237,20 +222,13 @@ class Model(metaclass=ModelBase):
         Raises:
             DoesNotExist: the object was deleted, or has expired.
         """
-        yield from self._change(changes)
+        if self._state.adding:
+            raise InvalidArgument(f"{self!r} is not stored, so there is nothing to change.")
+        if not (yield from self._own_storage().change(self, changes)):
+            raise self.DoesNotExist(f"{self!r} was deleted, or has expired.")
         return self
 
-    update, aupdate = _twins(_update)
-
-    def _change(self, changes: Mapping[str, Any]) -> Steps[Model]:
-        if self._state.adding:
-            raise InvalidArgument(f"{self!r} is not stored, so there is nothing to change. Nothing was changed.")
-        storage = self._own_storage()
-        key_bytes = storage.key_of_record(self._state.record)
-        changed = yield from storage.change(key_bytes, changes, basis=self)
-        if changed is None:
-            raise self.DoesNotExist(f"{self!r} was deleted, or has expired.")
-        return changed
+    update, aupdate = twins(_update, alters_data=True)
 
     def _touch(self, timeout: Any = UNSET) -> Steps[bool]:
         """Give the object another timeout, from now on.
@@ -263,9 +241,9 @@ class Model(metaclass=ModelBase):
         if self._state.adding:
             raise InvalidArgument(f"{self!r} is not stored, so it has no timeout. Nothing was changed.")
         storage = self._own_storage()
-        return (yield from storage.touch(self, timeout))
+        return (yield from storage.change(self, {}, self._meta.timeout if timeout is UNSET else timeout))
 
-    touch, atouch = _twins(_touch)
+    touch, atouch = twins(_touch, alters_data=True)
 
     def _ttl(self) -> Steps[float | None]:
         """Seconds that the object has left; None if it never expires.
@@ -280,7 +258,7 @@ class Model(metaclass=ModelBase):
             raise self.DoesNotExist(f"{self!r} was deleted, or has expired.")
         return None if left_ms < 0 else left_ms / 1000
 
-    ttl, attl = _twins(_ttl)
+    ttl, attl = twins(_ttl)
 
     @classmethod
     def upgrade(cls, data: Data, version: int) -> Data:
@@ -330,7 +308,7 @@ class Model(metaclass=ModelBase):
         errors: dict[str, Any] = {}
         for field in self._meta.fields:
             raw = getattr(self, field.attname)
-            if field.name in (exclude or ()) or (field.blank and raw in field.empty_values):
+            if field.name in (exclude or ()) or is_expression(raw) or (field.blank and raw in field.empty_values):
                 continue
             try:
                 setattr(self, field.attname, field.clean(raw, self))  # type: ignore[arg-type]
@@ -346,8 +324,17 @@ class Model(metaclass=ModelBase):
         """Ask the store whether another object has the key or unique values. Raises ValidationError."""
         storage = self._own_storage()
         errors: dict[str, Any] = {}
-        for names in storage._run(storage.taken_names(self, set(exclude or ()))):
-            errors.setdefault(names[0] if len(names) == 1 else NON_FIELD_ERRORS, []).append(self._unique_error(names))
+        for _, names in self._get_unique_checks(exclude)[0]:
+            values = {name: getattr(self, name) for name in names}
+            if any(value is None or is_expression(value) for value in values.values()):
+                continue
+            with contextlib.suppress(InvalidArgument):  # clean_fields reports wrong values
+                own = storage.own_key(self)
+                same = self._meta.base_manager.using(storage.alias).filter(**values)[:2]
+                if any(other.key_bytes() != own for other in same):
+                    errors.setdefault(names[0] if len(names) == 1 else NON_FIELD_ERRORS, []).append(
+                        self._unique_error(names)
+                    )
         if errors:
             raise ValidationError(errors)
 
@@ -362,43 +349,34 @@ class Model(metaclass=ModelBase):
             return ValidationError(messages["unique"], code="unique", params=told)
         return ValidationError("%(model_name)s with this %(field_label)s already exists.", "unique_together", told)
 
-    # What Django's forms and formsets call beside these.
-    def _get_unique_checks(
-        self, exclude: Collection[str] | None = None, include_meta_constraints: bool = False
-    ) -> tuple[list[tuple[type[Model], tuple[str, ...]]], list[Any]]:
-        """``(unique checks, none by date)``: what no two objects of a formset may have in common."""
-        groups = [self._meta.key_names, *(index.field_names for index in self._meta.indexes.values() if index.unique)]
-        return [(type(self), names) for names in groups if not set(names) & set(exclude or ())], []
-
     def validate_constraints(self, exclude: Collection[str] | None = None) -> None:
-        """Do nothing: there are no constraints."""
+        """Do nothing: the only constraints are those of :meth:`validate_unique`."""
 
-    def _get_FIELD_display(self, field: models.Field[Any, Any]) -> str:
-        """The label of a choice; Django's fields make ``get_..._display`` of it."""
-        value = getattr(self, field.attname)
-        choices = dict(make_hashable(field.flatchoices))
-        label: str = force_str(choices.get(make_hashable(value), value), strings_only=True)
-        return label
-
-    def _get_next_or_previous_by_FIELD(self, field: models.Field[Any, Any], is_next: bool, **kwargs: Any) -> Any:
-        order, comparison = (field.name, "gt") if is_next else (f"-{field.name}", "lt")
-        query = type(self)._default_manager.filter(
-            **kwargs, **{f"{field.name}__{comparison}": getattr(self, field.name)}
-        )
-        found = query.order_by(order).first()
-        if found is None:
-            raise self.DoesNotExist(f"There is no {self._meta.verbose_name} beyond this one by {field.name}.")
-        return found
+    def _neighbor(self, name: str, is_next: bool, keywords: Mapping[str, object]) -> object:
+        """Return the next or the previous object by a field, and among equal values by key."""
+        if not self._is_pk_set():
+            raise InvalidArgument(f"{self!r} has no key, so it has no neighbors. Save it first.")
+        lookup, sign = ("gt", "") if is_next else ("lt", "-")
+        beyond, equal = Q(), Q()
+        for each in (name, *self._meta.key_names):
+            beyond |= equal & Q((f"{each}__{lookup}", getattr(self, each)))
+            equal &= Q((each, getattr(self, each)))
+        objects = self._meta.default_manager.using(self._state.db).filter(**keywords)
+        objects = objects.filter(beyond, **{f"{name}__{lookup}e": getattr(self, name)})
+        return objects.earliest(sign + name, f"{sign}pk")
 
     # ------------------------------------------------------------------------------------------- as a Python object
 
     def serializable_value(self, field_name: str) -> Any:
         """The value of a field, for Django's serializers."""
-        return getattr(self, self._meta.get_field(field_name).attname)
+        return getattr(self, field_name)
 
     def get_deferred_fields(self) -> set[str]:
         """Names of the fields that were not read: see ``only()``."""
         return {field.attname for field in self._meta.fields if field.attname not in self.__dict__}
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_state": copy.copy(self._state)}  # a copy must not share the original's revision
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}: {self}>"
@@ -415,4 +393,4 @@ class Model(metaclass=ModelBase):
     def __hash__(self) -> int:
         if self.pk is None:
             raise TypeError("Objects without a key cannot be hashed.")
-        return hash((type(self), self.pk))
+        return hash(self.pk)

@@ -219,6 +219,11 @@ def ordered(value: Any) -> bytes:
     return encode(value)
 
 
+def inverted(encoded: bytes) -> bytes:
+    """Return bytes that sort in the opposite order."""
+    return encoded.translate(_INVERT)
+
+
 def ordered_all(values: Iterable[Any]) -> bytes:
     """The bytes of several values: they sort as the tuple of the values does."""
     return b"".join([ordered(value) for value in values])

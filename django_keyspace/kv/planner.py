@@ -1,23 +1,23 @@
-"""Chooses how to find a query's objects: by key, a range of keys, an index, or a full scan.
+"""Lists the ways to find a query's objects: by key, a range of keys, an index, or a full scan.
 
 What can be walked in order is a :class:`Source`: the records themselves, in the order of the key, or the entries of an index,
 in the order of its fields and then of the key. Conditions narrow a source: values for its first fields, then a range of the
-next one. The source that is narrowed most wins; of two alike the one that comes in the order that is asked for.
+next one. Plans are ranked by how far they are narrowed, then by their order. The cursor has the last word.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.fields import Plan as FieldPlan
-from django_keyspace.kv.fields import is_custom
 from django_keyspace.kv.key_layout import EXACT_BYTES, short_entry
-from django_keyspace.kv.lookups import EVERYTHING, NOTHING, Condition, Group, QueryError
+from django_keyspace.kv.lookups import EVERYTHING, Condition, Group, is_impossible, operands
 from django_keyspace.kv.ordered_encoding import ordered, ordered_beginning
-from django_keyspace.operations import BATCH_OPERATIONS_MAX, KEY_BYTES_MAX
+from django_keyspace.kv.terms import Column, Order, Sort, Term
+from django_keyspace.operations import AFTER, BATCH_OPERATIONS_MAX, KEY_BYTES_MAX
 from django_keyspace.store.queries import end_of_prefix
 
 if TYPE_CHECKING:
@@ -27,15 +27,11 @@ if TYPE_CHECKING:
 RANGES_MAX: Final = 1_000
 """A query reads at most so many ranges one after the other; with longer lists in ``in`` it reads one range and filters."""
 
-Order = tuple[tuple[str, bool], ...]
-"""Names of fields, each with whether it descends."""
-
 _ABOVE_NONE: Final = end_of_prefix(ordered(None)) or b""
-_BOUNDS: Final = frozenset({"gt", "gte", "lt", "lte", "range", "startswith"})
+_BOUNDS: Final = frozenset({"gt", "gte", "lt", "lte", "startswith"})
 
 
-@dataclass(frozen=True, slots=True)
-class Range:
+class Range(NamedTuple):
     """Keys to walk.
 
     Attributes:
@@ -49,9 +45,9 @@ class Range:
     high: bytes | None
 
     @property
-    def is_whole(self) -> bool:
-        """Return True if the range has all keys with the prefix."""
-        return self.low == self.prefix and self.high is None
+    def start(self) -> tuple[bytes, bool | str]:
+        """The arguments ``start_key`` and ``skip`` of a listing. A bound that had to be cut short is itself below the bound."""
+        return self.low[:KEY_BYTES_MAX], len(self.low) > KEY_BYTES_MAX and AFTER
 
 
 def make_range(beginning: bytes, low: bytes, high: bytes | None) -> Range:
@@ -73,7 +69,7 @@ def _shared_bytes(low: bytes, high: bytes) -> int:
     return number
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Source:
     """A range of keys that can be read in order: of records or of an index.
 
@@ -93,8 +89,7 @@ class Source:
         return f"{'unique index' if self.index.unique else 'index'} {', '.join(self.index.field_names)}"
 
 
-@dataclass(frozen=True, slots=True)
-class Plan:
+class Plan(NamedTuple):
     """The plan by which a query finds its objects.
 
     Attributes:
@@ -104,7 +99,9 @@ class Plan:
         forward: direction of the walk.
         used: the conditions that keys and ranges stand for.
         rest: the conditions that each object is held against.
-        sort: what the objects are sorted by when all are found; empty if they come in order.
+        presorted: the beginning of the wanted order, which the source has.
+        sort: the remainder of that order, which takes sorting.
+        branches: for an OR, the plans whose results are merged, instead of keys and ranges.
     """
 
     source: Source
@@ -113,15 +110,24 @@ class Plan:
     forward: bool
     used: tuple[Condition, ...]
     rest: Group
-    sort: Order
+    presorted: Order = ()
+    sort: Order = ()
+    branches: tuple[Plan, ...] = ()
+
+    @property
+    def is_narrowed(self) -> bool:
+        """Whether the plan reads only a part of its source."""
+        return bool(self.used) or not self.ranges
 
     @property
     def is_scan(self) -> bool:
         """Return True if the plan reads objects that the conditions then drop."""
-        return self.keys is None and not self.used and bool(self.rest.children) and bool(self.ranges)
+        return not self.is_narrowed and bool(self.rest.children)
 
     def __str__(self) -> str:
-        if self.keys is not None:
+        if self.branches:
+            parts = ["union of " + " and ".join(f"[{branch}]" for branch in self.branches)]
+        elif self.keys is not None:
             number = len(self.keys)
             parts = [f"{number:,} {'key' if number == 1 else 'keys'} of the {self.source}" if number else "nothing"]
         elif not self.ranges:
@@ -136,44 +142,82 @@ class Plan:
         if self.rest.children:
             parts.append(f"filter {self.rest}")
         if self.sort:
-            parts.append("sort by " + ", ".join("-" * descends + name for name, descends in self.sort))
+            parts.append(f"sort {'ties ' if self.presorted else ''}by {', '.join(map(str, self.sort))}")
         return "; ".join(parts)
 
 
-def make_plan(meta: Options, where: Group, order: Order, ready: Collection[str]) -> Plan:
-    """The plan of a query.
+def total_order(meta: Options, where: Term, order: Order) -> Order:
+    """Extend an order so that it has no ties, which keeps pages consistent whichever plan reads them.
+
+    If an index has the order, ties come as it is read. Otherwise they come in the order of the key.
+    """
+    single = _fixed_fields(operands(where))
+    needed = _needed(meta, order, single)
+    rest, descends, fixed = meta.key_plans, False, (-1, 0)
+    for source in _sources(meta, meta.indexes) if needed else ():
+        fit = sum(plan.name in single for plan in source.columns), -len(source.columns)
+        if fit > fixed and _presorted(source, needed, single) == len(needed):
+            rest, descends, fixed = source.columns + meta.key_plans, needed[0].descends, fit
+    return order + tuple(Sort(Column(plan.name, plan.kind), descends) for plan in rest)
+
+
+def make_plans(meta: Options, where: Term, order: Order, ready: Collection[str]) -> list[Plan]:
+    """Return the plans that are worth considering, the most promising first.
 
     Arguments:
-        meta: of the model.
-        where: what the objects have to pass.
-        order: what they are to be ordered by; empty for any order.
-        ready: names of the indexes that hold every record.
-    Raises:
-        QueryError: a field of ``order`` has no order.
+        order: empty for any order.
+        ready: names of the indexes that have every object.
     """
-    for name, _ in order:
-        if not meta.plans[name].is_ordered:
-            raise QueryError(f"{meta.label}.{name} has no order: its values are not comparable.")
-    if NOTHING.children[0] in where.children:
-        return Plan(next(iter(_sources(meta, ready))), (), (), True, (), EVERYTHING, ())
+    records, *indexes = _sources(meta, ready)
+    if is_impossible(where):
+        return [Plan(records, (), (), True, (), EVERYTHING)]
+    required = operands(where)
     by_field: dict[str, list[Condition]] = {}
-    for child in where.required():
+    for child in required:
         if isinstance(child, Condition):
             by_field.setdefault(child.field, []).append(child)
-    single = {name for name, found in by_field.items() if any(_is_single(condition) for condition in found)}
-    needed = tuple(item for item in order if item[0] not in single)
-    best: tuple[int, Plan] | None = None
-    for source in _sources(meta, ready):
-        candidate = _candidate(source, where, by_field, needed, single)
-        if candidate is not None and (best is None or candidate[0] > best[0]):
-            best = candidate
-    if best is None:  # the records themselves always are one
-        raise QueryError(f"There is no way to look for objects of {meta.label}.")
-    return best[1]
+    single = _fixed_fields(required)
+    needed = _needed(meta, order, single)
+    useful = {*by_field, needed[0].field} if needed else by_field
+    ranked = []
+    for source in (records, *(each for each in indexes if each.columns[0].name in useful)):
+        if candidate := _candidate(source, required, by_field, needed, single):
+            if candidate[1].keys is not None and len(candidate[1].keys) <= _FEW_KEYS:
+                return [candidate[1]]
+            ranked.append(candidate)
+    for child in required:
+        if len(alternatives := operands(child, any_of=True)) > 1:
+            branches = [
+                next((plan for plan in make_plans(meta, each, (), ready) if plan.is_narrowed), None)
+                for each in alternatives
+            ]
+            if all(branches):
+                rest = Group(tuple(other for other in required if other is not child))
+                sort = needed or total_order(meta, where, ())
+                union = Plan(records, None, (), True, (), rest, (), sort, tuple(filter(None, branches)))
+                # A scan would test each object against each branch.
+                ranked.append((_DIRECT_UNIQUE if len(branches) > _FEW_KEYS else 0, union))
+    return [plan for _, plan in sorted(ranked, key=lambda candidate: -candidate[0])]
+
+
+def _fixed_fields(required: list[Term]) -> set[str]:
+    return {child.field for child in required if isinstance(child, Condition) and _is_single(child)}
+
+
+def _needed(meta: Options, order: Order, single: set[str]) -> Order:
+    """Return an order without the terms that cannot change it."""
+    needed, known = [], set(single)
+    for sort in order:
+        if known.issuperset(meta.key_names):
+            break
+        if sort.field not in known:
+            needed.append(sort)
+            known.add(sort.field or "")
+    return tuple(needed)
 
 
 def _sources(meta: Options, ready: Collection[str]) -> Iterable[Source]:
-    key_plans = tuple(meta.plans[name] for name in meta.key_names)
+    key_plans = meta.key_plans
     yield Source(None, meta.record_prefix, key_plans)
     for name, index in meta.indexes.items():
         if name in ready:
@@ -188,8 +232,7 @@ def _is_single(condition: Condition) -> bool:
 # ------------------------------------------------------------------------------------------------- narrowing
 
 
-@dataclass(frozen=True, slots=True)
-class _Narrowed:
+class _Narrowed(NamedTuple):
     """A source with conditions: the beginnings of its keys, and the bounds of what follows them."""
 
     beginnings: list[bytes]
@@ -197,12 +240,10 @@ class _Narrowed:
     low: bytes
     high: bytes | None
     used: list[Condition]
-    kept: list[Condition]
-    """Of ``used``, those that each object has to be held against nevertheless."""
 
 
 def _narrow(source: Source, by_field: dict[str, list[Condition]], beginnings_max: int) -> _Narrowed:
-    beginnings, used, kept = [b""], list[Condition](), list[Condition]()
+    beginnings, used = [b""], list[Condition]()
     for number, plan in enumerate(source.columns):
         conditions = by_field.get(plan.name, [])
         condition = min(
@@ -210,22 +251,20 @@ def _narrow(source: Source, by_field: dict[str, list[Condition]], beginnings_max
             key=lambda condition: condition.lookup == "in",
             default=None,
         )
-        values = _values_of(plan, condition) if condition is not None else None
+        values = _values_of(condition) if condition is not None else None
         if condition is None or values is None or len(values) * len(beginnings) > beginnings_max:
             low, high, bounds = _bounds_of(plan, conditions)
-            return _Narrowed(beginnings, number, low, high, used + bounds, kept)
+            return _Narrowed(beginnings, number, low, high, used + bounds)
         beginnings = [beginning + value for beginning in beginnings for value in values]
         used.append(condition)
-        if is_custom(plan.field):
-            kept.append(condition)
-    return _Narrowed(beginnings, len(source.columns), b"", None, used, kept)
+    return _Narrowed(beginnings, len(source.columns), b"", None, used)
 
 
-def _values_of(plan: FieldPlan, condition: Condition) -> list[bytes] | None:
+def _values_of(condition: Condition) -> list[bytes] | None:
     """Return the encoded values that a condition allows, sorted; None if they have no order."""
     wanted = {"exact": (condition.value,), "isnull": (None,)}.get(condition.lookup, condition.value)
     try:
-        return sorted({ordered(plan.order_value(value)) for value in wanted})
+        return sorted({ordered(value) for value in wanted})
     except InvalidArgument:
         return None
 
@@ -233,10 +272,8 @@ def _values_of(plan: FieldPlan, condition: Condition) -> list[bytes] | None:
 def _bounds_of(plan: FieldPlan, conditions: list[Condition]) -> tuple[bytes, bytes | None, list[Condition]]:
     """``(low, high, conditions that these stand for)`` of one field's values, where there are any."""
     low, high, used = b"", None, list[Condition]()
-    if is_custom(plan.field):  # its order in keys is that of what it stores, not of its values
-        return low, high, used
     for condition in conditions:
-        if condition.lookup in _BOUNDS:
+        if condition.lookup in _BOUNDS and (condition.lookup != "startswith" or plan.kind is str):
             try:
                 least, above = _bounds(condition)
             except InvalidArgument:
@@ -261,21 +298,20 @@ def _bounds(condition: Condition) -> tuple[bytes, bytes | None]:
         return _ABOVE_NONE, ordered(value)
     if condition.lookup == "lte":
         return _ABOVE_NONE, end_of_prefix(ordered(value))
-    if condition.lookup == "range":
-        return ordered(value[0]), end_of_prefix(ordered(value[1]))
     beginning = ordered_beginning(value)
     return beginning, end_of_prefix(beginning)
 
 
 # ------------------------------------------------------------------------------------------------- choosing
 
+_FEW_KEYS: Final = 20
 _DIRECT, _DIRECT_UNIQUE = 1_000, 900
 # Bounds count more than the records in the right order: a range leads to some objects, a scan looks at all of them.
 _PER_COLUMN, _FOR_BOUNDS, _FOR_ORDER, _FOR_RECORDS = 10, 6, 3, 2
 
 
 def _candidate(
-    source: Source, where: Group, by_field: dict[str, list[Condition]], needed: Order, single: set[str]
+    source: Source, required: list[Term], by_field: dict[str, list[Condition]], needed: Order, single: set[str]
 ) -> tuple[int, Plan] | None:
     """``(how good it is, plan)`` of one source; None if some object might have no entry in it."""
     narrowed = _narrow(source, by_field, BATCH_OPERATIONS_MAX)
@@ -285,20 +321,18 @@ def _candidate(
         narrowed = _narrow(source, by_field, RANGES_MAX)
     if source.index is not None and source.index.unique and not _is_complete(source, narrowed):
         return None
-    direction = _direction(source, needed, single)
-    used = tuple(narrowed.used)
-    dropped = {id(condition) for condition in used} - {id(condition) for condition in narrowed.kept}
-    rest = Group(tuple(child for child in where.required() if id(child) not in dropped))
-    every = Group(tuple(where.required()))
-    plan = Plan(source, None, (), direction is not False, used, rest, needed if direction is None else ())
+    used, shared = tuple(narrowed.used), _presorted(source, needed, single)
+    dropped = set(used)
+    rest = Group(tuple(child for child in required if child not in dropped))
+    plan = Plan(source, None, (), not (shared and needed[0].descends), used, rest, needed[:shared], needed[shared:])
     beginnings = [source.prefix + beginning for beginning in narrowed.beginnings]
     if not plan.forward:
         beginnings.reverse()
     if is_direct:
         if source.index is None:  # no record's key is longer than a key may be
             keys = tuple(beginning for beginning in beginnings if len(beginning) <= KEY_BYTES_MAX)
-            return _DIRECT, replace(plan, keys=keys)
-        return _DIRECT_UNIQUE, replace(plan, keys=tuple(map(short_entry, beginnings)))
+            return _DIRECT, plan._replace(keys=keys)
+        return _DIRECT_UNIQUE, plan._replace(keys=tuple(map(short_entry, beginnings)))
     low, high = narrowed.low, narrowed.high
     walked = [make_range(start, start + low, None if high is None else start + high) for start in beginnings]
     if low and high is not None and low >= high:  # no value is above the one and below the other
@@ -308,11 +342,11 @@ def _candidate(
     else:
         ranges = tuple(dict.fromkeys(map(_exact, walked)))
         if ranges != tuple(walked):  # wider than the conditions
-            plan = replace(plan, rest=every)
+            plan = plan._replace(rest=Group(tuple(required)))
     score = _PER_COLUMN * narrowed.columns - (len(narrowed.beginnings) > 1)
     score += _FOR_BOUNDS * (low != b"" or high is not None)
-    score += _FOR_ORDER * (bool(needed) and direction is not None) + _FOR_RECORDS * (source.index is None)
-    return score, replace(plan, ranges=ranges)
+    score += _FOR_ORDER * (bool(needed) and not plan.sort) + _FOR_RECORDS * (source.index is None)
+    return score, plan._replace(ranges=ranges)
 
 
 def _exact(wanted: Range) -> Range:
@@ -331,17 +365,10 @@ def _is_complete(source: Source, narrowed: _Narrowed) -> bool:
     return all(not plan.field.null or plan.name in asked for plan in source.columns)
 
 
-def _direction(source: Source, needed: Order, single: set[str]) -> bool | None:
-    """Return True if reading a source forwards gives the order, False if backwards does, and None if neither does."""
-    if not needed:
-        return True
-    columns: Sequence[str] = list(
-        dict.fromkeys(plan.name for plan in source.columns if plan.name not in single)  # in this order, each once
-    )
-    names = list(dict.fromkeys(name for name, _ in needed))
-    directions = dict(reversed(needed))
-    shared = min(len(columns), len(names))
-    # A source in whose order no two objects are equal leaves nothing to the names that come after.
-    if names[:shared] != list(columns[:shared]) or len({directions[name] for name in names[:shared]}) > 1:
-        return None
-    return not directions[names[0]] if shared else True
+def _presorted(source: Source, needed: Order, single: set[str]) -> int:
+    """Return how many terms of an order follow from reading a source in one direction."""
+    columns = dict.fromkeys(plan.name for plan in source.columns if plan.name not in single)
+    for number, (sort, name) in enumerate(zip(needed, columns, strict=False)):
+        if sort.field != name or sort.descends != needed[0].descends:
+            return number
+    return len(needed)  # no two objects are equal in all columns of a source

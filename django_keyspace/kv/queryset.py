@@ -1,20 +1,28 @@
-"""``Visitor.objects.filter(...)``: a lazy query set.
-
-A query set asks when it is iterated over, measured with ``len()`` or ``bool()``, shown or pickled, and keeps the answers.
-``filter`` and the like make another query set and ask nothing.
-"""
+"""``Visitor.objects.filter(...)``: a lazy query set with the methods of Django's."""
 
 from __future__ import annotations
 
-from collections import namedtuple
-from collections.abc import AsyncIterator, Callable, Iterator
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
+import contextlib
+import datetime
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, cast, overload
 
-from django_keyspace.kv.cursor import Cursor
-from django_keyspace.kv.lookups import EVERYTHING, NOTHING, Group, QueryError, group
-from django_keyspace.kv.planner import Order
-from django_keyspace.kv.queryset_writes import WriteMethods
-from django_keyspace.operations.steps import Steps
+from django.db import models
+from django.db.models import Q
+from django.db.models.functions import Trunc
+
+from django_keyspace.kv import bulk_writes, functions
+from django_keyspace.kv.django_internals import QuerySetBase
+from django_keyspace.kv.errors import Conflict, DuplicateValue, QueryError
+from django_keyspace.kv.indexed_writes import DELETE, UNSET, attempts
+from django_keyspace.kv.lookups import NOTHING, SEPARATOR, joined
+from django_keyspace.kv.query import Query
+from django_keyspace.kv.results import Results
+from django_keyspace.kv.signals import post_delete, pre_delete
+from django_keyspace.kv.steps import CALL, twins
+from django_keyspace.kv.terms import Function
+from django_keyspace.operations import Call
+from django_keyspace.operations.steps import Steppable, Steps
 from django_keyspace.units import checked_integer
 
 if TYPE_CHECKING:
@@ -25,262 +33,281 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 REPR_ANSWERS_MAX: Final = 20
 
-Shape = tuple[str, tuple[tuple[str, str], ...]]
-"""What an answer is: "object", "only", "dict", "tuple", "named" or "flat"; and the names of answer and field."""
+
+class ReadMethods(Steppable):
+    """A base of query sets in 0.1.0, kept for ``isinstance``."""
 
 
-class QuerySet(WriteMethods[T]):
-    """The objects of a model that pass some conditions, in some order.
+class WriteMethods(ReadMethods):
+    """A base of query sets in 0.1.0, kept for ``isinstance``."""
+
+
+class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
+    """The objects of a model that meet some conditions, in some order.
+
+    A query set reads when it is iterated over, pickled, or passed to ``len()`` or ``bool()``, and keeps the results. Each method
+    that uses the store has an async twin, such as ``aget``.
 
     Arguments:
         model: the model.
         using: an alias of ``CACHES``; the model's own if None.
-
-    Every method that asks has an async twin: ``aget``, ``acount``, ``aiterator``; and ``async for`` iterates.
     """
 
     def __init__(self, model: type[Model] | None = None, using: str | None = None) -> None:
         self.model = cast("type[Model]", model)
         self._using = using
-        self._where: Group = EVERYTHING
-        self._named_order: tuple[str, ...] | None = None
-        self._is_reversed = False
-        self._low, self._high = 0, None
-        self._shape: Shape = ("object", ())
+        self._query = Query(self.model)
         self._answers: list[T] | None = None
 
-    # ------------------------------------------------------------------------------------------- other query sets
+    @classmethod
+    def as_manager(cls) -> Manager[Any]:
+        """Return a manager with the methods of this class: ``objects = VisitorQuerySet.as_manager()``."""
+        from django_keyspace.kv.manager import Manager
 
-    def _clone(self) -> Self:
-        other = self.__class__.__new__(self.__class__)
-        other.__dict__.update(self.__dict__)
-        other._answers = None
-        return other
-
-    def all(self) -> Self:
-        """Return a copy of the query set, which reads the objects again."""
-        return self._clone()
-
-    def none(self) -> Self:
-        """No objects."""
-        return self._narrowed(NOTHING)
-
-    def filter(self, *trees: Any, **keywords: Any) -> Self:
-        """The objects that pass.
-
-        Arguments:
-            *trees: Django's Q objects.
-            **keywords: ``field=value`` or ``field__lookup=value``; ``pk`` stands for the key field.
-        Raises:
-            UnknownField, QueryError, InvalidValue: the field, the lookup or the value is not right. (``FieldError``)
-        """
-        self._refuse_slice("filter")
-        return self._narrowed(group(self.model._meta, trees, keywords))
-
-    def exclude(self, *trees: Any, **keywords: Any) -> Self:
-        """The objects that do not pass. See :meth:`filter`."""
-        self._refuse_slice("filter")
-        excluded = group(self.model._meta, trees, keywords)
-        return self._narrowed(Group((Group(excluded.children, negated=True),))) if excluded.children else self._clone()
-
-    def _narrowed(self, where: Group) -> Self:
-        other = self._clone()
-        other._where = self._where.both(where)
-        return other
-
-    def order_by(self, *names: str) -> Self:
-        """The objects in the order of some fields; with a minus before the name, the other way round. Without any, in no order.
-
-        Raises:
-            UnknownField, QueryError: there is no such field, or its values have no order.
-        """
-        self._refuse_slice("order")
-        checked = []
-        for name in names:
-            if not isinstance(name, str) or name == "?":
-                raise QueryError(
-                    f"order_by() takes names of fields, such as 'created' or '-created', not {name!r:.80}."
-                )
-            field = self.model._meta.get_field(name.removeprefix("-").removeprefix("+"))
-            if not self.model._meta.plans[field.name].is_ordered:
-                raise QueryError(f"{self.model._meta.label}.{field.name} has no order: its values are not comparable.")
-            checked.append("-" * name.startswith("-") + field.name)
-        other = self._clone()
-        other._named_order, other._is_reversed = tuple(checked), False
-        return other
-
-    def reverse(self) -> Self:
-        """The objects in the opposite order."""
-        self._refuse_slice("reverse")
-        other = self._clone()
-        other._is_reversed = not self._is_reversed
-        return other
-
-    def using(self, alias: str | None) -> Self:
-        """The objects on another alias of ``CACHES``."""
-        other = self._clone()
-        other._using = alias
-        return other
-
-    def only(self, *names: str) -> Self:
-        """Objects with just these fields and the key; another field is read when it is asked for."""
-        return self._shaped("only", names, [(name, name) for name in self._names(names)])
-
-    def values(self, *names: str) -> QuerySet[dict[str, Any]]:
-        """Dicts instead of objects, of all fields or of those named."""
-        return cast("QuerySet[dict[str, Any]]", self._shaped("dict", names))
-
-    def values_list(self, *names: str, flat: bool = False, named: bool = False) -> QuerySet[Any]:
-        """Tuples instead of objects, of all fields or of those named.
-
-        Arguments:
-            flat: the values of the one field that is named, without tuples.
-            named: named tuples.
-        """
-        if flat and (named or len(names) != 1):
-            raise TypeError("values_list(flat=True) takes the name of one field, and is not named.")
-        return self._shaped("flat" if flat else "named" if named else "tuple", names)
-
-    def _shaped(self, kind: str, names: tuple[str, ...], pairs: list[tuple[str, str]] | None = None) -> Self:
-        other = self._clone()
-        given = names or self.model._meta.field_names
-        other._shape = (kind, tuple(pairs or zip(given, self._names(given), strict=True)))
-        return other
-
-    def _names(self, names: tuple[str, ...]) -> list[str]:
-        return [self.model._meta.get_field(name).name for name in names]
-
-    def _objects(self) -> Self:
-        other = self._clone()
-        other._shape = ("object", ())
-        return other
+        manager: Manager[Any] = Manager.from_queryset(cls)()
+        return manager
 
     @property
-    def ordered(self) -> bool:
-        """Return True if the objects have an order."""
-        return bool(self._order())
-
-    @property
-    def totally_ordered(self) -> bool:
-        """True: objects that are equal in the chosen order come in the order of their keys. For Django's formsets."""
-        return True
+    def query(self) -> Query:
+        """The conditions, order and annotations."""
+        return self._query
 
     @property
     def db(self) -> str:
-        """The alias that is asked."""
+        """The alias in ``CACHES``."""
         return self._using or self.model._meta.using
 
-    def _order(self) -> Order:
-        names = self.model._meta.ordering if self._named_order is None else self._named_order
-        return tuple((self._bare(name), name.startswith("-") != self._is_reversed) for name in names)
-
-    def _bare(self, name: str) -> str:
-        return self.model._meta.get_field(name.removeprefix("-")).name
-
-    def _refuse_slice(self, what: str) -> None:
-        if self._low or self._high is not None:
-            raise TypeError(f"Cannot {what} a query once a slice has been taken.")
-
-    # ------------------------------------------------------------------------------------------- slices
-
-    def __getitem__(self, item: Any) -> Any:
-        """An object by its position, or a query set of a slice (a list if it has a step)."""
-        if not isinstance(item, int | slice):
-            raise TypeError(f"QuerySet indices must be integers or slices, not {type(item).__name__}.")
-        ends = (item,) if isinstance(item, int) else (item.start or 0, item.stop or 0)
-        if any(end < 0 for end in ends):
-            raise ValueError("Negative indexing is not supported.")
-        if self._answers is not None:
-            return self._answers[item]
-        if isinstance(item, int):
-            found = list(self._limited(item, item + 1))
-            if not found:
-                raise IndexError(f"There is no object at position {item}.")
-            return found[0]
-        sliced = self._limited(item.start or 0, item.stop)
-        return list(sliced)[:: item.step] if item.step else sliced
-
-    def _limited(self, low: int, high: int | None) -> Self:
-        other = self._clone()
-        other._low = self._low + low
-        ends = [end for end in (self._high, None if high is None else self._low + high) if end is not None]
-        other._high = min(ends, default=None)
-        return other
-
-    # ------------------------------------------------------------------------------------------- asking
+    @property
+    def ordered(self) -> bool:
+        """Whether the results have an order."""
+        return bool(self._query.order()) or self._query.is_empty()
 
     @property
-    def _storage(self) -> Storage:  # type: ignore[override]
+    def totally_ordered(self) -> bool:
+        """The same as :attr:`ordered`, since ties always come in the same order."""
+        return self.ordered
+
+    def _own_storage(self, using: None = None) -> Storage:
         return self.model._storage(self._using)
 
-    def _cursor(self) -> Cursor:
-        return Cursor(self._storage, self._where, self._order(), self._low, self._high)
+    def _execute(self, call: Call) -> Any:
+        return self._own_storage()._execute(call)
 
-    def _all(self) -> Steps[list[T]]:
-        cursor, records = self._cursor(), list[bytes]()
-        while (page := (yield from cursor.next_page())) is not None:
-            records += page
-        return self._made(records)
+    async def _aexecute(self, call: Call) -> Any:
+        return await self._own_storage()._aexecute(call)
 
-    def _made(self, records: list[bytes]) -> list[T]:
-        return list(map(self._maker(), records))
+    # ------------------------------------------------------------------------------------------- other query sets
 
-    def _maker(self) -> Callable[[bytes], T]:
-        """A function from a record to an answer."""
-        kind, pairs = self._shape
-        storage = self._storage
-        if kind == "object":
-            return cast("Callable[[bytes], T]", storage.instance)
-        names = [name for _, name in pairs]
-        if kind == "only":
-            only = frozenset(names)
-            return lambda record: cast(T, storage.instance(record, only))
-        get = storage.value_getter(names)
-        labels = [label for label, _ in pairs]
-        if kind == "dict":
-            return lambda record: cast(T, dict(zip(labels, get(record), strict=True)))
-        if kind == "flat":
-            return lambda record: cast(T, get(record)[0])
-        if kind == "named":
-            row: Any = namedtuple("Row", labels)  # type: ignore[misc]
-            return lambda record: cast(T, row._make(get(record)))
-        return cast("Callable[[bytes], T]", get)
+    def _with(self, query: Query) -> Self:
+        other = object.__new__(type(self))
+        other.__dict__ = self.__dict__ | {"_query": query, "_answers": None}
+        return other
+
+    def _unsliced(self, action: str) -> Query:
+        if self._query.is_sliced:
+            raise TypeError(f"Cannot {action} a query once a slice has been taken.")
+        return self._query
+
+    def _refuse_rows(self, method: str) -> None:
+        if self._query.columns is not None:
+            raise TypeError(f"Cannot call {method}() after values() or values_list().")
+
+    def _objects(self) -> Self:
+        return self._with(self._query.replace(columns=None, shape="object"))
+
+    def all(self) -> Self:
+        """Return a copy of the query set, which reads the objects again."""
+        return self._with(self._query)
+
+    def none(self) -> Self:
+        """Return a query set without objects."""
+        return self._with(self._query.replace(where=NOTHING))
+
+    def filter(self, /, *trees: Any, **keywords: Any) -> Self:
+        """Return the objects that match.
+
+        Arguments:
+            *trees: ``Q`` objects and boolean expressions.
+            **keywords: ``field=value`` or ``field__lookup=value``; ``pk`` stands for the key field.
+        Raises:
+            UnknownField, QueryError, InvalidValue: the field, the lookup or the value is wrong.
+        """
+        return self._matching(Q(*trees, *keywords.items()))
+
+    def exclude(self, /, *trees: Any, **keywords: Any) -> Self:
+        """Return the objects that do not match. See :meth:`filter`."""
+        return self._matching(~Q(*trees, *keywords.items()))
+
+    def _matching(self, tree: Q) -> Self:
+        return self._with(self._unsliced("filter").filtered(tree) if tree else self._query)
+
+    def order_by(self, *names: Any) -> Self:
+        """Order by names or expressions. A minus before a name is descending, and "?" is random."""
+        query = self._unsliced("reorder").replace(order_by=names, default_ordering=False)
+        query.order()  # refuses wrong names now
+        return self._with(query)
+
+    def reverse(self) -> Self:
+        """Return the results in the opposite order."""
+        return self._with(self._unsliced("reverse").replace(is_reversed=not self._query.is_reversed))
+
+    def distinct(self, *names: str) -> Self:
+        """Leave out repeated rows of ``values()`` and ``values_list()``."""
+        if names:
+            raise QueryError("Key-value models do not support distinct() with fields. Use values(...).distinct().")
+        return self._with(self._unsliced("use distinct() on").replace(distinct=True))
+
+    def using(self, alias: str | None) -> Self:
+        """Use another alias of ``CACHES``."""
+        other = self._with(self._query)
+        other._using = alias
+        return other
+
+    def annotate(self, /, *aggregates: Any, **expressions: Any) -> Self:
+        """Add computed values to each result. After ``values()``, aggregates group the objects."""
+        return self._with(self._query.annotated(_by_name("annotate", aggregates, expressions)))
+
+    def alias(self, /, *aggregates: Any, **expressions: Any) -> Self:
+        """Name expressions for filtering and ordering, without adding them to the results."""
+        return self._with(self._query.annotated(_by_name("alias", aggregates, expressions), select=False))
+
+    def only(self, *names: str) -> Self:
+        """Load only these fields and the key. Other fields are read when they are used."""
+        query, fields = self._objects()._query, self._field_names(names)
+        return self._with(
+            query.replace(deferred=fields if query.loads_only else fields - query.deferred, loads_only=True)
+        )
+
+    def defer(self, *names: Any) -> Self:
+        """Read these fields only when they are used. ``defer(None)`` loads all fields again."""
+        self._refuse_rows("defer")
+        query = self._query
+        if names == (None,):
+            return self._with(query.replace(deferred=frozenset(), loads_only=False))
+        fields = self._field_names(names)
+        if query.loads_only and query.deferred - fields:
+            return self._with(query.replace(deferred=query.deferred - fields))
+        deferred = fields - query.deferred if query.loads_only else fields | query.deferred
+        return self._with(query.replace(deferred=deferred, loads_only=False))
+
+    def _field_names(self, names: Iterable[str]) -> frozenset[str]:
+        return frozenset(self.model._meta.get_field(name).name for name in names)
+
+    def select_related(self, *names: str | None) -> Self:
+        """Return a copy: there are no relations to follow. The admin calls this for ``list_select_related``."""
+        if any(names):
+            raise QueryError(f"select_related(): {self.model._meta.label} is a key-value model and has no relations.")
+        return self._with(self._query)
+
+    def values(self, /, *names: str, **expressions: Any) -> QuerySet[dict[str, Any]]:
+        """Return dicts instead of objects, with all fields or with those named."""
+        query = self._query.annotated(expressions).shaped("dict", [*names, *expressions])
+        return cast("QuerySet[dict[str, Any]]", self._with(query))
+
+    def values_list(self, *names: Any, flat: bool = False, named: bool = False) -> QuerySet[Any]:
+        """Return tuples instead of objects, with all fields or with the given fields and expressions.
+
+        Arguments:
+            flat: return the values of one field, without tuples.
+            named: return named tuples.
+        """
+        if flat and (named or len(names) > 1):
+            raise TypeError("values_list(flat=True) takes one field, and cannot be combined with named=True.")
+        query, labels, number = self._query, [], 0
+        for item in names:
+            label = item
+            if not isinstance(item, str):
+                while label is item or label in names or label in query.annotations or label in self.model._meta.plans:
+                    number += 1
+                    label = f"{_default_alias(item) or type(item).__name__.lower()}{number}"
+                query = query.annotated({label: item})
+            labels.append(label)
+        return self._with(query.shaped("flat" if flat else "named" if named else "tuple", labels))
+
+    def dates(self, field_name: str, kind: str, order: str = "ASC") -> QuerySet[datetime.date]:
+        """Return the distinct years, months, weeks or days of a field, as dates."""
+        return self._periods(Trunc(field_name, kind, models.DateField()), order)
+
+    def datetimes(
+        self, field_name: str, kind: str, order: str = "ASC", tzinfo: datetime.tzinfo | None = None
+    ) -> QuerySet[datetime.datetime]:
+        """Like :meth:`dates`, with datetimes in a time zone, and also for hours, minutes and seconds."""
+        return self._periods(Trunc(field_name, kind, models.DateTimeField(), tzinfo), order)
+
+    def _periods(self, period: Trunc, order: str) -> QuerySet[Any]:
+        if order not in ("ASC", "DESC"):
+            raise QueryError(f"The order must be 'ASC' or 'DESC', not {order!r:.80}.")
+        found = self.annotate(_period=period).filter(_period__isnull=False).values_list("_period", flat=True)
+        return found.distinct().order_by("_period" if order == "ASC" else "-_period")
+
+    def __and__(self, other: QuerySet[T]) -> Self:
+        return self._combined(other, "&")
+
+    def __or__(self, other: QuerySet[T]) -> Self:
+        return self._combined(other, "|")
+
+    def __xor__(self, other: QuerySet[T]) -> Self:
+        return self._combined(other, "^")
+
+    def _combined(self, other: QuerySet[T], sign: str) -> Self:
+        if not isinstance(other, QuerySet) or other.model is not self.model or other.db != self.db:
+            raise TypeError(f"{sign} combines query sets of the same model and alias.")
+        if sign != "&" and NOTHING in (self._query.where, other._query.where):
+            return self._with(other._query if self._query.where is NOTHING else self._query)
+        left, right = self._unsliced("combine"), other._unsliced("combine")
+        forms = [(each.distinct, dict(each.columns or ()).keys()) for each in (left, right)]
+        if forms[0] != forms[1] or left.group_by is not None or right.group_by is not None:
+            raise TypeError(
+                f"{sign} combines query sets with the same values() and distinct(), and without aggregates."
+            )
+        if sign == "^":
+            where = joined(Function("xor", functions.is_odd, bool, left.where, right.where, strict=False))
+        else:
+            where = joined(left.where, right.where, any_of=sign == "|")
+        return self._with(left.replace(where=where, order_by=right.order_by or left.order_by))
+
+    # ------------------------------------------------------------------------------------------- all results
+
+    def _start(self, query: Query) -> Steps[Results]:
+        return Results.start(self._own_storage(), query)
+
+    def _all(self, query: Query | None = None) -> Steps[list[T]]:
+        results, found = (yield from self._start(query or self._query)), []
+        while (page := (yield from results.next_page())) is not None:
+            found += page
+        return found
 
     def _fetch(self) -> list[T]:
         if self._answers is None:
-            self._answers = self._run(self._all())
-        return self._answers
-
-    async def _afetch(self) -> list[T]:
-        if self._answers is None:
-            self._answers = await self._arun(self._all())
+            self._answers = self._own_storage()._run(self._all())
         return self._answers
 
     def iterator(self, chunk_size: int | None = None) -> Iterator[T]:
-        """The objects page by page; they are not kept.
-
-        Arguments:
-            chunk_size: for Django's signature; pages have the size that suits the store.
-        """
+        """Return the results page by page, without keeping them. Pages have the size that suits the store."""
         _check_chunk_size(chunk_size)
-        make, cursor = self._maker(), self._cursor()
-        while (page := self._run(cursor.next_page())) is not None:
-            yield from map(make, page)
+        return self._iterate()
+
+    def _iterate(self) -> Iterator[T]:
+        results = self._run(self._start(self._query))
+        while (page := self._run(results.next_page())) is not None:
+            yield from page
 
     async def aiterator(self, chunk_size: int | None = None) -> AsyncIterator[T]:
-        """The objects page by page, for ``async for``; they are not kept."""
+        """Like :meth:`iterator`, for ``async for``."""
         _check_chunk_size(chunk_size)
-        make, cursor = self._maker(), self._cursor()
-        while (page := await self._arun(cursor.next_page())) is not None:
-            for record in page:
-                yield make(record)
+        results = await self._arun(self._start(self._query))
+        while (page := await self._arun(results.next_page())) is not None:
+            for result in page:
+                yield result
 
     def __iter__(self) -> Iterator[T]:
         return iter(self._fetch())
 
     async def __aiter__(self) -> AsyncIterator[T]:
-        for answer in await self._afetch():
-            yield answer
+        if self._answers is None:
+            self._answers = await self._arun(self._all())
+        for result in self._answers:
+            yield result
 
     def __len__(self) -> int:
         return len(self._fetch())
@@ -288,28 +315,317 @@ class QuerySet(WriteMethods[T]):
     def __bool__(self) -> bool:
         return bool(self._fetch())
 
+    @overload
+    def __getitem__(self, item: int) -> T: ...
+    @overload
+    def __getitem__(self, item: slice) -> Self: ...
+    def __getitem__(self, item: int | slice) -> Any:
+        """Return the result at a position, or the query set of a slice (a list if it has a step)."""
+        if not isinstance(item, int | slice):
+            raise TypeError(f"QuerySet indices must be integers or slices, not {type(item).__name__}.")
+        low, high = (item, item + 1) if isinstance(item, int) else (item.start or 0, item.stop)
+        if low < 0 or (high or 0) < 0:
+            raise ValueError("Negative indexing is not supported.")
+        if self._answers is not None:
+            return self._answers[item]
+        sliced = self._with(self._query.sliced(int(low), None if high is None else int(high)))
+        if isinstance(item, slice):
+            return list(sliced)[:: item.step] if item.step else sliced
+        if not sliced:
+            raise IndexError(f"There is no object at position {item}.")
+        return sliced[0]
+
     def __repr__(self) -> str:
-        shown: list[Any] = list(self[: REPR_ANSWERS_MAX + 1])
+        shown: list[object] = list(self[: REPR_ANSWERS_MAX + 1])
         if len(shown) > REPR_ANSWERS_MAX:
             shown[-1] = "...(remaining elements truncated)..."
         return f"<{type(self).__name__} {shown!r}>"
 
     def __getstate__(self) -> dict[str, Any]:
-        """A pickled query set has its answers in it."""
         self._fetch()
-        return self.__dict__.copy()
+        # REST framework patches a method of Django's into the query sets of its views.
+        return {name: value for name, value in vars(self).items() if name not in vars(QuerySetBase)}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__.update(state)
+        if "_query" not in state:  # pickled by 0.1.0
+            order, (shape, columns) = state["_named_order"], state["_shape"]
+            same = {name: state[f"_{name}"] for name in ("where", "is_reversed", "low", "high")}
+            self._query = Query(self.model).replace(**same, order_by=order or (), default_ordering=order is None)
+            if shape not in ("object", "only"):
+                self._query = self._query.shaped(shape, [name for name, _ in columns])
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
-        """A copy asks anew."""
-        return self._clone()
+        return self._with(self._query)
 
-    @classmethod
-    def as_manager(cls) -> Manager:
-        """A manager with the methods of this class: ``objects = VisitorQuerySet.as_manager()``."""
-        from django_keyspace.kv.manager import Manager
+    # ------------------------------------------------------------------------------------------- single results
 
-        manager: Manager = Manager.from_queryset(cls)()
-        return manager
+    def _get(self, /, *trees: Any, **keywords: Any) -> Steps[T]:
+        """Return the one object that matches. Raises the model's ``DoesNotExist`` or ``MultipleObjectsReturned``."""
+        query = (self.filter(*trees, **keywords) if trees or keywords else self)._query
+        found = yield from self._all(query.unordered().sliced(0, 2))
+        if len(found) == 1:
+            return found[0]
+        condition = str(query.where).removeprefix("(").removesuffix(")").replace("__exact=", "=") or "the query"
+        if found:
+            raise self.model.MultipleObjectsReturned(f"More than one {self.model._meta.label} matches {condition}.")
+        raise self.model.DoesNotExist(f"No {self.model._meta.label} matches {condition}.")
+
+    get, aget = twins(_get)
+
+    def _first(self) -> Steps[T | None]:
+        """Return the first result, or None. Without an order, the first by key."""
+        if self.ordered and self._answers is not None:
+            return next(iter(self._answers), None)
+        return next(iter((yield from self._all(self._in_order("first")._query.sliced(0, 1)))), None)
+
+    first, afirst = twins(_first)
+
+    def _last(self) -> Steps[T | None]:
+        """Return the last result, or None. Without an order, the last by key."""
+        return (yield from self._in_order("last").reverse()._first())
+
+    last, alast = twins(_last)
+
+    def _in_order(self, method: str) -> Self:
+        if self.ordered:
+            return self
+        groups = self._query.group_by
+        if groups is not None and not set(map(str, groups)).issuperset(self.model._meta.key_names):
+            raise TypeError(f"{method}() needs order_by() when the query has groups.")
+        return self.order_by("pk")
+
+    def _earliest(self, *names: Any) -> Steps[T]:
+        """Return the first object by some fields, or by ``Meta.get_latest_by``. Raises ``DoesNotExist`` if there is none."""
+        order = names or self.model._meta.get_latest_by
+        if not order:
+            raise QueryError("earliest() and latest() need the name of a field, or Meta.get_latest_by.")
+        return (yield from self.order_by(*([order] if isinstance(order, str) else order))[:1]._get())
+
+    earliest, aearliest = twins(_earliest)
+
+    def _latest(self, *names: Any) -> Steps[T]:
+        """Return the last object by some fields. See :meth:`earliest`."""
+        return (yield from self.reverse()._earliest(*names))
+
+    latest, alatest = twins(_latest)
+
+    def _count(self) -> Steps[int]:
+        """Return the number of results."""
+        if self._answers is not None:
+            return len(self._answers)
+        return (yield from (yield from self._start(self._query.unordered())).count())
+
+    count, acount = twins(_count)
+
+    def _exists(self) -> Steps[bool]:
+        """Return True if there are results."""
+        if self._answers is not None:
+            return bool(self._answers)
+        return bool((yield from self._with(self._query.unordered().sliced(0, 1))._count()))
+
+    exists, aexists = twins(_exists)
+
+    def _contains(self, obj: Model) -> Steps[bool]:
+        """Return True if an object is among the results."""
+        self._refuse_rows("contains")
+        if not hasattr(obj, "_meta"):
+            raise TypeError(f"contains() takes an object of a model, not {obj!r:.80}.")
+        if type(obj) is not self.model:
+            return False
+        if not obj._is_pk_set():
+            raise QueryError("contains() takes an object that has been saved.")
+        if self._answers is not None:
+            return obj in self._answers
+        return (yield from self.filter(**{name: getattr(obj, name) for name in obj._meta.key_names})._exists())
+
+    contains, acontains = twins(_contains)
+
+    def _aggregate(self, /, *aggregates: Any, **named: Any) -> Steps[dict[str, Any]]:
+        """Compute aggregates over all results: ``aggregate(Max("born"), total=Sum("visits"))``."""
+        results = yield from self._start(self._query.unordered())
+        return (yield from results.aggregate(_by_name("aggregate", aggregates, named)))
+
+    aggregate, aaggregate = twins(_aggregate)
+
+    def _in_bulk(
+        self, ids: Iterable[Any] | None = None, *, field_name: str = "pk", id_list: Iterable[Any] | None = None
+    ) -> Steps[dict[Any, T]]:
+        """Return a dict of objects by key, or by a unique field.
+
+        Arguments:
+            ids: keys (tuples, if the key has several fields), or values of ``field_name``; all objects if None.
+            id_list: Django's name for ``ids``.
+        """
+        self._unsliced("use in_bulk() on")
+        self._refuse_rows("in_bulk")
+        meta, ids = self.model._meta, id_list if ids is None else ids
+        if field_name != "pk" and (meta.get_field(field_name).name,) not in meta.unique_groups:
+            raise QueryError(f"in_bulk() needs the key or a unique field, and {meta.label}.{field_name} is not unique.")
+        wanted = self if ids is None else self.filter(**{f"{field_name}__in": ids})
+        return {getattr(obj, field_name): obj for obj in (yield from wanted._all())}
+
+    in_bulk, ain_bulk = twins(_in_bulk)
+
+    def _explain(self) -> Steps[str]:
+        """Describe how the objects are found: by keys, by a range of the key or of an index, or by a scan."""
+        return str((yield from (yield from self._start(self._query)).cursor.plan()))
+
+    explain, aexplain = twins(_explain)
+
+    # ------------------------------------------------------------------------------------------- writes
+
+    def _create(self, /, **values: Any) -> Steps[T]:
+        """Store a new object and return it. Raises DuplicateValue if its key or a unique value is taken."""
+        made = self.model(**values)
+        yield CALL, made, "save", {"force_insert": True, "using": self.db}
+        return cast(T, made)
+
+    create, acreate = twins(_create, alters_data=True)
+
+    def _get_or_create(self, /, defaults: Mapping[str, Any] | None = None, **keywords: Any) -> Steps[tuple[T, bool]]:
+        """Return the object that matches or a new one, and whether it is new.
+
+        If the keywords include the key or a unique field, only one of several concurrent callers creates the object.
+
+        Arguments:
+            defaults: further values of a new object; callables are called.
+        """
+        with contextlib.suppress(self.model.DoesNotExist):
+            return (yield CALL, self._objects(), "get", keywords), False
+        given = {name.removesuffix("__exact"): value for name, value in keywords.items()}
+        values = {name: value for name, value in given.items() if SEPARATOR not in name} | dict(defaults or {})
+        for name in values:
+            if not getattr(getattr(self.model, name, None), "fset", None):
+                self.model._meta.get_field(name)
+        try:
+            return (yield CALL, self, "create", _called(values)), True
+        except DuplicateValue:
+            with contextlib.suppress(self.model.DoesNotExist):
+                return (yield CALL, self._objects(), "get", keywords), False
+            raise
+
+    get_or_create, aget_or_create = twins(_get_or_create, alters_data=True)
+
+    def _update_or_create(
+        self,
+        /,
+        defaults: Mapping[str, Any] | None = None,
+        create_defaults: Mapping[str, Any] | None = None,
+        **keywords: Any,
+    ) -> Steps[tuple[T, bool]]:
+        """Store ``defaults`` in the object that matches, or create one. Returns the object and whether it is new.
+
+        Arguments:
+            create_defaults: the values of a new object, instead of ``defaults``.
+        """
+        initial = defaults if create_defaults is None else create_defaults
+        for _ in attempts(self._own_storage()):
+            obj, is_new = yield CALL, self, "get_or_create", {"defaults": initial, **keywords}
+            if is_new:
+                break
+            for name, value in _called(defaults or {}).items():
+                setattr(obj, name, value)
+            with contextlib.suppress(Conflict):
+                yield CALL, obj, "save", {"using": self.db}
+                break
+        return obj, is_new
+
+    update_or_create, aupdate_or_create = twins(_update_or_create, alters_data=True)
+
+    def _bulk_create(
+        self, objs: Iterable[T], batch_size: int | None = None, ignore_conflicts: bool = False, *, timeout: Any = UNSET
+    ) -> Steps[list[T]]:
+        """Store many new objects, without signals and without calling ``save``.
+
+        Arguments:
+            batch_size: the number of objects in one atomic block.
+            ignore_conflicts: leave out objects whose key or unique values are taken, instead of raising DuplicateValue.
+            timeout: of the new objects, in seconds.
+        """
+        checked, size = self._own(objs), bulk_writes.block_size(batch_size)
+        yield from bulk_writes.create(self._own_storage(), checked, size, ignore_conflicts, timeout)
+        return checked
+
+    bulk_create, abulk_create = twins(_bulk_create, alters_data=True)
+
+    def _bulk_update(self, objs: Iterable[T], fields: Collection[str], batch_size: int | None = None) -> Steps[int]:
+        """Store some fields of many objects. Returns how many of them exist and match this query set."""
+        storage, size = self._own_storage(), bulk_writes.block_size(batch_size)
+        names = [storage.changeable(name).name for name in fields]
+        if not names:
+            raise QueryError("bulk_update() needs the names of the fields to store.")
+        where = yield from self._to_write("update").where.bound()
+        return (yield from bulk_writes.update_objects(storage, self._own(objs), names, where, size))
+
+    bulk_update, abulk_update = twins(_bulk_update, alters_data=True)
+
+    def _own(self, objs: Iterable[T]) -> list[Any]:
+        objs = list(objs)
+        for obj in objs:
+            if type(obj) is not self.model:
+                raise QueryError(f"{obj!r:.80} is not an object of {self.model._meta.label}. Nothing was changed.")
+        return objs
+
+    def _to_write(self, action: str) -> Query:
+        query = self._unsliced(action)
+        if query.having.children:
+            raise QueryError(f"Cannot {action} a query that filters by an aggregate. Select the objects with __in.")
+        return query.replace(
+            columns=None, shape="object", group_by=None, default_ordering=False, hidden={*query.annotations}
+        )
+
+    def _update(self, /, **changes: Any) -> Steps[int]:
+        """Set fields of all objects to values or expressions. Returns the number of objects."""
+        storage, query = self._own_storage(), self._to_write("update")
+        checked = yield from storage.changes(changes, query.annotations)
+        results = yield from self._start(query)
+        # All objects are read first: a change could move one to where the query finds it again.
+        found = (yield from results.cursor.all()) if checked else []
+        self._answers = None
+        return (yield from bulk_writes.change_found(storage, found, results.where, checked))
+
+    update, aupdate = twins(_update, alters_data=True)
+
+    def _delete(self) -> Steps[tuple[int, dict[str, int]]]:
+        """Delete all objects, with signals but without calling their ``delete``. Returns ``(number, {label: number})``."""
+        storage, number = self._own_storage(), 0
+        results = yield from self._start(self._to_write("delete").unordered())
+        has_receivers = pre_delete.has_listeners(self.model) or post_delete.has_listeners(self.model)
+        self._answers = None
+        # A condition may fail for some object, and must do so before anything is deleted.
+        read = results.cursor.all if results.where.children or has_receivers else results.cursor.next_page
+        while found := (yield from read()):
+            if has_receivers:
+                for _, record in found:
+                    number += yield from storage.delete(storage.instance(record), self)
+            else:
+                number += yield from bulk_writes.change_found(storage, found, results.where, DELETE)
+        return number, {self.model._meta.label: number} if number else {}
+
+    delete, adelete = twins(_delete, alters_data=True)
+
+
+def _called(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value() if callable(value) else value for name, value in values.items()}
+
+
+def _default_alias(expression: Any) -> str:
+    try:
+        return str(expression.default_alias)
+    except (AttributeError, TypeError):
+        return ""
+
+
+def _by_name(method: str, unnamed: Iterable[object], named: Mapping[str, object]) -> dict[str, object]:
+    found: dict[str, object] = {}
+    for name, expression in [*((_default_alias(each), each) for each in unnamed), *named.items()]:
+        if not name:
+            raise QueryError(f"{method}() needs a name for {expression!r:.80}. Pass it as a keyword.")
+        if name in found:
+            raise QueryError(f"{method}() has two results with the name {name!r}.")
+        found[name] = expression
+    return found
 
 
 def _check_chunk_size(chunk_size: int | None) -> None:

@@ -8,6 +8,7 @@ from django.apps import apps
 from django.core.exceptions import AppRegistryNotReady
 
 from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.kv.django_internals import expose_models
 from django_keyspace.kv.errors import ModelsNotReady, nearest
 from django_keyspace.quoting import shown
 
@@ -63,6 +64,7 @@ def register(model: type[Model]) -> None:
                 f"{meta.using!r}, where they would overwrite each other. Give one another Meta.prefix."
             )
     _models[meta.label_lower] = model
+    expose_models(meta.app_label, lambda name: _models[f"{meta.app_label}.{name}".lower()])
 
 
 def forget(model: type[Model]) -> None:

@@ -10,10 +10,12 @@ from collections.abc import Iterator
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError
+from django_keyspace.kv import bulk_writes, signals
 from django_keyspace.kv.dump import EXPIRED, KEPT, LOADED, Dumped, read_object, store
-from django_keyspace.kv.dump_loading import BLOCK_BYTES, BLOCK_OBJECTS
 from django_keyspace.textfiles import decode_text
 
+BLOCK_OBJECTS: Final = 500
+BLOCK_BYTES: Final = 1024 * 1024
 _SPACE: Final = re.compile(r"[\s,]*")
 _READ_CHARACTERS: Final = 2**16
 _UTF8_MARK: Final = b"\xef\xbb\xbf"
@@ -124,6 +126,8 @@ class Loader:
         """
         try:
             item = read_object(entry.content, using=self._using, ignore_unknown=self._ignore_unknown)
+            if item.last_id:
+                item.storage._run(item.storage.raise_sequence(item.last_id))
         except KeyspaceError as error:
             self.flush()
             raise Refused(entry, error) from error
@@ -159,7 +163,9 @@ class Loader:
 
     def _store_block(self, items: list[Dumped]) -> int | None:
         storage = items[0].storage
-        steps = storage.load_block([(item.obj, item.timeout) for item in items], self._keep_existing)
+        if signals.pre_save.has_listeners(storage.model) or signals.post_save.has_listeners(storage.model):
+            return None
+        steps = bulk_writes.load(storage, [(item.obj, item.timeout) for item in items], self._keep_existing)
         try:
             return storage._run(steps)
         except KeyspaceError:

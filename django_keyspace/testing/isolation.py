@@ -16,8 +16,9 @@ from typing import Any
 from django.conf import settings
 from django.core.cache import caches
 from django.test import override_settings
-from django.utils.module_loading import import_string
 
+from django_keyspace.aliases import is_keyspace_entry
+from django_keyspace.backend.settings import native_options
 from django_keyspace.conf import make_config
 from django_keyspace.node_process import running_node
 from django_keyspace.operations import MODELS_BASE
@@ -46,7 +47,10 @@ def isolated_caches(folder: Path | str | None = None) -> Iterator[dict[str, dict
             )
         root = Path(folder).resolve()
         places = _Places(root, stack)
-        aliases = {alias: places.moved(entry) if is_ours(entry) else entry for alias, entry in settings.CACHES.items()}
+        aliases = {
+            alias: places.moved(entry) if is_keyspace_entry(entry) else entry
+            for alias, entry in settings.CACHES.items()
+        }
         stack.enter_context(override_settings(CACHES=aliases))
         try:
             yield aliases
@@ -60,21 +64,10 @@ def isolated_caches(folder: Path | str | None = None) -> Iterator[dict[str, dict
 def clear_caches() -> None:
     """Empty every alias of this package: its records, kept ones included, and its models."""
     for alias, entry in settings.CACHES.items():
-        if is_ours(entry):
+        if is_keyspace_entry(entry):
             cache: Any = caches[alias]
             for database in (cache._database, MODELS_BASE + cache._database):
                 cache._execute(("clear", database, True))
-
-
-def is_ours(entry: dict[str, Any]) -> bool:
-    """Return True if an entry of ``CACHES`` uses this package."""
-    from django_keyspace.backend import KeyspaceCache
-
-    try:
-        backend = import_string(entry.get("BACKEND", ""))
-    except ImportError:
-        return False
-    return isinstance(backend, type) and issubclass(backend, KeyspaceCache)
 
 
 class _Places:
@@ -87,11 +80,11 @@ class _Places:
 
     def moved(self, entry: dict[str, Any]) -> dict[str, Any]:
         """An entry of ``CACHES`` with another place, and otherwise the same."""
-        config = make_config(entry.get("LOCATION"), entry.get("OPTIONS", {}))
+        config = make_config(entry.get("LOCATION"), native_options(entry))
         if not config.is_remote:
             return entry | {"LOCATION": self._place(config.location, self._new_folder)}
         # Where it was reached by TLS or with a secret, that was about other machines.
-        options = {name: value for name, value in entry.get("OPTIONS", {}).items() if name not in ("secret", "tls")}
+        options = {name: value for name, value in native_options(entry).items() if name not in ("secret", "tls")}
         options["database"] = config.database
         endpoints = parse_location(config.location).endpoints
         return entry | {"LOCATION": self._place(endpoints, self._new_node), "OPTIONS": options}

@@ -16,6 +16,7 @@ from typing import Any, Final
 from django.test import runner
 
 from django_keyspace.testing.isolation import isolated_caches
+from django_keyspace.testing.rollback import rolling_back_objects
 
 _FOLDER_VARIABLE: Final = "KEYSPACE_TEST_FOLDER"
 """How a worker learns of the folder that the runner removes in the end: a worker ends without cleaning up."""
@@ -26,6 +27,7 @@ def init_worker(*arguments: Any, **options: Any) -> None:
     runner._init_worker(*arguments, **options)  # type: ignore[attr-defined]
     stack = contextlib.ExitStack()
     stack.enter_context(isolated_caches(Path(os.environ[_FOLDER_VARIABLE]) / f"worker-{os.getpid()}"))
+    stack.enter_context(rolling_back_objects())
     # A worker of multiprocessing runs no atexit handlers, but these.
     Finalize(None, stack.close, exitpriority=100)
 
@@ -51,6 +53,7 @@ class IsolatedCachesMixin:
         os.environ[_FOLDER_VARIABLE] = folder
         self._places.callback(os.environ.pop, _FOLDER_VARIABLE, None)
         self._places.enter_context(isolated_caches(Path(folder) / "main"))
+        self._places.enter_context(rolling_back_objects())
 
     def teardown_test_environment(self, **options: Any) -> None:
         """Tear down, and remove them."""

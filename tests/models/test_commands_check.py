@@ -11,7 +11,6 @@ import pytest
 from django.core.management import call_command
 from django.core.management.base import CommandError
 
-from django_keyspace.kv import index_repair
 from django_keyspace.store.record import Tag
 from tests.models.drift import drift, listed
 from tests.models.samples import Note, Person, people
@@ -102,7 +101,10 @@ def test_drift_is_found_and_mended(make: Callable[[Raw], None], kind: str, numbe
     before = listed(raw.storage.runtime.engine, raw.storage.database, b"")
     said, error = check("samples.Person")
     assert words in said and f"{number} {kind}." in said
-    assert error == f"Found and not mended: {number}. With --fix they are mended where that is possible."
+    assert (
+        error
+        == f"Found and not mended: {number}. Run keyspace_reindex if the model has changed, or this command with --fix."
+    )
     assert listed(raw.storage.runtime.engine, raw.storage.database, b"") == before  # looking writes nothing
     said, error = check("samples.Person", fix=True)
     assert f"{number} {kind}; {number} mended." in said
@@ -124,8 +126,8 @@ def test_records_that_are_no_objects_are_left_to_people(payload: bytes) -> None:
     raw = Raw()
     raw.write(raw.storage.record_key(Person._meta.make_key("p01")), payload, Tag.MSGPACK)
     said, error = check("samples.Person", fix=True)
-    assert "unreadable: 'p01'\n" in said
-    assert error is not None and error.endswith("Mend what is listed by hand.")
+    assert f"{'misplaced' if payload[0] == 0x81 else 'unreadable'}: 'p01'\n" in said  # 0x81 begins a map
+    assert error is not None and error.endswith("Correct the listed objects, then run keyspace_reindex --all.")
     assert len(listed(raw.storage.runtime.engine, raw.storage.database, raw.meta.record_prefix)) == 12
 
 
@@ -138,7 +140,7 @@ def test_duplicates_are_left_to_people() -> None:
     raw.write(raw.storage.record_key(other.key_bytes()), raw.storage.pack(data), Tag.MSGPACK)
     said, error = check("samples.Person", fix=True)
     assert "1 duplicate; 0 mended" in said and "duplicate: 'p02' in index email" in said
-    assert error == "Found and not mended: 1. Mend what is listed by hand."
+    assert error == "Found and not mended: 1. Correct the listed objects, then run keyspace_reindex --all."
     assert Person.objects.get(email=one.email).pk == "p01"
 
 
@@ -169,7 +171,7 @@ def test_a_long_list_is_cut() -> None:
 
 
 def test_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(index_repair, "PAGE_ROWS", 5)
+    monkeypatch.setattr("django_keyspace.kv.storage.PAGE_ROWS", 5)
     raw = Raw()
     for name in ("p00", "p04", "p05", "p09", "p11"):
         raw.delete(raw.entry(name, "balance"))

@@ -37,6 +37,8 @@ def test_every_kind_of_drift_is_documented() -> None:
         index_repair.ORPHAN,
         index_repair.UNREADABLE,
         index_repair.DUPLICATE,
+        index_repair.UNFILLED,
+        index_repair.MISPLACED,
     }
-    assert len(kinds) == 6
+    assert len(kinds) == 8
     assert [kind for kind in kinds if f"| `{kind}` |" not in PAGE] == []

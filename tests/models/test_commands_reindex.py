@@ -34,7 +34,7 @@ def define(*, meta: dict[str, Any] | None = None, **fields: Any) -> Any:
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(index_repair, "PAGE_ROWS", PAGE_ROWS)
+    monkeypatch.setattr("django_keyspace.kv.storage.PAGE_ROWS", PAGE_ROWS)
     yield
     registry.forget(registry.get_model("reindex.book"))
 
@@ -56,8 +56,8 @@ def reindex(**options: Any) -> str:
 
 def ready(model: Any) -> frozenset[str]:
     storage = model._storage()
-    storage.forget_schema()
-    return storage._run(storage.ready_indexes())
+    storage.schema.forget()
+    return storage._run(storage.schema.read())[1].ready
 
 
 def is_sound(model: Any) -> bool:
@@ -139,7 +139,7 @@ def visits(monkeypatch: pytest.MonkeyPatch) -> Any:
         kill_at: int | None = None
         between: Any = None
 
-    visits, inspect = Visits(), Storage.inspect_records
+    visits, inspect = Visits(), index_repair.inspect_records
 
     def counted(self: Storage, last: bytes | None) -> Any:
         visits.pages += 1
@@ -150,7 +150,7 @@ def visits(monkeypatch: pytest.MonkeyPatch) -> Any:
             visits.between(visits.pages)
         return page
 
-    monkeypatch.setattr(Storage, "inspect_records", counted)
+    monkeypatch.setattr(index_repair, "inspect_records", counted)
     return visits
 
 

@@ -19,7 +19,7 @@ from django.core.management.base import CommandError
 from django.db import models as f
 
 from django_keyspace import kv
-from django_keyspace.kv import index_repair, registry
+from django_keyspace.kv import registry
 from django_keyspace.management import model_loading
 from tests.models.drift import drift
 from tests.models.samples import Note, Person, Visit, people
@@ -127,14 +127,14 @@ def test_the_lines_are_those_of_django() -> None:
     Note(id=7, text="seven", rank=3).save()
     Visit(day=datetime.date(2024, 1, 2), number=5, page="/").save()
     assert dump("samples.Note", "samples.visit") == [
-        {"model": "samples.note", "pk": 7, "fields": {"text": "seven", "rank": 3}},
-        {"model": "samples.visit", "pk": ["2024-01-02", 5], "fields": {"page": "/"}},
+        {"model": "samples.note", "pk": 7, "fields": {"text": "seven", "rank": 3}, "format": 2, "last_id": 7},
+        {"model": "samples.visit", "pk": ["2024-01-02", 5], "fields": {"page": "/"}, "format": 2},
     ]
 
 
 def test_all_models_in_pages(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, only_models: Any) -> None:
     only_models("samples")
-    monkeypatch.setattr(index_repair, "PAGE_ROWS", 5)
+    monkeypatch.setattr("django_keyspace.kv.storage.PAGE_ROWS", 5)
     before = [(obj.pk, obj.email, obj.seen, obj.balance, obj.tags) for obj in people()]
     Visit(day=datetime.date(2024, 1, 2), number=5, page="/").save()
     file = tmp_path / "all.jsonl"
@@ -224,7 +224,7 @@ def test_signals_say_raw(written: Any) -> None:
         ([1], r"with model, pk and fields, not \[1\]"),
         ({"model": "samples.note", "pk": 1}, '"fields" with a map'),
         ({"pk": 1, "fields": {}}, 'needs "model"'),
-        (note(1, revision=3), "a line has no 'revision'; it has expires, fields, model, pk"),
+        (note(1, revision=3), "a line has no 'revision'; it has expires, fields, format, last_id, model, pk"),
         (note(1) | {"model": "samples.nota"}, "There is no model 'samples.nota'. Did you mean"),
         (note(1) | {"fields": {"txt": ""}}, "samples.Note has no field 'txt'. Did you mean 'text'"),
         (note("x"), "samples.Note.id does not take 'x'"),
@@ -262,7 +262,7 @@ def test_bad_input(tmp_path: Path, written: Any) -> None:
     file = tmp_path / "dump.jsonl"
     file.write_text("the last dump")
     storage._do("set", storage.database, storage.record_key(b"x"), (1, 0, b"\xc1"), None, "always")
-    with pytest.raises(CommandError, match=r"is no object of samples.Note.* The dump is not complete\."):
+    with pytest.raises(CommandError, match=r"is not an object of samples.Note.* The dump is not complete\."):
         call_command("keyspace_dump_models", "samples.note", output=str(file), stderr=io.StringIO())
     assert file.read_text() == "the last dump" and list(tmp_path.glob("*.new")) == []
 

@@ -92,7 +92,7 @@ def test_a_stale_object_is_a_conflict_with_both_versions(alias: Place, ask: Ask)
     theirs.money = 5
     ask(theirs, "save")
     mine.money = 7
-    with pytest.raises(kv.Conflict, match=r"was changed by somebody else") as caught:
+    with pytest.raises(kv.Conflict, match=r"was changed in the store") as caught:
         ask(mine, "save")
     assert caught.value.mine is mine and caught.value.mine.money == 7
     assert caught.value.stored == theirs and caught.value.stored.money == 5
@@ -338,7 +338,7 @@ def test_wrong_values_name_the_field_and_change_nothing(alias: Place, ask: Ask) 
             ask(ann, "save")
         assert caught.value.field == name and "Nothing was changed" in str(caught.value)
         ann = Account.objects.get(pk="ann")
-    with pytest.raises(kv.InvalidValue, match=r"only update\(\) and save"):
+    with pytest.raises(kv.InvalidValue, match=r"a new object has no stored"):
         ask(account(money=kv.F("money") + 1), "save")
     assert Account.objects.get(pk="ann").money == 1
 
@@ -406,15 +406,15 @@ def test_copies_and_pickles(alias: Place) -> None:
     assert Account.objects.get(pk="ann").money == 4 and ann.money == 3
 
 
-def test_bulk_inserts_are_whole_blocks(alias: Place, ask: Ask) -> None:
+def test_bulk_inserts_check_all_blocks_first(alias: Place, ask: Ask) -> None:
     account("b").save()
     with pytest.raises(kv.DuplicateValue, match=r"owner='b'"):
         ask(Account.objects, "bulk_create", [account(owner) for owner in "cba"], batch_size=1)
-    assert [each.owner for each in Account.objects.all()] == ["b", "c"]
+    assert [each.owner for each in Account.objects.all()] == ["b"]
     with pytest.raises(kv.DuplicateValue, match=r"owner='d'"):
         ask(Account.objects, "bulk_create", [account(owner) for owner in "dd"])
     made = ask(Account.objects, "bulk_create", [account(owner) for owner in "abcde"], ignore_conflicts=True)
-    assert [each._state.adding for each in made] == [False, True, True, False, False]
+    assert [each._state.adding for each in made] == [False, True, False, False, False]
     assert Account.objects.count() == 5
 
 
@@ -439,7 +439,7 @@ def test_records_are_not_evictable_and_clear_does_not_reach_them(alias: Place) -
     tycoon.clear()
     assert Account.objects.get(pk="ann").email == "a@example.org"
     records = listed(alias.engine, MODELS_BASE, b"")
-    assert len(records) == 6  # a record, four entries, the schema
+    assert len(records) == 7  # a record, four entries, the schema, the layout
     assert {record[1] for record in records.values()} == {0}  # no flag
     assert list(cache.iter_keys("*")) == [] and tycoon.match_prefix("") == [] and tycoon.count() == 0
     assert alias.keyspace_client().count(b"") == 0

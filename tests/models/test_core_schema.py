@@ -95,7 +95,7 @@ def test_versions(alias: Place, ask: Ask) -> None:
     new = {"first": f.CharField(max_length=50), "last": f.CharField(max_length=50)}
     book = define(**new, upgrade=classmethod(upgrade), meta={"version": 2})
     emma = ask(book.objects, "get", pk="Emma")
-    assert (emma.first, emma.last, seen) == ("Jane", "Austen", [1])
+    assert (emma.first, emma.last, set(seen)) == ("Jane", "Austen", {1})
     assert list(book.objects.values_list("last", flat=True)) == ["Austen"]
     assert [each.pk for each in book.objects.filter(first="Jane")] == ["Emma"]
     assert "name" in stored(alias, book)  # reading writes nothing
@@ -143,7 +143,7 @@ def test_a_new_index_is_not_used_before_it_is_complete(alias: Place, ask: Ask) -
     ask(book(title="Persuasion", pages=5), "save")  # in the index from now on
     assert [each.pk for each in book.objects.filter(pages=5)] == ["Emma", "Persuasion"]
     storage = book._storage()
-    assert storage._run(storage.ready_indexes()) == frozenset()
+    assert storage._run(storage.schema.read())[1].ready == frozenset()
     book.objects.all().delete()
     assert drift(alias.engine, book) == []
 
@@ -157,7 +157,7 @@ def test_a_class_that_does_not_know_an_index_drops_it(alias: Place, ask: Ask) ->
     assert [each.pk for each in again.objects.filter(pages=6)] == ["Emma"]
     assert list(again.objects.filter(pages=5)) == []
     storage = again._storage()
-    assert storage._run(storage.ready_indexes()) == frozenset()
+    assert storage._run(storage.schema.read())[1].ready == frozenset()
 
 
 def test_an_entry_of_somebody_else_is_left_alone_while_an_index_is_built(alias: Place, ask: Ask) -> None:
@@ -195,5 +195,5 @@ def test_a_record_of_something_else_is_told(alias: Place, ask: Ask) -> None:
     key = book._storage().record_key(book._meta.make_key("Emma"))
     for payload in (b"\xc1", msgpack.packb([1])):
         alias.engine.execute("set", book._storage().database, key, (int(Tag.MSGPACK), 0, payload), None, "always")
-        with pytest.raises(DamagedStore, match=r"is no object of schema.Book"):
+        with pytest.raises(DamagedStore, match=r"is not an object of schema.Book"):
             ask(book.objects, "get", pk="Emma")

@@ -12,7 +12,6 @@ import pytest
 from django.core.exceptions import FieldDoesNotExist, FieldError
 from django.db.models import F, Q
 
-from django_keyspace import kv
 from tests.models.samples import DAY, FIRST, Note, Person, Visit, people
 
 pytestmark = pytest.mark.usefixtures("alias")
@@ -150,24 +149,20 @@ def test_keys_of_several_fields() -> None:
     [
         ({"nme": 1}, "has no field 'nme'.*name, email, city"),
         ({"nme__gt": 1}, "has no field 'nme'"),
-        ({"age__startswith": 1}, "has no lookup 'startswith'. It has: exact, in, isnull, gt, gte, lt, lte, range"),
         ({"name__": 1}, "no lookup|no field"),
-        ({"seen__year": 2024}, "has no lookup 'year'"),
-        ({"tags__gt": []}, "has no lookup 'gt'. It has: exact, in, isnull\\."),
+        ({"age__year": 2024}, "has no lookup 'year'. It has: contains, endswith, exact"),
+        ({"tags__gt": []}, "has no lookup 'gt'."),
         ({"age": "many"}, "does not take 'many'"),
         ({"age__gt": None}, "takes a value"),
-        ({"age": 1.5}, "whole numbers"),
         ({"age__in": 3}, "takes a list"),
         ({"name__in": "abc"}, "takes a list"),
         ({"age__range": 3}, "takes a pair"),
-        ({"age__range": (1, None)}, "takes a pair"),
         ({"age__range": (1, 2, 3)}, "takes a pair"),
         ({"age__isnull": 1}, "takes True or False"),
         ({"name__regex": "("}, "is not a pattern"),
-        ({"name__contains": None}, "takes text"),
+        ({"name__contains": None}, "use isnull"),
         ({"seen__gt": "yesterday"}, "does not take 'yesterday'"),
-        ({"age": F("height")}, "not with"),
-        ({"age__gt": kv.F("height")}, "not with"),
+        ({"age": F("city")}, "mixes int and str"),
     ],
 )
 def test_what_is_no_query(keywords: dict[str, Any], message: str) -> None:
@@ -185,9 +180,7 @@ def test_unknown_names_raise_what_django_raises() -> None:
     with pytest.raises(FieldError, match="has no order"):
         Person.objects.order_by("tags")
     with pytest.raises(FieldError, match="names of fields"):
-        Person.objects.order_by("?")
+        Person.objects.order_by(3)
     with pytest.raises(FieldError, match="Q objects"):
         Person.objects.filter("name")
-    with pytest.raises(FieldError, match="joined"):
-        Person.objects.filter(Q(name="a") ^ Q(name="b"))
     assert Note.objects.count() == 0

@@ -18,6 +18,7 @@ from django.db import models as f
 from django.test import override_settings
 
 from django_keyspace import kv
+from django_keyspace.kv.indexed_writes import ENTRY_TAG
 from tests.contract.engines import Place
 from tests.models.conftest import settings_of
 from tests.models.samples import DAY, FIRST, Note, Person, people
@@ -75,11 +76,13 @@ def test_slices() -> None:
         query[-2:]
     with pytest.raises(TypeError):
         query["name"]
-    for change in ("filter", "exclude", "reverse", "last", "update", "delete", "in_bulk"):
+    for change in ("reverse", "last", "update", "delete", "in_bulk"):
         with pytest.raises(TypeError, match="slice"):
             getattr(query[:3], change)()
     with pytest.raises(TypeError, match="slice"):
         query[:3].order_by("age")
+    with pytest.raises(TypeError, match="slice"):
+        query[:3].exclude(age=1)
 
 
 def test_orders() -> None:
@@ -247,11 +250,11 @@ def test_aggregates(ask: Ask) -> None:
         (kv.Sum("city"), "do not add up"),
         (kv.Max("tags"), "no order"),
         (kv.Sum("nobody"), "no field"),
-        ("age", "kv.Count"),
+        ("age", "takes Count"),
     ]:
         with pytest.raises(FieldError, match=message):
             ask(Person.objects, "aggregate", x=wrong)
-    with pytest.raises(FieldError, match="two figures"):
+    with pytest.raises(FieldError, match="two results"):
         ask(Person.objects, "aggregate", kv.Sum("age"), kv.Sum("age"))
 
 
@@ -315,7 +318,7 @@ def test_bulk(ask: Ask) -> None:
         note.text = "changed"
     assert ask(Note.objects, "bulk_update", made[:30], ["rank"], batch_size=8) == 30
     assert Note.objects.filter(rank__gte=100).count() == 30 and not Note.objects.filter(text="changed").exists()
-    with pytest.raises(FieldError, match="no object of"):
+    with pytest.raises(FieldError, match="not an object of"):
         ask(Note.objects, "bulk_create", [Person(name="a")])
     with pytest.raises(FieldError, match="part of the key"):
         ask(Note.objects, "bulk_update", made, ["id"])
@@ -386,7 +389,7 @@ def test_entries_of_gone_and_changed_records_are_not_found(alias: Place) -> None
     alias.engine.execute("delete", storage.database, storage.record_key(gone.key_bytes()))
     moved = Person.objects.get(name="p01")
     stray = index.entry({"seen": FIRST - DAY}, moved.key_bytes())
-    alias.engine.execute("set", storage.database, stray, storage.entry_value(moved.key_bytes()), None, "always")
+    alias.engine.execute("set", storage.database, stray, (ENTRY_TAG, 0, moved.key_bytes()), None, "always")
     assert "index seen" in Person.objects.order_by("seen").explain()
     assert sorted(names(Person.objects.order_by("seen"))) == [f"p0{number}" for number in range(1, 8)]
     assert Person.objects.filter(seen__lt=FIRST).count() == 0 and not Person.objects.filter(seen__lt=FIRST).exists()

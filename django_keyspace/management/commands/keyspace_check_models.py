@@ -11,6 +11,7 @@ from typing import Any, Final
 from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.kv import index_repair
 from django_keyspace.kv.index_repair import MISSING, Drift, Page
 from django_keyspace.kv.storage import Storage
 from django_keyspace.management.models import key_text, storages
@@ -25,8 +26,8 @@ class Command(BaseCommand):
     """Looks at every record and at every index entry; what looks wrong is looked at again in one consistent view."""
 
     help = (
-        "Look for index entries of key-value models that are missing, wrong or left over, and for records that are no "
-        "objects. The site may go on working meanwhile. The exit code is 1 if something was found and not mended."
+        "Check that the objects of key-value models can be read and match their index entries. The site can keep running. "
+        "The exit code is 1 if a problem remains."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -34,9 +35,9 @@ class Command(BaseCommand):
         parser.add_argument("models", nargs="*", metavar="app.Model", help="Models, or apps; without any: all models.")
         parser.add_argument("--using", help="Alias of CACHES (default: each model's own).")
         parser.add_argument(
-            "--fix", action="store_true", help="Write the entries that objects should have, delete others."
+            "--fix", action="store_true", help="Write missing entries and defaults, and delete stale entries."
         )
-        parser.add_argument("--json", action="store_true", help="Say what was found as JSON, with all that is wrong.")
+        parser.add_argument("--json", action="store_true", help="Print all findings as JSON.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Check, model by model."""
@@ -55,9 +56,9 @@ class Command(BaseCommand):
             self.stdout.write(json.dumps({"models": [report.as_json() for report in reports], "left": left}, indent=2))
         if left:
             hint = (
-                "Mend what is listed by hand."
+                "Correct the listed objects, then run keyspace_reindex --all."
                 if options["fix"]
-                else "With --fix they are mended where that is possible."
+                else "Run keyspace_reindex if the model has changed, or this command with --fix."
             )
             raise CommandError(f"Found and not mended: {left:,}. {hint}")
 
@@ -66,12 +67,12 @@ class Command(BaseCommand):
         total = storage._run(storage.number_of_records())
         quiet = options["verbosity"] < 1
         with Progress(self.stderr, "Checked", storage.meta.label, total=total, quiet=quiet) as bar:
-            for page in _pages(storage, storage.inspect_records):
+            for page in _pages(storage, index_repair.inspect_records):
                 report.note_records(page, options["fix"])
                 bar.advance(page.looked_at)
         with Progress(self.stderr, "Checked", f"index entries of {storage.meta.label}", quiet=quiet) as bar:
-            for prefix in storage.entry_prefixes():
-                for page in _pages(storage, storage.inspect_entries, prefix):
+            for prefix in index_repair.entry_prefixes(storage):
+                for page in _pages(storage, index_repair.inspect_entries, prefix):
                     report.note_entries(page, options["fix"])
                     bar.advance(page.looked_at)
 
@@ -113,8 +114,8 @@ class _Report:
         self.records = self.entries = self.left = 0
         self.found: list[Drift] = []
         self._seen: set[bytes] = set()
-        storage.forget_schema()
-        ready = storage._run(storage.ready_indexes())
+        storage.schema.forget()
+        ready = storage._run(storage.schema.read())[1].ready
         self.not_ready = [name for name in storage.meta.indexes if name not in ready]
 
     @property
@@ -131,7 +132,7 @@ class _Report:
         self._seen.update(drift.entry for drift in drifts if drift.entry)
         if fix:
             for key in dict.fromkeys(drift.key for drift in drifts):
-                self.left += len(storage._run(storage.mend_object(key)))
+                self.left += len(storage._run(index_repair.mend_object(storage, key)))
         else:
             self.left += len(drifts)
 
@@ -141,7 +142,7 @@ class _Report:
         self.entries += page.looked_at
         for drift in page.found:
             if fix:
-                storage._run(storage.drop_orphan(drift))
+                storage._run(index_repair.drop_orphan(storage, drift))
             if drift.entry not in self._seen:  # a wrong entry of one object is one too many of another
                 self.found.append(drift)
                 self.left += not fix
@@ -165,7 +166,7 @@ class _Report:
 def _pages(storage: Storage, inspect: Any, *args: Any) -> Iterator[Page]:
     last: bytes | None = None
     while True:
-        steps: Steps[Page] = inspect(*args, last)
+        steps: Steps[Page] = inspect(storage, *args, last)
         page = storage._run(steps)
         yield page
         last = page.last

@@ -1,4 +1,4 @@
-"""``manage.py keyspace_reindex``: build the indexes of models that were added to ``Meta.indexes`` or ``Meta.unique``."""
+"""``manage.py keyspace_reindex``: bring stored objects and their indexes into line with a changed model."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from typing import Any, Final
 from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.kv import index_repair, key_migration
 from django_keyspace.kv.index_repair import DUPLICATE, Drift
 from django_keyspace.kv.storage import Storage
 from django_keyspace.management.models import key_text, storages
 from django_keyspace.management.progress import Progress
 from django_keyspace.management.resume_files import NoteFile
+from django_keyspace.store.record import revision_of
 
 _NAMED_MAX: Final = 10
 _ATTEMPTS_MAX: Final = 3
@@ -22,16 +24,16 @@ class Command(BaseCommand):
     """Visits every object, writes the entries that it lacks, and then says that the indexes are ready."""
 
     help = (
-        "Build the indexes of key-value models that are not ready: after a change of Meta.indexes or Meta.unique. The site may "
-        "go on working meanwhile; its queries use an index once it is ready."
+        "Update stored objects after a change of a key-value model: build indexes, store new defaults, and move objects to a "
+        "new key. The site can keep running, except that a model is unavailable until its objects have their new key."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Its flags."""
         parser.add_argument("models", nargs="*", metavar="app.Model", help="Models, or apps; without any: all models.")
         parser.add_argument("--using", help="Alias of CACHES (default: each model's own).")
-        parser.add_argument("--all", action="store_true", help="Look at models whose indexes are ready, too.")
-        parser.add_argument("--mark", metavar="FILE", help="Note in this file how far it came, and go on from there.")
+        parser.add_argument("--all", action="store_true", help="Also visit models that need no repair.")
+        parser.add_argument("--mark", metavar="FILE", help="Save the progress in this file, and resume from it.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Build, model by model."""
@@ -39,8 +41,9 @@ class Command(BaseCommand):
         for storage in storages(options["models"], options["using"]):
             label = storage.meta.label
             try:
-                storage.forget_schema()
-                if not options["all"] and storage._run(storage.ready_indexes()) == set(storage.meta.indexes):
+                if not storage._run(storage.schema.pending_repairs()) and not options["all"]:
+                    storage._run(storage.schema.agree())
+                    storage._run(storage.give_ids([], check_highest=True))
                     self._drop_old_entries(storage)
                     self.stdout.write(f"{label}: nothing to build.")
                     continue
@@ -59,8 +62,11 @@ class Command(BaseCommand):
 
     def _build(self, storage: Storage, options: dict[str, Any]) -> list[Drift]:
         mark = _Mark(options["mark"], storage)
+        if not storage._run(storage.schema.read())[1].has_key:
+            key_migration.move_objects(storage)
         for _ in range(_ATTEMPTS_MAX):
-            revision = storage._run(storage.schema_revision())
+            records, _ = storage._run(storage.schema.agree())
+            revision = max(revision_of(record)[0] for record in records if record)
             last, done = mark.read(revision)
             problems: list[Drift] = []
             total = storage._run(storage.number_of_records())
@@ -68,9 +74,9 @@ class Command(BaseCommand):
                 self.stderr, "Indexed", storage.meta.label, total=total, done=done, quiet=options["verbosity"] < 1
             ) as bar:
                 while True:
-                    page = storage._run(storage.inspect_records(last))
+                    page = storage._run(index_repair.inspect_records(storage, last))
                     for key in dict.fromkeys(drift.key for drift in page.found):
-                        problems += storage._run(storage.mend_object(key))
+                        problems += storage._run(index_repair.mend_object(storage, key))
                     bar.advance(page.looked_at)
                     last = page.last
                     if last is None:
@@ -78,11 +84,15 @@ class Command(BaseCommand):
                     if not problems:
                         mark.note(revision, last, bar.done)
             mark.forget()
+            if any(drift.kind == index_repair.MISPLACED for drift in problems):
+                key_migration.move_objects(storage)
+                continue
             self._drop_old_entries(storage)
             if problems:
                 return problems
             self._drop_orphans(storage)
-            if storage._run(storage.mark_ready(revision)):
+            storage._run(storage.give_ids([], check_highest=True))
+            if storage._run(storage.schema.replace(records, storage.schema.complete)):
                 return []
         raise CommandError(
             f"{storage.meta.label}: processes with other indexes in their code go on writing. Nothing was marked as ready. "
@@ -91,8 +101,8 @@ class Command(BaseCommand):
 
     def _drop_old_entries(self, storage: Storage) -> None:
         """Delete the entries of indexes that the model has no more."""
-        for prefix in storage._run(storage.former_prefixes()):
-            while storage._run(storage.drop_former(prefix)):
+        for prefix in storage._run(index_repair.former_prefixes(storage)):
+            while storage._run(index_repair.drop_former(storage, prefix)):
                 pass
 
     def _drop_orphans(self, storage: Storage) -> None:
@@ -100,9 +110,9 @@ class Command(BaseCommand):
         for index in storage.meta.indexes.values():
             last: bytes | None = None
             while True:
-                page = storage._run(storage.inspect_entries(index.prefix, last))
+                page = storage._run(index_repair.inspect_entries(storage, index.prefix, last))
                 for drift in page.found:
-                    storage._run(storage.drop_orphan(drift))
+                    storage._run(index_repair.drop_orphan(storage, drift))
                 last = page.last
                 if last is None:
                     break
@@ -113,7 +123,7 @@ class Command(BaseCommand):
             if drift.kind == DUPLICATE:
                 self.stderr.write(f"{storage.meta.label} {key}: another object has its {drift.index_name}.")
             else:
-                self.stderr.write(f"{storage.meta.label} {key}: it cannot be read, or not be indexed.")
+                self.stderr.write(f"{storage.meta.label} {key}: it cannot be read or indexed. {drift.reason}")
         if len(problems) > _NAMED_MAX:
             self.stderr.write(f"and {len(problems) - _NAMED_MAX:,} more")
 

@@ -1,0 +1,77 @@
+"""``kv.ModelAdmin``: Django's ``ModelAdmin``, which also reports conflicting edits instead of overwriting them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from django import forms
+from django.contrib import admin, messages
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.utils.translation import gettext as _
+
+from django_keyspace.kv.errors import Conflict, DuplicateValue
+from django_keyspace.kv.forms import REVISION_NAME, ModelForm
+
+
+class _RowForm(forms.ModelForm):  # type: ignore[type-arg]
+    """A row of ``list_editable``. The list has no place for a revision, so each field sends back the value that it showed."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        for field in self.fields.values():
+            field.show_hidden_initial = True
+
+    def clean(self) -> Any:
+        for bound in self if self.has_changed() else ():
+            if bound.field.show_hidden_initial and bound.html_initial_name in self.data:
+                if bound.field.has_changed(bound.initial, self.data[bound.html_initial_name]):
+                    message = _("Another user has changed this value. Reload the page.")
+                    self.add_error(bound.name, forms.ValidationError(message, code="conflict"))
+        return super().clean()
+
+
+class ModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
+    """Refuses to save a form if the object has changed since the form was shown."""
+
+    def get_form(self, request: HttpRequest, obj: Any = None, change: bool = False, **kwargs: Any) -> Any:
+        """Return the form class, with the guard of ``kv.ModelForm``."""
+        return _with_base(super().get_form(request, obj, change, **kwargs), ModelForm)
+
+    def get_changelist_form(self, request: HttpRequest, **kwargs: Any) -> Any:
+        """Return the form class for ``list_editable``, with a guard for each value."""
+        return _with_base(super().get_changelist_form(request, **kwargs), _RowForm)
+
+    def render_change_form(
+        self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any
+    ) -> HttpResponse:
+        """Render the form with its hidden revision."""
+        shown = context["adminform"]
+        if REVISION_NAME in shown.form.fields.keys() - shown.form.base_fields:
+            shown.fieldsets = [*shown.fieldsets, (None, {"fields": [REVISION_NAME], "classes": ["hidden"]})]
+        return super().render_change_form(request, context, *args, **kwargs)
+
+    def changeform_view(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
+        """Show or save an object."""
+        return self._reporting(super().changeform_view, request, *args, **kwargs)
+
+    def changelist_view(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
+        """Show the list, save its edits, or run an action."""
+        return self._reporting(super().changelist_view, request, *args, **kwargs)
+
+    def _reporting(
+        self, view: Callable[..., HttpResponse], request: HttpRequest, *args: Any, **kwargs: Any
+    ) -> HttpResponse:
+        """Turn a write that lost a race after validation into a message."""
+        try:
+            return view(request, *args, **kwargs)
+        except (Conflict, DuplicateValue) as error:
+            if request.method != "POST":
+                raise
+            changed = _("An object was not saved, because another user changed it at the same time. Please try again.")
+            self.message_user(request, changed if isinstance(error, Conflict) else str(error), messages.ERROR)
+            return HttpResponseRedirect(request.get_full_path())
+
+
+def _with_base(form: Any, base: type) -> Any:
+    return form if issubclass(form, base) else type(form)(form.__name__, (form, base), {})

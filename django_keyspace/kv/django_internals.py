@@ -1,0 +1,282 @@
+"""Everything that depends on names which Django does not document. Look here first when a new Django breaks models."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+
+import django
+from django.apps import apps
+from django.db import models
+from django.db.models import expressions as sql
+from django.db.models import functions as db
+from django.db.models.base import ModelBase
+from django.db.models.fields.json import KeyTextTransform, KeyTransform
+from django.db.models.functions.datetime import TruncBase
+from django.db.models.sql.query import Query
+from django.db.models.utils import AltersData as AltersData
+from django.dispatch import Signal
+from django.utils.encoding import force_str
+from django.utils.hashable import make_hashable
+
+from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.kv.errors import NotSupported, QueryError
+from django_keyspace.kv.steps import BLOCKING, ELSEWHERE
+from django_keyspace.operations.steps import Steps
+
+if TYPE_CHECKING:
+    Field = models.Field[Any, Any]
+    # Type checkers must not treat these as the ORM's classes: django-stubs would look for tables.
+    Metaclass = type
+    DjangoQuerySet = Any
+else:
+    Metaclass, DjangoQuerySet = ModelBase, models.QuerySet
+
+EXCLUDES_LISTED_NONE: Final = django.VERSION >= (6, 1)
+"""Whether ``exclude(field__in=[None, ...])`` leaves out the objects with None."""
+
+# ------------------------------------------------------------------------------------------------- expressions
+
+
+class Node(NamedTuple):
+    """One of Django's expressions, taken apart.
+
+    Attributes:
+        role: which sort of expression it is.
+        sources: its arguments.
+        name: of its operator, lookup, key, date part or aggregate.
+        function: its class, if it is a plain function.
+        output_field: the one that was given explicitly.
+    """
+
+    role: str
+    sources: Sequence[object] = ()
+    name: str = ""
+    function: type = object
+    output_field: Field | None = None
+
+
+def unsupported(item: object) -> QueryError:
+    """Return the error for an expression or a lookup that only a database can compute."""
+    name = item.__name__ if isinstance(item, type) else type(item).__name__
+    return QueryError(f"Key-value models do not support {name} here. Compute the value in Python, and pass the result.")
+
+
+def _is_builtin(cls: type) -> bool:
+    return cls.__module__.startswith("django.db.models.")
+
+
+def lookup_name(cls: Any) -> str:
+    """Return the name of one of Django's own lookups. Raises QueryError for a custom one."""
+    if not _is_builtin(cls):
+        raise unsupported(cls)
+    return str(cls.lookup_name)
+
+
+def node_of(item: Any) -> Node:
+    """Take an expression apart. Raises QueryError if it has SQL of its own."""
+    if not isinstance(item, sql.Expression) or not _is_builtin(type(item)) or getattr(item, "extra", None):
+        raise unsupported(item)
+    field = models.TextField() if type(item) is KeyTextTransform else vars(item).get("output_field")
+    return _parts_of(item)._replace(output_field=field)
+
+
+def _parts_of(item: Any) -> Node:
+    cls, sources = type(item), item.get_source_expressions()
+    if cls is models.Value:
+        return Node("value", [item.value])
+    if cls is sql.Star:
+        return Node("wrapper", [1])
+    if cls in (models.ExpressionWrapper, db.Cast) or is_database_default(item):
+        return Node("wrapper", sources)
+    if cls is sql.NegatedExpression:
+        return Node("not", sources)
+    if cls is sql.CombinedExpression:
+        return Node("operator", sources, item.connector)
+    if cls is models.Case:
+        return Node("case", [*(part for when in item.cases for part in (when.condition, when.result)), item.default])
+    if cls in (KeyTransform, KeyTextTransform):
+        inner = item.lhs  # of a path, only the last key gives text
+        return Node(
+            "key",
+            [KeyTransform(inner.key_name, inner.lhs) if type(inner) is KeyTextTransform else inner],
+            item.key_name,
+        )
+    if cls in (models.Count, models.Sum, models.Avg, models.Min, models.Max):
+        return Node("aggregate", [sources[0], getattr(item.filter, "condition", item.filter), item.default], item.name)
+    if issubclass(cls, models.Lookup):
+        return Node("lookup", (), item.lookup_name)
+    if issubclass(cls, db.Extract):
+        return Node("extract", sources, item.lookup_name)
+    if issubclass(cls, TruncBase):
+        return Node("trunc", sources, item.kind)
+    if not issubclass(cls, models.Func) or issubclass(cls, models.Aggregate):
+        raise unsupported(item)
+    return Node("now" if cls is db.Now else "function", sources, function=db.Concat if cls is db.ConcatPair else cls)
+
+
+def is_database_default(value: object) -> bool:
+    """Return True for the placeholder that a new object has in a field with ``db_default``."""
+    return isinstance(value, sql.DatabaseDefault)
+
+
+def subquery_reader(queryset: Any, single: bool) -> Callable[[], Steps[list[Any]]]:
+    """Return steps that read the only column of a query set of either kind, or its keys.
+
+    Arguments:
+        single: the query set must be sliced to one result.
+    """
+    query = queryset.query
+    if isinstance(queryset, QuerySetBase):
+        names = ["pk"] if query.columns is None else [name for name, _ in query.columns]
+    else:
+        names = ["pk"] if queryset._fields is None else [*query.values_select, *query.annotation_select]
+    if len(names) != 1:
+        raise QueryError(f"A query set in a lookup must select one field, not {len(names)}. Use values('name').")
+    if single and not query.has_limit_one():
+        raise QueryError("A query set that is compared with a field must be sliced to one result. Use [:1], or __in.")
+    return functools.partial(_read_values, queryset.values_list(names[0], flat=True))
+
+
+def _read_values(queryset: Any) -> Steps[list[Any]]:
+    if isinstance(queryset, QuerySetBase):
+        values = yield ELSEWHERE, queryset._own_storage(), queryset._all()
+    else:
+        values = yield BLOCKING, functools.partial(list, queryset.all())
+    return list(values)
+
+
+# ------------------------------------------------------------------------------------------------- query sets
+
+
+class _Refused:
+    """Hides an inherited attribute that would need SQL."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def __get__(self, instance: object, owner: type) -> NoReturn:
+        raise NotSupported(f"Key-value models do not support {self.name}: they have no SQL, relations or transactions.")
+
+
+class _SubqueryValues(list[Any]):
+    """The values of a key-value query in a query of the ORM. A text field must not take their repr for a value."""
+
+    def __str__(self) -> NoReturn:
+        raise QueryError("In a query of the ORM, a key-value query set can only follow __in.")
+
+
+class QuerySetBase(DjangoQuerySet):  # type: ignore[misc]
+    """Passes for Django's ``QuerySet``, and refuses every inherited name, including those of future versions."""
+
+    _prefetch_related_lookups = ()
+
+    def resolve_expression(self, *args: object, **kwargs: object) -> list[Any]:
+        """Return the values for ``__in`` in a query of the ORM."""
+        return _SubqueryValues(self._run(subquery_reader(self, single=False)()))
+
+    resolve_expression.queryset_only = True  # type: ignore[attr-defined]
+
+    def _clone(self) -> Any:
+        return self._with(self._query)
+
+    def complex_filter(self, condition: Any) -> Any:
+        """Filter by a ``Q`` object or a dict, for ``limit_choices_to``."""
+        return self.filter(condition) if isinstance(condition, models.Q) else self.filter(**condition)
+
+
+for _name in vars(models.QuerySet).keys() - vars(QuerySetBase).keys():
+    if not _name.startswith("__"):
+        setattr(QuerySetBase, _name, _Refused(_name))
+
+
+class QueryBase:
+    """The parts of ``queryset.query`` that the admin and django-filter use, besides ``order_by`` and ``annotations``."""
+
+    select_related = False
+    distinct_fields = ()
+    try_transform = Query.try_transform
+    clone = _Refused("Subquery() and Exists()")
+
+
+# ------------------------------------------------------------------------------------------------- models
+
+
+class OptionsBase:
+    """The parts of ``Model._meta`` that Django's tools read, and that are the same for all key-value models."""
+
+    private_fields = many_to_many = local_many_to_many = related_objects = related_fkey_lookups = all_parents = ()
+    total_unique_constraints = constraints = required_db_features = ()
+    parents: Mapping[type, object] = {}
+    db_table = db_tablespace = ""
+    proxy = managed = swapped = auto_created = False
+    order_with_respect_to = None
+    apps = apps
+
+    app_config = property(lambda self: apps.app_configs.get(self.app_label))
+    concrete_model = property(lambda self: self.model)
+    concrete_fields = local_fields = local_concrete_fields = property(lambda self: self.fields)
+    pk_fields = property(lambda self: list(self.key_fields))
+    is_composite_pk = property(lambda self: len(self.key_fields) > 1)
+
+    def get_ancestor_link(self, ancestor: type) -> None:
+        """Return None: no field leads to a parent's table."""
+
+    def add_manager(self, manager: object) -> NoReturn:
+        """Refuse a manager of the ORM."""
+        raise ConfigurationError(f"{self}: {type(manager).__name__} needs a table. Use kv.Manager or kv.QuerySet.")
+
+
+class ModelHooks(AltersData):
+    """The private methods that Django's fields, forms and serializers call on an object."""
+
+    def _is_pk_set(self: Any) -> bool:
+        return all(getattr(self, field.attname) is not None for field in self._meta.key_fields)
+
+    def _get_unique_checks(
+        self: Any, exclude: Collection[str] | None = None, include_meta_constraints: bool = False
+    ) -> tuple[list[tuple[type, tuple[str, ...]]], list[Any]]:
+        return [(type(self), names) for names in self._meta.unique_groups if set(names).isdisjoint(exclude or ())], []
+
+    def _get_FIELD_display(self, field: Field) -> object:
+        value = getattr(self, field.attname)
+        return force_str(dict(make_hashable(field.flatchoices)).get(make_hashable(value), value), strings_only=True)
+
+    def _get_next_or_previous_by_FIELD(self: Any, field: Field, is_next: bool, **keywords: object) -> object:
+        return self._neighbor(field.name, is_next, keywords)
+
+    def _save_table(self: Any, *args: object, **kwargs: object) -> NoReturn:
+        raise NotSupported(f"{self._meta.label} is a key-value model. Load its objects with keyspace_load_models.")
+
+
+def mark_unique(field: Any) -> None:
+    """Make a field report ``unique``, as validators and the admin expect of ``Meta.key`` and ``Meta.unique``."""
+    field._unique = True
+    vars(field).pop("unique", None)
+
+
+def has_receiver_for(signal: Signal, sender: type) -> bool:
+    """Return True if a receiver was connected for exactly this sender."""
+    return any(entry[0][1] == id(sender) for entry in signal.receivers)
+
+
+class _AppModels(dict[str, Any]):
+    """An app's models in Django's registry. Key-value models are found by name, but never listed.
+
+    Content types, and so permissions and the admin's history, look models up. Migrations and SQL commands list them.
+    """
+
+    find: Callable[[str], type]
+
+    def __missing__(self, name: str) -> type:
+        return self.find(name)
+
+
+def expose_models(app_label: str, find: Callable[[str], type]) -> None:
+    """Let ``apps.get_model`` fall back on ``find(model_name)``, which raises KeyError for unknown names."""
+    if not isinstance(apps.all_models[app_label], _AppModels):
+        found = apps.all_models[app_label] = _AppModels(apps.all_models[app_label])
+        found.find = find
+        if app_label in apps.app_configs:
+            apps.app_configs[app_label].models = found
