@@ -36,14 +36,14 @@ def test_addresses(text: str, address: EtcdAddress) -> None:
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("keyspace://10.0.0.1/shop", "begins neither with etcd://"),
-        ("10.0.0.1:2379", "begins neither with etcd://"),
+        ("keyspace://10.0.0.1/shop", "must start with etcd://"),
+        ("10.0.0.1:2379", "must start with etcd://"),
         ("etcd://10.0.0.1:2379", "name is missing"),
         ("etcd:///shop", "is not HOST:PORT"),
         ("etcd://10.0.0.1,/shop", "is not HOST:PORT"),
         ("etcd://10.0.0.1:0/shop", "is no port"),
         ("etcd://10.0.0.1,10.0.0.1:2379/shop", "twice"),
-        ("etcd://10.0.0.1/shop/cart", "is no name"),
+        ("etcd://10.0.0.1/shop/cart", "is not a valid log name"),
         ("etcd://10.0.0.1/shop?tls=1", "nothing may follow"),
         ("etcd://[::1/shop", "cannot be used"),
         ("etcd://root:hunter2@10.0.0.1/shop", "user and password"),
@@ -52,7 +52,7 @@ def test_addresses(text: str, address: EtcdAddress) -> None:
 def test_what_is_no_address(text: str, why: str) -> None:
     with pytest.raises(ConfigurationError, match=why) as caught:
         parse_etcd_address(text)
-    assert "It looks like etcd://" in str(caught.value)
+    assert "Example: etcd://" in str(caught.value)
     assert "hunter2" not in str(caught.value)
 
 
@@ -63,11 +63,11 @@ def test_options_that_do_not_go_together(tmp_path: Path) -> None:
     rubbish.write_text("rubbish")
     wrong = [
         ("etcd", {"ca": certificates.ca}, "etcds://"),
-        ("etcds", {"cert": certificates.cert}, "belong together"),
+        ("etcds", {"cert": certificates.cert}, "given together"),
         ("etcds", {"ca": str(tmp_path / "missing.pem")}, "missing.pem: No such file"),
         ("etcds", {"ca": str(rubbish)}, "rubbish.pem"),
         ("etcds", {"cert": certificates.cert, "key": other_key}, "KEY_VALUES_MISMATCH|key values mismatch"),
-        ("etcd", {"user": "shop"}, "belong together"),
+        ("etcd", {"user": "shop"}, "given together"),
         ("etcd", {"timeout_ms": 0}, "positive"),
     ]
     loop = asyncio.new_event_loop()

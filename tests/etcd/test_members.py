@@ -121,11 +121,11 @@ async def test_a_member_is_not_asked_how_it_is_while_a_watch_hears_of_changes(on
     while not heard.changed:
         assert isinstance(await ask(client.transact, [], [Put(b"busy", b"v")], []), Done)
     member = client._members._member  # type: ignore[attr-defined]
-    while not member.is_surely_fine():  # the client has just looked
+    while not member.can_skip_probe():  # the client has just looked
         assert isinstance(await ask(client.transact, [], [Put(b"busy", b"v")], []), Done)
-    assert not member.is_surely_fine(), "nothing was heard since then"
+    assert not member.can_skip_probe(), "nothing was heard since then"
     member.has_news, member.waiting = True, 1
-    assert not member.is_surely_fine(), "a request may wait for a former leader"
+    assert not member.can_skip_probe(), "a request may wait for a former leader"
     client.close()
 
 

@@ -60,7 +60,7 @@ def test_flags(tmp_path: Path) -> None:
         ({"log": LOG, "peer": ["n2=127.0.0.1:7081"]}, "leave out --peer"),
         ({"log": LOG, "join": "127.0.0.1:7081"}, "leave out --peer"),
         ({"etcd_user": "shop"}, "give its address with --log"),
-        ({"log": LOG, "etcd_user": "shop"}, "belong together"),
+        ({"log": LOG, "etcd_user": "shop"}, "given together"),
         ({"log": LOG, "etcd_ca": "ca.pem"}, "etcds://"),
         ({"log": "etcd://10.0.0.1"}, "name is missing"),
         ({"shared_snapshots": "/"}, "give its address with --log"),

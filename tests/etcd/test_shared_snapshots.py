@@ -99,7 +99,7 @@ def test_a_node_that_ends_leaves_nothing_half(folder: SimDisk) -> None:
     first = Host(folder, "n1")
     first.put(10)
     first.snapshots.build(Snapshot(20, 0, make_membership(()), 0, CLUSTER), [content(20)])
-    with pytest.raises(StorageError, match="has ended"):
+    with pytest.raises(StorageError, match="stopped before"):
         first.shared.put(first.snapshots, lambda: True)
     assert folder.names(CLUSTER) == [name_of(10)]
 
@@ -178,7 +178,7 @@ def test_a_node_waits_while_the_folder_cannot_be_read(fleet: Fleet) -> None:
     fleet.shared.faults = Faults(eio_read=1.0)
     second = fleet["n2"]
     second.start()
-    fleet.until(lambda: "waits for another one" in second.runtime.waits_for)
+    fleet.until(lambda: "waiting for another one" in second.runtime.waits_for)
     fleet.run(5_000)
     assert second.is_up and not second.runtime.can_read
     fleet.shared.faults = Faults()

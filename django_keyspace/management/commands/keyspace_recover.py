@@ -1,4 +1,4 @@
-"""``manage.py keyspace_recover``: a new cluster from what one node of a lost one has."""
+"""``manage.py keyspace_recover``: creates a new cluster from one surviving node."""
 
 from __future__ import annotations
 
@@ -29,40 +29,41 @@ class Command(BaseCommand):
     """Reads the old folder, and makes a new one. The node must not run."""
 
     help = (
-        "For a cluster that has lost a majority of its voters for ever: make a new cluster, with another id, from the data "
-        "folder of one node that is left. The old folder stays as it is. Writes that the lost nodes had acknowledged, and "
-        "this node had not received, are lost: take the node with the longest log (--look shows it). The other nodes join "
-        "with empty folders."
+        "Create a new cluster from the data folder of one surviving node, after a majority of the voters is permanently lost. "
+        "The old folder is not changed. Writes that had not reached this node are lost, so choose the node with the longest "
+        "log (see --look). The other nodes join with empty folders."
     )
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
-        parser.add_argument("--data", metavar="DIR", required=True, help="The data folder of the node that is left.")
-        parser.add_argument("--to", metavar="DIR", help="The data folder to make. It must not exist, or be empty.")
+        """Add the command's flags."""
+        parser.add_argument("--data", metavar="DIR", required=True, help="The data folder of the surviving node.")
+        parser.add_argument("--to", metavar="DIR", help="The data folder to create. It must not exist, or be empty.")
         parser.add_argument("--id", metavar="NAME", help="The node's name in the new cluster (default: as before).")
         parser.add_argument(
-            "--advertise", metavar="HOST:PORT", help="Where it will be reached (default: as its node is started)."
+            "--advertise", metavar="HOST:PORT", help="The node's new address (default: taken from its flags at start)."
         )
-        parser.add_argument("--look", action="store_true", help="Show what the folder has, and make nothing.")
-        parser.add_argument("--json", action="store_true", help="As JSON.")
-        parser.add_argument("--yes", action="store_true", help="Do not ask.")
-        parser.add_argument("--force", action="store_true", help="Even if a majority of the old cluster could go on.")
+        parser.add_argument("--look", action="store_true", help="Only show what the folder contains.")
+        parser.add_argument("--json", action="store_true", help="Print the result as JSON.")
+        parser.add_argument("--yes", action="store_true", help="Do not ask for confirmation.")
+        parser.add_argument(
+            "--force", action="store_true", help="Recover even if a majority of the old cluster is available."
+        )
         parser.add_argument(
             "--copy",
             action="store_true",
-            help="The folder is a copy, such as a backup for a test site: the old cluster goes on beside the new one.",
+            help="The folder is a copy, such as a backup for a test site: the old cluster keeps running.",
         )
         parser.add_argument(
             "--secret-file",
             metavar="FILE",
-            help="The secret of the cluster, to ask the other nodes; or the environment has it.",
+            help="The cluster's secret, for contacting the other nodes (default: from the environment).",
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Look, ask, and make it."""
+        """Inspect the folder, confirm, and create the new one."""
         if not options["look"] and not options["to"]:
-            raise CommandError("Say with --to DIR where the new folder is to be; or only --look.")
+            raise CommandError("Name the new folder with --to DIR, or use --look.")
         try:
             with Recovery(options["data"]) as recovery:
                 answers = _ask_others(recovery.findings, options)
@@ -125,10 +126,10 @@ class Command(BaseCommand):
     def _confirm(self, findings: Findings) -> None:
         name = findings.identity.node
         try:
-            answer = input(f"To go on with what node {name} has, type its name: ")
+            answer = input(f"To continue with the data of node {name}, type its name: ")
         except EOFError:
             raise CommandError(
-                "Nobody is there to say yes. Nothing was changed. --yes goes on without asking."
+                "Cannot ask for confirmation without a terminal. Nothing was changed. Use --yes."
             ) from None
         if answer.strip() != name:
             raise CommandError("Nothing was changed.")
@@ -145,7 +146,7 @@ def _require_free(address: str, findings: Findings, answers: Sequence[Answer], *
         )
     if address in taken:
         raise CommandError(
-            f"{address} is an address of the old cluster, which goes on. Nothing was changed. Give another one with --advertise."
+            f"{address} is an address of the old cluster. Nothing was changed. Choose another with --advertise."
         )
 
 
@@ -167,8 +168,8 @@ def _require_lost(findings: Findings, answers: Sequence[Answer]) -> None:
         names = ", ".join(answer.name for answer in there)
         who = f"{names} and this node are" if there else "This node alone is"
         raise CommandError(
-            f"{who} a majority of the {len(voters)} voters: the cluster lives, or "
-            "will as soon as this node is started as it is. Nothing was changed. If you know better, there is --force."
+            f"{who} a majority of the {len(voters)} voters: the cluster is available, or "
+            "will be once this node is started. Nothing was changed. Use --force to recover anyway."
         )
 
 
@@ -211,7 +212,7 @@ def sentences(findings: Findings, answers: Sequence[Answer]) -> list[str]:
 
 def _age(log_ms: int) -> str:
     if not log_ms:
-        return ", in which nobody has written"
+        return ", with no writes"
     then = datetime.fromtimestamp(log_ms / 1000, UTC)
     age_ms = max((datetime.now(UTC) - then).total_seconds() * 1000, 0)
     return f", written {duration(age_ms)} ago ({then:%Y-%m-%d %H:%M:%S} UTC)"

@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. They expect the nodes in a scrape job named "keyspace"; nodes of several clusters need jobs of
-# their own, with names that begin so.
+# their own, with names that start with "keyspace".
 groups:
   - name: keyspace
     rules:
@@ -18,7 +18,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "No node of {{ $labels.job }} leads: nothing is written"
+          summary: "{{ $labels.job }} has no leader and accepts no writes"
           description: "keyspace_status says why."
 
       - alert: KeyspaceEtcdNotWritable
@@ -47,7 +47,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Node {{ $labels.instance }} takes no requests"
+          summary: "Node {{ $labels.instance }} is not ready"
           description: "Its page /readyz says why."
 
       - alert: KeyspaceMemberBehind
@@ -57,7 +57,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.member }} is {{ $value }} entries behind"
-          description: "Look at its disk and at the network. Until it has caught up it cannot take over."
+          description: "Check its disk and the network. Until it has caught up it cannot take over."
 
       - alert: KeyspaceDiskNearlyFull
         expr: keyspace_disk_free_bytes < 268435456 or keyspace_disk_free_bytes < keyspace_store_used_bytes
@@ -82,7 +82,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has found its data file damaged"
-          description: "Look at the disk and at the node's log."
+          description: "Check the disk and the node's log."
 
       - alert: KeyspaceSlow
         expr: |
@@ -108,5 +108,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
-          description: "Put a new one in its place, and send the node SIGHUP."
+          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: "Replace it, and send the node SIGHUP."

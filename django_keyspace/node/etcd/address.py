@@ -1,4 +1,4 @@
-"""Reads the address of a log in etcd, such as ``etcd://10.0.0.1:2379,10.0.0.2:2379/shop``."""
+"""Parses the address of a log in etcd, such as ``etcd://10.0.0.1:2379,10.0.0.2:2379/shop``."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ class EtcdAddress:
     """The address of a log in etcd.
 
     Attributes:
-        endpoints: members of etcd; some are enough.
-        name: of the log. Several logs in one etcd have different names.
-        uses_tls: whether etcd is reached by TLS: the scheme is ``etcds``.
+        endpoints: some or all members of etcd.
+        name: distinguishes the logs that share an etcd.
+        uses_tls: whether the scheme is ``etcds``.
     """
 
     endpoints: tuple[Endpoint, ...]
@@ -40,31 +40,31 @@ def parse_etcd_address(text: str) -> EtcdAddress:
     Arguments:
         text: the address. Port 2379 may be left out.
     Raises:
-        ConfigurationError: the text is no such address.
+        ConfigurationError: the text is not a valid address.
     """
     text = tidy_url(text)
     try:
         parts = urlsplit(text)
         if parts.scheme not in SCHEMES:
-            raise ConfigurationError("it begins neither with etcd:// nor, for TLS, with etcds://")
+            raise ConfigurationError("it must start with etcd://, or etcds:// for TLS")
         if "@" in parts.netloc:
-            raise ConfigurationError("user and password are options of their own and have no place in it")
+            raise ConfigurationError("pass the user and password with --etcd-user and --etcd-password-file")
         if parts.query or parts.fragment:
             raise ConfigurationError("nothing may follow the name")
         endpoints = tuple(_parse_endpoint(part) for part in parts.netloc.split(","))
         if len(set(endpoints)) != len(endpoints):
-            raise ConfigurationError("an address stands there twice")
+            raise ConfigurationError("it lists an address twice")
         name = parts.path.strip("/")
         if not _NAME.fullmatch(name):
             raise ConfigurationError(
-                f"{shown(name, 80)} is no name for a log: 1 to 64 letters, digits and the signs _.-"
+                f"{shown(name, 80)} is not a valid log name; use 1 to 64 letters, digits, '_', '.' or '-'"
                 if name
                 else "the log's name is missing after the addresses"
             )
     except ValueError as error:  # ConfigurationError, too
         raise ConfigurationError(
             f"The address {shown(text)} of a log in etcd cannot be used: {error}. "
-            f"It looks like etcd://10.0.0.1:{PORT_DEFAULT},10.0.0.2:{PORT_DEFAULT}/shop."
+            f"Example: etcd://10.0.0.1:{PORT_DEFAULT},10.0.0.2:{PORT_DEFAULT}/shop."
         ) from None
     return EtcdAddress(endpoints, name, uses_tls=parts.scheme == "etcds")
 

@@ -1,12 +1,10 @@
-"""Writes a leader's entries to etcd: one transaction at a time, each fenced by the leader's key and by the last entry.
+"""Writes the leader's entries to etcd, one fenced transaction at a time.
 
-A transaction carries all small entries that wait. It compares the create revision of ``lead``, so that nobody writes who was
-overtaken, however long the process or the request had been stopped; and the value of ``head``, so that it is carried out once,
-however often it is sent. If nobody knows what became of it, it is sent again, as it was. If that fails, ``head`` says whether it
-had been carried out before.
+A transaction carries all waiting small entries. It compares ``lead``, so a deposed leader cannot write however long it was
+paused. It also compares ``head``, so it is applied once however often it is sent. A transaction with an unknown outcome is
+retried unchanged; if the retry's comparison fails, ``head`` shows whether an earlier attempt was applied.
 
-A tenth of a second after the last time, a transaction publishes the log clock, by which all nodes see records expire. It does so
-without entries, too.
+Ten times a second, with or without entries, a transaction publishes the log time by which all nodes expire records.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ from django_keyspace.node.etcd.interfaces import (
     Read,
 )
 from django_keyspace.node.etcd.keys import Head, Keys, Published, pack_entry, pack_head, pack_published, value_of
-from django_keyspace.node.etcd.leadership import Won
+from django_keyspace.node.etcd.leadership import Election
 from django_keyspace.node.io.clock import LogClock, NodeClock
 from django_keyspace.node.io.interfaces import Scheduler
 from django_keyspace.node.raft import COMMANDS, Entry
@@ -41,11 +39,11 @@ from django_keyspace.node.state.entries import log_time_of
 logger = logging.getLogger("django_keyspace.node")
 
 REQUEST_BYTES: Final = 1_000_000
-"""Etcd takes 1.5 MiB in a request by default. A larger entry is written in pieces of this size first."""
+"""Below etcd's default limit of 1.5 MiB. A larger entry is first written in pieces of this size."""
 ENTRIES_MAX: Final = 100
-"""Etcd takes 128 operations in a transaction by default."""
+"""Below etcd's default limit of 128 operations per transaction."""
 PUBLISH_MS: Final = 100
-"""So late, at most, do reads elsewhere see a record expire."""
+"""The interval at which the log time is published. Other nodes see records expire up to this much later."""
 RETRY_MS: Final = 50
 FULL_RETRY_MS: Final = 250
 UNANSWERED_MS: Final = 15_000
@@ -62,30 +60,30 @@ class RequestLimits:
 
 
 class Leader(Protocol):
-    """Who is told what became of the entries."""
+    """Receives the outcome of appended entries."""
 
     def committed(self, entries: Sequence[Entry]) -> None:
-        """Entries are committed, in order."""
+        """Take committed entries, in order."""
 
     def overtaken(self) -> None:
-        """This node leads no more. Nobody knows what became of the entries that are not committed."""
+        """Step down. The outcome of uncommitted entries is unknown."""
 
     def refused(self, entries: Sequence[Entry], error: EtcdError) -> None:
         """Step down because retrying cannot help. ``entries`` are known not to be in the log."""
 
     def quota_is_full(self, is_full: bool) -> None:
-        """Etcd takes no writes for want of room, or takes them again."""
+        """Note that etcd's quota is full, or has room again."""
 
 
 class _Request(NamedTuple):
-    """A transaction that is under way.
+    """A transaction in flight.
 
     Attributes:
-        puts: what it writes.
-        entries: those that it commits.
-        place: the last entry after it.
-        pieces: how many pieces of the next entry are written after it.
-        has_time: whether it publishes the log clock.
+        puts: its writes.
+        entries: the entries that it commits.
+        head: the end of the log afterwards.
+        pieces: the number of pieces of the next entry that exist afterwards.
+        has_time: whether it publishes the log time.
     """
 
     puts: Sequence[Put]
@@ -96,24 +94,14 @@ class _Request(NamedTuple):
 
 
 class Appender:
-    """One time of leading.
-
-    Arguments:
-        leader: the runtime.
-        etcd: the client.
-        keys: of the log.
-        term: the create revision of this node's ``lead``.
-        head: the last entry; this node has it.
-        clock, log_clock, scheduler: parts of the node.
-        entry_bytes_max: larger entries are refused.
-    """
+    """Appends entries for one term. The node must already have every entry up to ``won.head``."""
 
     def __init__(
         self,
         leader: Leader,
         etcd: Etcd,
         keys: Keys,
-        won: Won,
+        won: Election,
         limits: RequestLimits,
         clock: NodeClock,
         log_clock: LogClock,
@@ -146,10 +134,10 @@ class Appender:
         return self._head.index == self._last_index
 
     def append(self, data: bytes) -> Entry:
-        """Give an entry the next place. :meth:`look` sends it. Raises :class:`ValueTooLarge`."""
+        """Queue an entry for :meth:`look` to send. Raises :class:`ValueTooLarge` above ``entry_bytes_max``."""
         if len(data) > self._entry_bytes_max:
             raise ValueTooLarge(
-                f"These writes take {len(data):,} bytes together, and an entry of the log has at most "
+                f"These writes take {len(data):,} bytes together, but a log entry is limited to "
                 f"{self._entry_bytes_max:,}. Nothing was changed."
             )
         self._last_index += 1
@@ -158,19 +146,19 @@ class Appender:
         return entry
 
     def look(self) -> None:
-        """Send what waits, or the time if it is due, unless something is under way."""
+        """Send waiting entries, and the log time if it is due, unless a transaction is in flight."""
         if self._request is None and not self._is_over:
             is_due = self._clock.monotonic_ms() >= self._publish_at_ms
             if self._waiting or is_due:
                 request = self._next()
-                if is_due:  # all nodes hear of it, so it is not written with each entry
+                if is_due:  # every node watches this key, so it is not written with each entry
                     time = Put(self._keys.time, pack_published(Published(self._log_clock.now_ms(), request.head.index)))
                     request = request._replace(puts=[*request.puts, time], has_time=True)
                 self._request, self._may_be_applied, self._unanswered_since_ms = request, False, None
                 self._send(request)
 
     def end(self) -> None:
-        """Send nothing more, and take no answers."""
+        """Stop sending, and ignore outstanding responses."""
         self._is_over = True
 
     # --- Requests -----------------------------------------------------------------------------------------------------
@@ -189,7 +177,7 @@ class Appender:
         return self._committing(entries, puts) if entries else _Request((), (), self._head)
 
     def _next_of_large(self, entry: Entry) -> _Request:
-        """The next piece of an entry, or the entry after its last piece."""
+        """Return the request for an entry's next piece, or for the entry itself after the last piece."""
         begin = self._piece_offset
         if begin >= len(entry.data):
             return self._committing([entry], [Put(self._keys.entry(entry.index), pack_entry(entry, self._pieces))])
@@ -232,13 +220,13 @@ class Appender:
             self._lead,
         ]
         if answer.succeeded or was_applied:
-            self._note(request)
+            self._record(request)
             self.look()
         else:
             self._leader.overtaken()
 
-    def _note(self, request: _Request) -> None:
-        """A request was carried out."""
+    def _record(self, request: _Request) -> None:
+        """Record that a request was applied."""
         if request.has_time:
             self._publish_at_ms = self._clock.monotonic_ms() + PUBLISH_MS
         self._request = None

@@ -1,8 +1,7 @@
-"""Gets the store of another node when the log in etcd does not reach back far enough.
+"""Replaces a node's store when the entries that it needs were pruned.
 
-A node that lacks entries copies the store of another one, over the requests that backups use, and puts it in place of its own.
-Meanwhile it tells the leader from which entry on it will need the log. If no other node helps, it looks for a snapshot in the
-folder that all nodes reach.
+The node copies another node's store with the requests that backups use, and tells the leader which entries to keep meanwhile.
+If no node can help, it tries the shared snapshot folder.
 """
 
 from __future__ import annotations
@@ -29,14 +28,14 @@ logger = logging.getLogger("django_keyspace.node")
 
 RETRY_MS: Final = 1_000
 CRC_BYTES: Final = 4
-"""Before each piece of a copy."""
+"""The size of the checksum before each piece of a copy."""
 
 Ask = Callable[[str, Call, Callable[[list[Any]], None]], None]
-"""Has the node at an address do an operation; the result or the error comes in a list."""
+"""Sends an operation to the node at an address. The callback gets a list with the result or the error."""
 
 
 class Lagging(Protocol):
-    """The runtime of a node that lacks entries."""
+    """The part of the driver that :class:`CatchUp` uses."""
 
     node: str
     cluster: str
@@ -48,28 +47,21 @@ class Lagging(Protocol):
     def applied_index(self) -> int:
         """The last entry that this node has applied."""
 
-    def say(self, **changes: int) -> None:
-        """Tell the others something new of this node."""
+    def announce(self, **changes: int) -> None:
+        """Update this node's registration."""
 
     def installing(self) -> None:
-        """Another store begins to take the place of this node's."""
+        """Pause applying and reading, because the store is about to be replaced."""
 
-    def go_on(self) -> None:
-        """Read the log again, from what the store has now."""
+    def resume(self) -> None:
+        """Follow the log from the store's current position."""
 
     def fail(self, error: BaseException) -> None:
         """Stop the node."""
 
 
 class CatchUp:
-    """The way of one node out of its lag.
-
-    Arguments:
-        core: the runtime.
-        parts: of the node.
-        ask: asks other nodes.
-        shared: the snapshots in a folder that all nodes reach, if there is one.
-    """
+    """Fetches a snapshot from another node or the shared folder, and installs it."""
 
     def __init__(self, core: Lagging, parts: NodeParts, ask: Ask, shared: SharedSnapshots | None) -> None:
         self._core = core
@@ -79,10 +71,10 @@ class CatchUp:
         self._log = RateLimitedLog(logger)
 
     def begin(self, index: int) -> None:
-        """The log does not have that entry any more."""
+        """Start catching up, because the entry at ``index`` was pruned."""
         core = self._core
         addresses = [facts.address for facts in core.directory.nodes.values() if facts.id != core.node]
-        self._parts.random.shuffle(addresses)  # not all new nodes ask the same one
+        self._parts.random.shuffle(addresses)  # spread the load of several new nodes
         self._fetch(index, addresses)
 
     def _fetch(self, index: int, addresses: list[str]) -> None:
@@ -90,10 +82,10 @@ class CatchUp:
         if core.is_over:
             return
         if not addresses:
-            self._look_into_folder(index)
+            self._fetch_shared(index)
             return
         address = addresses.pop()
-        core.waits_for = f"The log in etcd lacks entry {index}: the store of the node at {address} is copied."
+        core.waits_for = f"The log in etcd lacks entry {index}: copying the store of the node at {address}."
         logger.info("%s", core.waits_for)
 
         def done(result: Snapshot | Exception) -> None:
@@ -101,8 +93,7 @@ class CatchUp:
 
         StoreFetch(self._ask, address, core, parts.snapshots, parts.scheduler, done)
 
-    def _look_into_folder(self, index: int) -> None:
-        """No other node helps."""
+    def _fetch_shared(self, index: int) -> None:
         core, shared, snapshots = self._core, self._shared, self._parts.snapshots
         if shared is None:
             self._wait(index)
@@ -110,14 +101,14 @@ class CatchUp:
 
         def done(result: Snapshot | Exception | None) -> None:
             if result is None:
-                self._wait(index, " No snapshot in the folder of --shared-snapshots reaches far enough.")
+                self._wait(index, " No snapshot in the folder of --shared-snapshots is recent enough.")
             else:
                 self._copied(result, "A snapshot in the folder of --shared-snapshots", partial(self._wait, index))
 
         self._parts.scheduler.in_thread(THREAD, lambda: shared.fetch(snapshots, core.applied_index), done)
 
     def _copied(self, result: Snapshot | Exception, what: str, otherwise: Callable[[], None]) -> None:
-        """Something was copied, or was not."""
+        """Install a fetched snapshot, or call ``otherwise`` if fetching failed."""
         if isinstance(result, Snapshot):
             self._install(result)
         elif isinstance(result, KeyspaceError) and not isinstance(result, DiskFailed):
@@ -128,16 +119,16 @@ class CatchUp:
 
     def _wait(self, index: int, why: str = "") -> None:
         self._core.waits_for = (
-            f"The log in etcd lacks entry {index}: the node waits for another one whose store it can copy.{why}"
+            f"The log in etcd lacks entry {index}: waiting for another node to copy the store from.{why}"
         )
-        self._parts.scheduler.call_later(RETRY_MS, self._look_again)
+        self._parts.scheduler.call_later(RETRY_MS, self._retry)
 
-    def _look_again(self) -> None:
+    def _retry(self) -> None:
         if not self._core.is_over:
-            self._core.go_on()
+            self._core.resume()
 
     def _install(self, snapshot: Snapshot) -> None:
-        """Let a snapshot take the place of the store, behind what is being applied."""
+        """Replace the store on the applier's thread, after any entries that are being applied."""
         if self._core.is_over:
             return
         self._core.installing()
@@ -148,27 +139,18 @@ class CatchUp:
 
     def _installed(self, snapshot: Snapshot, error: Exception | None) -> None:
         if isinstance(error, NoSpace):
-            logger.error("%s It is tried again.", error)
+            logger.error("%s Retrying.", error)
             self._parts.scheduler.call_later(RETRY_MS, self._install, snapshot)
         elif error is not None:
             self._core.fail(error)
         elif not self._core.is_over:
-            logger.info("The store is that of entry %d now", snapshot.place)
-            self._core.say(snapshot=snapshot.place)
-            self._core.go_on()
+            logger.info("Installed a snapshot at entry %d", snapshot.place)
+            self._core.announce(snapshot=snapshot.place)
+            self._core.resume()
 
 
 class StoreFetch:
-    """One attempt to copy another node's store into a snapshot here.
-
-    Arguments:
-        ask: asks other nodes.
-        address: of the other node.
-        core: the runtime.
-        snapshots: where it goes.
-        scheduler: the node's loop and threads.
-        done: gets the snapshot, or why there is none.
-    """
+    """One attempt to copy the store of the node at ``address`` into a local snapshot. ``done`` gets it, or the error."""
 
     def __init__(
         self,
@@ -200,14 +182,16 @@ class StoreFetch:
                 take(result)
             except (LookupError, TypeError, ValueError) as error:
                 self._fail(
-                    ProtocolError(f"The node at {self._address} answered what this release cannot read: {error!r}.")
+                    ProtocolError(
+                        f"The node at {self._address} sent a response that this release cannot read: {error!r}."
+                    )
                 )
 
         self._ask(self._address, call, answered)
 
     def _met(self, status: Any) -> None:
-        if status["cluster"] != self._core.cluster:  # the address may be somebody else's by now
-            self._fail(NoConnection(f"The node at {self._address} is of another cluster."))
+        if status["cluster"] != self._core.cluster:  # the address may have been reused
+            self._fail(NoConnection(f"The node at {self._address} belongs to another cluster."))
         else:
             self._request(("copy_begin",), self._begun)
 
@@ -215,11 +199,11 @@ class StoreFetch:
         place = int(facts["revision"])
         if place <= self._core.applied_index:
             self._fail(
-                NoConnection(f"The node at {self._address} has applied entry {place}, which is no more than here.")
+                NoConnection(f"The node at {self._address} is at entry {place}, which is not ahead of this node.")
             )
             return
         self._copy = facts["copy"]
-        self._core.say(needs=place)
+        self._core.announce(needs=place)
         snapshot = self._snapshot = Snapshot(place, 0, make_membership(()), int(facts["log_ms"]), self._core.cluster)
         self._scheduler.in_thread(THREAD, lambda: self._snapshots.writer(snapshot), self._opened)
 
@@ -247,7 +231,7 @@ class StoreFetch:
             return
         data = piece[CRC_BYTES:]
         if crc32(data).to_bytes(CRC_BYTES, "big") != piece[:CRC_BYTES]:
-            self._fail(ProtocolError(f"Piece {self._number} of the copy was changed on its way."))
+            self._fail(ProtocolError(f"Piece {self._number} of the copy has a wrong checksum."))
             return
         self._scheduler.in_thread(THREAD, lambda: writer.write(data), self._next)
 

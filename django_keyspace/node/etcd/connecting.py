@@ -1,4 +1,4 @@
-"""Connects to real etcd. This module can be imported without h2; the client cannot."""
+"""Creates the etcd client. Unlike the client, this module can be imported without the extra ``etcd``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from django_keyspace.node.etcd.options import EtcdOptions
 
 
 def require_packages() -> None:
-    """Raise :class:`ConfigurationError` with the command that installs it, if h2 cannot be imported."""
+    """Raise :class:`ConfigurationError` with the install command if h2 or protobuf is missing."""
     try:
         import google.protobuf  # noqa: F401
         import h2  # noqa: F401
@@ -26,11 +26,11 @@ def connect(address: str | EtcdAddress, options: EtcdOptions, loop: asyncio.Abst
     """Return a client of etcd. It connects with the first request.
 
     Arguments:
-        address: such as ``etcd://10.0.0.1:2379,10.0.0.2:2379/shop``. What the log's name means is up to the caller.
+        address: such as ``etcd://10.0.0.1:2379,10.0.0.2:2379/shop``. The log's name is ignored.
         options: certificates, user and time-out.
         loop: the event loop; its thread makes all calls.
     Raises:
-        ConfigurationError: the address or an option is not legal, or h2 is not installed.
+        ConfigurationError: the address or an option is invalid, or the extra is not installed.
     """
     if isinstance(address, str):
         address = parse_etcd_address(address)

@@ -1,9 +1,8 @@
 """The replicated log of a node whose entries etcd orders.
 
-Every node follows the log (``following.py``) and applies it. One of them has written ``lead`` (``leadership.py``): it packs what
-clients write, and adds it (``appending.py``). What it has added goes straight to its own store once etcd has said that it is
-committed; when it leads no more, it reads on from there as the others do, so that it applies each entry once, whatever became of
-its last transaction.
+Every node follows the log (``following.py``) and applies it. The node that holds ``lead`` (``leadership.py``) packs clients'
+writes and appends them (``appending.py``). It applies its own entries as soon as etcd confirms them. After stepping down it
+follows the log from there, so each entry is applied once whatever the outcome of its last transaction.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from django_keyspace.node.etcd.following import Follower
 from django_keyspace.node.etcd.history import History
 from django_keyspace.node.etcd.interfaces import Etcd, EtcdError, EtcdTooLarge, EtcdUnknown
 from django_keyspace.node.etcd.keys import Keys, NodeFacts, Published
-from django_keyspace.node.etcd.leadership import Leadership, Won
+from django_keyspace.node.etcd.leadership import Election, Leadership
 from django_keyspace.node.etcd.monitor import MonitoredEtcd
 from django_keyspace.node.etcd.nodes import Directory, Registration
 from django_keyspace.node.etcd.pruning import Pruner
@@ -48,11 +47,11 @@ from django_keyspace.operations import Call
 logger = logging.getLogger("django_keyspace.node")
 
 QUEUE_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Entries that wait to be applied; more are left in etcd."""
+"""The node stops reading the log while this many bytes wait to be applied."""
 SLOW_TICKS: Final = 6
-"""A node that follows a leader has little to look after, and wakes up in one tick of so many."""
+"""A follower's tick is this many times longer than a leader's."""
 STAND_BACK_MS: Final = 3_000
-"""A node that hands over does not try to lead for so long."""
+"""How long a node waits before it campaigns again after a handover."""
 STALLED_MS: Final = 5_000
 """A leader publishes the log time ten times a second. After this long without it, the leader counts as unable to write."""
 NODE: Final = "node"
@@ -65,21 +64,19 @@ class EtcdDriver(LogDriver):
     """One node's part in a log that etcd orders.
 
     Arguments:
-        facts: what the node says of itself to others.
+        facts: the node's registration.
         cluster: the cluster's id.
-        parts: what it is made of.
+        parts: the node's store, clock and scheduler.
         etcd: the client.
-        keys: of the log.
-        ask: asks other nodes, for a copy of their store.
-        shared: the snapshots in a folder that all nodes reach, if there is one.
+        keys: the log's keys.
+        ask: sends requests to other nodes, to copy their store.
+        shared: the shared snapshot folder, if any.
 
     Attributes:
-        reads: the reads: see :class:`~django_keyspace.node.commit_log.Reads`.
-        directory: the nodes.
-        registration, leadership: this node's own key, and its attempts to lead.
-        lacks_room: what is full, ``disk`` or ``quota``.
-        seen_term: the term of the last entry that it knows.
-        waits_for: why the node's store is behind and stays so; empty if it does not.
+        failure: the error that stopped the node, if any.
+        lacks_room: contains ``disk`` or ``quota`` while that is full.
+        seen_term: the latest term that the node knows of.
+        waits_for: why the store cannot catch up; empty if it can.
     """
 
     def __init__(
@@ -105,14 +102,14 @@ class EtcdDriver(LogDriver):
         self.leadership = Leadership(facts.id, etcd, keys, clock, scheduler, parts.random, self._won, self._lost)
         self._follower = Follower(self, etcd, keys, history, scheduler)
         self._appender: Appender | None = None
-        self._taking_over: Won | None = None
+        self._taking_over: Election | None = None
         self.reads = EtcdReads(self, etcd, keys, history, machine, clock, self._log_clock, scheduler, parts.settings)
         self.read = self.reads.read
-        self._keeper = SnapshotMaker(cluster, parts, lambda place: self.say(snapshot=place), self.fail)
+        self._snapshot_maker = SnapshotMaker(cluster, parts, lambda place: self.announce(snapshot=place), self.fail)
         self._catch_up = CatchUp(self, parts, ask, shared)
         self._pruner = Pruner(self, etcd, keys, parts, shared)
         self._versions = NodeVersions(self, etcd, keys, clock)
-        self._upkeep = Upkeep(self, machine, self._keeper, clock, self._log_clock, parts.settings.upkeep_ms)
+        self._upkeep = Upkeep(self, machine, self._snapshot_maker, clock, self._log_clock, parts.settings.upkeep_ms)
         self._limits = RequestLimits()
         self._heard_leader_ms = clock.monotonic_ms()
         self.failure: BaseException | None = None
@@ -123,14 +120,14 @@ class EtcdDriver(LogDriver):
         self.seen_term = 0
         self.waits_for = ""
 
-    # --- Beginning and end --------------------------------------------------------------------------------------------
+    # --- Start and stop -----------------------------------------------------------------------------------------------
 
     @fail_stop
     def start(self) -> None:
-        """Begin to follow the log, and to tell the others of this node."""
+        """Start following the log, and register the node."""
         latest = self.parts.snapshots.latest
         if latest is not None:
-            self.say(snapshot=latest.place)
+            self.announce(snapshot=latest.place)
         self.directory.start()
         self._follower.follow()
         self._tick()
@@ -147,7 +144,7 @@ class EtcdDriver(LogDriver):
         self.parts.give_up(reason)
 
     def stop(self, left: Callable[[], None] = lambda: None) -> None:
-        """End it. Call after :meth:`stop_leading` and a drain. ``left`` is called once others can see it, if etcd answers."""
+        """Shut down, after :meth:`stop_leading` and a drain. Calls ``left`` once the node is deregistered."""
         if self.is_over:
             left()
             return
@@ -159,7 +156,7 @@ class EtcdDriver(LogDriver):
         self._tell_answered()
 
     def kill(self) -> None:
-        """Forget everything at once, and tell nobody: what a crash does."""
+        """Stop at once without telling etcd or clients, as in a crash."""
         self.is_over = True
         self._follower.stop()
         self.directory.stop()
@@ -170,7 +167,7 @@ class EtcdDriver(LogDriver):
 
     @fail_stop
     def _tick(self) -> None:
-        """Do what is due. :meth:`_tick_now` is for what must not wait for the next tick."""
+        """Run periodic work."""
         self._timer = self._scheduler.call_later(
             self.settings.tick_ms * (1 if self._is_busy else SLOW_TICKS), self._tick
         )
@@ -178,19 +175,19 @@ class EtcdDriver(LogDriver):
         if self.history.is_verified:  # otherwise the snapshot that it announces may be of another history
             self.registration.look()
         self.leadership.look()
-        self._look_for_leader()
+        self._campaign_if_needed()
         self._pruner.look()
         self._versions.look()
         if self._proposals.is_waiting:
             self.flush_soon()
-        if not self._keeper.is_installing:
+        if not self._snapshot_maker.is_installing:
             self._barrier.look()
             self._upkeep.look()
         self._pump()
 
     @property
     def _is_busy(self) -> bool:
-        """Return whether there is more to look after than on a node that follows a leader."""
+        """Whether the node needs fast ticks: it leads, may have to, or is still registering."""
         leader = self.directory.leader
         return bool(self.leadership.term) or leader in (None, self.node) or not self.registration.is_done
 
@@ -199,16 +196,19 @@ class EtcdDriver(LogDriver):
             self._timer.cancel()
             self._timer = self._scheduler.call_later(0, self._tick)
 
-    # --- Who leads ----------------------------------------------------------------------------------------------------
+    # --- Leadership ---------------------------------------------------------------------------------------------------
 
-    def _look_for_leader(self) -> None:
-        """Nobody leads: this node does, if it has the whole log and room for more."""
+    def _campaign_if_needed(self) -> None:
+        """Campaign if there is no leader, and this node has the whole log and room for more."""
         directory = self.directory
         is_able = (
-            self._follower.is_live and not self.is_full and not self._keeper.is_installing and self.registration.is_done
+            self._follower.is_live
+            and not self.is_full
+            and not self._snapshot_maker.is_installing
+            and self.registration.is_done
         )
         if directory.leader == self.node:
-            self.leadership.end_former(directory.lead)  # of a process that was killed
+            self.leadership.revoke_stale_lease(directory.lead)
         elif directory.is_known and directory.leader is None and is_able:
             self.leadership.campaign()
 
@@ -219,7 +219,7 @@ class EtcdDriver(LogDriver):
         if self.leadership.term and self.directory.leader not in (None, self.node):
             self.leadership.release()
         self._tick_now()
-        self._look_for_leader()
+        self._campaign_if_needed()
 
     @fail_stop
     def heard_leader(self, published: Published) -> None:
@@ -229,8 +229,8 @@ class EtcdDriver(LogDriver):
         self.reads.heard_leader(published)
 
     @fail_stop
-    def _won(self, won: Won) -> None:
-        """This node leads as soon as it has the last entry of its predecessor."""
+    def _won(self, won: Election) -> None:
+        """Take over as soon as this node has the previous leader's last entry."""
         self._taking_over = won
         if not won.head.extends(self.history.last):
             self.history.invalidate()
@@ -265,7 +265,7 @@ class EtcdDriver(LogDriver):
         self.flush_soon()
 
     def _lost(self) -> None:
-        """This node leads no more: it goes on where the entries end that are known to be committed."""
+        """Step down, and follow the log from the last entry that is known to be committed."""
         self._taking_over = None
         self._is_handing_over = False
         appender, self._appender = self._appender, None
@@ -273,7 +273,7 @@ class EtcdDriver(LogDriver):
             return
         appender.end()
         self._note_room("quota", is_full=False)  # as far as this node knows: the next leader finds out
-        logger.info("Node %s does not lead any more (term %d)", self.node, appender.term)
+        logger.info("Node %s is no longer the leader (term %d)", self.node, appender.term)
         self._refuse_writes(self.not_leader())
         if not self.is_over:
             self._follower.follow()
@@ -297,29 +297,29 @@ class EtcdDriver(LogDriver):
         self.leadership.release()
 
     def transfer(self, told: Told) -> None:
-        """Hand over to another node, once what is under way is committed."""
+        """Hand over to another node once the pending entries are committed."""
         appender = self._appender
         if appender is None:
             told(self.not_leader())
         elif len(self.directory.nodes) < 2:
-            told(ChangeRefused(f"No other node runs that could lead instead of {self.name}. Nothing was changed."))
+            told(ChangeRefused(f"Node {self.name} is the only running node, so it cannot hand over."))
         else:
             self._is_handing_over = True
             self._hand_over(appender, told, self._clock.monotonic_ms() + STAND_BACK_MS)
 
     def _hand_over(self, appender: Appender, told: Told, deadline_ms: int) -> None:
         if self._appender is not appender:
-            told(None)  # somebody else has taken it
+            told(None)  # another node has already taken over
         elif appender.is_idle and not self._proposals.entries:
             self.leadership.release(told, STAND_BACK_MS)
         elif self._clock.monotonic_ms() > deadline_ms:
             self._is_handing_over = False
-            told(DeadlineExceeded("What was under way did not end in time. The node leads on."))
+            told(DeadlineExceeded("Pending writes did not finish in time. The node is still the leader."))
         else:
             self._scheduler.call_later(1, self._hand_over, appender, told, deadline_ms)
 
     def stop_leading(self, told: Told) -> None:
-        """Hand over if there is somebody, before this node goes."""
+        """Hand over before a shutdown, if another node is running."""
         if self._appender is None or len(self.directory.nodes) < 2:
             told(None)
         else:
@@ -370,11 +370,11 @@ class EtcdDriver(LogDriver):
             raise self.not_leader()
         if self.is_full:
             raise NoSpace(
-                f"The disk of node {self.name}, or the quota of etcd, is full. Nothing was done. Make room there."
+                f"The disk of node {self.name}, or the quota of etcd, is full. Nothing was done. Run keyspace_status for details."
             )
 
     def not_leader(self) -> NotLeader:
-        """The error that says who leads."""
+        """Return the error that redirects a client to the leader."""
         leader = self.directory.leader if self.directory.leader != self.node else None
         address = self.directory.address_of(leader)
         where = f"node {name_of(leader)} at {address or 'an unknown address'} does" if leader else "no node is known to"
@@ -385,16 +385,16 @@ class EtcdDriver(LogDriver):
     @fail_stop
     def committed(self, entries: Sequence[Entry]) -> None:
         """See :class:`~django_keyspace.node.etcd.appending.Leader`."""
-        self._hand(entries)
+        self._enqueue(entries)
 
     @fail_stop
     def take(self, entry: Entry) -> None:
         """See :class:`~django_keyspace.node.etcd.following.Reader`."""
-        self._hand([entry])
+        self._enqueue([entry])
         self._take_over()
 
-    def _hand(self, entries: Sequence[Entry]) -> None:
-        """Have committed entries applied."""
+    def _enqueue(self, entries: Sequence[Entry]) -> None:
+        """Pass committed entries to the applier."""
         self.history.extend(entries)
         self.seen_term = entries[-1].term
         self._queued_bytes += sum(entry.size_bytes for entry in entries)
@@ -410,15 +410,15 @@ class EtcdDriver(LogDriver):
         """See :class:`~django_keyspace.node.etcd.following.Reader`."""
         self.waits_for = ""
         if self._facts.needs:
-            self.say(needs=0)
+            self.announce(needs=0)
         self._is_replayed = True
         self._take_over()
-        self._look_for_leader()
+        self._campaign_if_needed()
 
     def _applied(self, entries: Sequence[Entry], results: list[list[Any]]) -> None:
         for entry, entry_results in zip(entries, results, strict=True):
             self._queued_bytes -= entry.size_bytes
-            self._keeper.applied_bytes += entry.size_bytes
+            self._snapshot_maker.applied_bytes += entry.size_bytes
             self._give_results(entry, entry_results)
         self._pruner.applied(entries)
         self.reads.applied(entries[-1].index)
@@ -441,7 +441,7 @@ class EtcdDriver(LogDriver):
 
     def _store_is_full(self, is_full: bool) -> None:
         if is_full:
-            logger.error("The store of node %s has no room on the disk for what is committed. It waits.", self.node)
+            logger.error("The disk of node %s is full. Committed entries wait until there is room.", self.node)
         self._note_room("disk", is_full=is_full)
         if is_full and len(self.directory.nodes) > 1:
             self.leadership.release()
@@ -458,19 +458,19 @@ class EtcdDriver(LogDriver):
         self.is_full = bool(self.lacks_room)
 
     def has_room_again(self) -> None:
-        """Whoever was told that there is no room is told when there is."""
+        """No-op: the applier and the appender report when there is room again."""
 
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 
-    def say(self, **changes: Any) -> None:
-        """Tell the others something new of this node: see :class:`~django_keyspace.node.etcd.keys.NodeFacts`."""
+    def announce(self, **changes: Any) -> None:
+        """Update fields of this node's :class:`~django_keyspace.node.etcd.keys.NodeFacts`."""
         self._facts = replace(self._facts, **changes)
-        self.registration.say(self._facts)
+        self.registration.announce(self._facts)
         self._tick_now()
 
     @fail_stop
     def lacks(self, index: int) -> None:
-        """See :class:`~django_keyspace.node.etcd.following.Reader`. Another node's store, or a shared snapshot, leads on."""
+        """See :class:`~django_keyspace.node.etcd.following.Reader`."""
         if self.leadership.term:
             self.leadership.release()
         self._is_replayed = False
@@ -479,16 +479,16 @@ class EtcdDriver(LogDriver):
     @fail_stop
     def installing(self) -> None:
         """See :class:`~django_keyspace.node.etcd.catching_up.Lagging`."""
-        self._keeper.is_installing = True
+        self._snapshot_maker.is_installing = True
         self._applier.drop()
         self._queued_bytes = 0
         self.reads.refuse_all()
 
     @fail_stop
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """See :class:`~django_keyspace.node.etcd.catching_up.Lagging`."""
-        if self._keeper.is_installing:
-            self._keeper.is_installing = False
+        if self._snapshot_maker.is_installing:
+            self._snapshot_maker.is_installing = False
             self._reset_history()
             self._log_clock.observe(self._machine.log_ms)
         self._follower.follow()
@@ -502,11 +502,11 @@ class EtcdDriver(LogDriver):
 
     @property
     def can_read(self) -> bool:
-        """Return whether the store is at a place in the log that this node may show."""
-        return self._is_replayed and not self._keeper.is_installing and not self.is_over
+        """Whether the store has caught up with the log since it was opened."""
+        return self._is_replayed and not self._snapshot_maker.is_installing and not self.is_over
 
     def members(self) -> dict[str, Any]:
-        """The nodes that run, as the operation ``members`` answers it."""
+        """Return the running nodes, as the result of the operation ``members``."""
         leader, nodes = self._leader, sorted(self.directory.nodes.items())
         rows = [{"name": name, "address": facts.address, "role": NODE} for name, facts in nodes]
         return {"cluster": self.cluster, "leader": name_of(leader) if leader else None, "nodes": rows}
@@ -598,12 +598,14 @@ class EtcdDriver(LogDriver):
         """See :meth:`LogDriver.administer`."""
         if call[0] != "transfer_leadership":
             raise ChangeRefused(
-                "The log of this cluster is in etcd: a node becomes a member by starting, and ceases to be one by ending. "
+                "The log of this cluster is in etcd: a node becomes a member by starting, and leaves by stopping. "
                 "Nothing was changed."
             )
         if call[1] in (self.name, self.node) and self._appender is not None:
             told(None)
         elif call[1] is not None:
-            raise ChangeRefused("The log of this cluster is in etcd: whoever asks first leads next. Name no node.")
+            raise ChangeRefused(
+                "The log of this cluster is in etcd: the next leader cannot be chosen. Omit the node name."
+            )
         else:
             self.transfer(told)

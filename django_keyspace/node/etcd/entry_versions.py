@@ -1,7 +1,7 @@
-"""Which version of entries the nodes of a log in etcd read, so that nobody meets one that it does not know (rule 34).
+"""Tracks the entry versions that nodes can read, so that the leader never writes one that a node cannot (rule 34).
 
-A node that is away for a moment counts, too: each writes down what it reads, and that stays when the node ends. Hosts may go for
-good, and nobody says so. After :data:`AWAY_MS` without a node, the leader has etcd forget it.
+A node's version key outlives its process, so a node that is briefly down still counts. The leader deletes the key once the node
+has been gone for :data:`AWAY_MS`.
 """
 
 from __future__ import annotations
@@ -24,14 +24,7 @@ DELETES_MAX: Final = 8
 
 
 class NodeVersions:
-    """What the nodes read, by what they have written down.
-
-    Arguments:
-        core: the runtime.
-        etcd: the client.
-        keys: of the log.
-        clock: of the node.
-    """
+    """Finds the newest entry version that all nodes read."""
 
     def __init__(self, core: EtcdDriver, etcd: Etcd, keys: Keys, clock: NodeClock) -> None:
         self._core = core
@@ -48,7 +41,7 @@ class NodeVersions:
         return Readers(min(versions[name] for name in behind), behind) if behind else Readers(ENTRY_VERSION)
 
     def look(self) -> None:
-        """Forget who has been away for long, if this node leads."""
+        """On the leader, delete the version keys of nodes that are long gone."""
         now_ms = self._clock.monotonic_ms()
         if now_ms < self._next_ms:
             return

@@ -1,4 +1,4 @@
-"""Reads the log from etcd: all entries from some place on, in order and each once, and then those that are added."""
+"""Reads the log from etcd, in order and each entry once: first in batches, then through a watch."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ logger = logging.getLogger("django_keyspace.node")
 
 RETRY_MS: Final = 200
 WAIT_MS: Final = 20
-ENTRIES_LEAST: Final = 8
-ENTRIES_MOST: Final = 1_024
+BATCH_MIN: Final = 8
+BATCH_MAX: Final = 1_024
 READ_BYTES: Final = 4_000_000
-"""About so much is read at a time."""
+"""The target size of a batch."""
 PIECES_AT_A_TIME: Final = 4
 
 
@@ -41,32 +41,26 @@ class Reader(Protocol):
 
     @property
     def has_much_to_apply(self) -> bool:
-        """Return whether the next entries had better wait."""
+        """Whether reading should pause until more entries are applied."""
 
     def take(self, entry: Entry) -> None:
-        """The next entry, which is committed."""
+        """Take the next committed entry, and extend the history with it."""
 
     def caught_up(self) -> None:
-        """Everything that was in the log a moment ago was taken. What is added comes by itself."""
+        """Note that all existing entries were delivered, and the watch has started."""
 
     def lacks(self, index: int) -> None:
-        """An entry is not there any more: only a snapshot leads on. Nothing more is read before :meth:`Follower.follow`."""
+        """Fetch a snapshot, because this entry was pruned. Reading stops until :meth:`Follower.follow`."""
 
     def fail(self, error: BaseException) -> None:
-        """What is in etcd cannot be this node's log."""
+        """Stop the node, because the log is malformed."""
 
 
 class Follower:
-    """One node's way through the log.
-
-    Arguments:
-        reader: the runtime.
-        etcd: the client.
-        keys: of the log.
-        scheduler: the node's loop.
+    """Delivers the entries that follow the node's history.
 
     Attributes:
-        is_live: whether it hears of each entry as it is added.
+        is_live: whether it has caught up and is watching for new entries.
     """
 
     def __init__(self, reader: Reader, etcd: Etcd, keys: Keys, history: History, scheduler: Scheduler) -> None:
@@ -77,11 +71,11 @@ class Follower:
         self._watch: Watch | None = None
         self._history = history
         self._epoch = history.epoch
-        self._life = 0
+        self._generation = 0
         self._found: deque[KeyValue] = deque()
         self._is_fetching = False
         self._then: Callable[[], None] | None = None
-        self._limit = ENTRIES_LEAST
+        self._limit = BATCH_MIN
         self.is_live = False
 
     @property
@@ -90,13 +84,13 @@ class Follower:
         return self._history.last.index + 1
 
     def follow(self) -> None:
-        """Read from an entry on, whatever was being read before."""
+        """Start or restart reading after the node's last entry."""
         self.stop()
-        self._read(self._life)
+        self._read(self._generation)
 
     def stop(self) -> None:
-        """Read nothing more."""
-        self._life += 1  # answers of before mean nothing now
+        """Stop reading."""
+        self._generation += 1  # outstanding responses are ignored
         self.is_live = self._is_fetching = False
         self._found.clear()
         self._then = None
@@ -104,23 +98,23 @@ class Follower:
             self._watch.cancel()
             self._watch = None
 
-    # --- What is there ------------------------------------------------------------------------------------------------
+    # --- Batches and the watch ----------------------------------------------------------------------------------------
 
-    def _read(self, life: int) -> None:
-        if life != self._life:
+    def _read(self, generation: int) -> None:
+        if generation != self._generation:
             return
         if self._reader.has_much_to_apply:
-            self._scheduler.call_later(WAIT_MS, self._read, life)
+            self._scheduler.call_later(WAIT_MS, self._read, generation)
             return
         keys = self._keys
         entries = Read(keys.entry(self.next_index), keys.entries_end, self._limit)
-        self._history.read([entries, Read(keys.head)], partial(self._answered, life))
+        self._history.read([entries, Read(keys.head)], partial(self._answered, generation))
 
-    def _answered(self, life: int, answer: Done | EtcdError) -> None:
-        if life != self._life:
+    def _answered(self, generation: int, answer: Done | EtcdError) -> None:
+        if generation != self._generation:
             return
         if isinstance(answer, EtcdError):
-            self._scheduler.call_later(RETRY_MS, self._read, life)
+            self._scheduler.call_later(RETRY_MS, self._read, generation)
             return
         self._epoch = self._history.epoch
         found, heads = answer.found
@@ -128,30 +122,32 @@ class Follower:
         is_all = len(found) < self._limit
         size_bytes = sum(len(one.value) for one in found)
         if size_bytes > READ_BYTES:
-            self._limit = max(self._limit // 2, ENTRIES_LEAST)
+            self._limit = max(self._limit // 2, BATCH_MIN)
         elif 2 * size_bytes < READ_BYTES:
-            self._limit = min(2 * self._limit, ENTRIES_MOST)
+            self._limit = min(2 * self._limit, BATCH_MAX)
         self._then = (
-            partial(self._watch_from, life, head.index, answer.revision + 1) if is_all else partial(self._read, life)
+            partial(self._watch_from, generation, head.index, answer.revision + 1)
+            if is_all
+            else partial(self._read, generation)
         )
         self._take(found)
 
-    def _watch_from(self, life: int, last_index: int, revision: int) -> None:
+    def _watch_from(self, generation: int, last_index: int, revision: int) -> None:
         if self.next_index <= last_index:
             self._reader.lacks(self.next_index)
             return
         begin, end = self._keys.entry(0), self._keys.entries_end
-        self._watch = self._etcd.watch(begin, end, revision, partial(self._heard, life))
+        self._watch = self._etcd.watch(begin, end, revision, partial(self._heard, generation))
         self.is_live = True
         self._reader.caught_up()
 
-    def _heard(self, life: int, news: Events | EtcdError) -> None:
-        if life != self._life:
+    def _heard(self, generation: int, news: Events | EtcdError) -> None:
+        if generation != self._generation:
             return
         if isinstance(news, EtcdError):
             self.stop()
             is_refused = not isinstance(news, EtcdUnknown | EtcdCompacted)
-            self._scheduler.call_later(RETRY_MS if is_refused else 0, self._read, self._life)
+            self._scheduler.call_later(RETRY_MS if is_refused else 0, self._read, self._generation)
         elif self._epoch != self._history.epoch or self._reader.has_much_to_apply:
             self.follow()  # reading in batches also bounds the memory of a node that applies slowly
         else:
@@ -161,11 +157,11 @@ class Follower:
 
     def _take(self, found: Iterable[KeyValue]) -> None:
         self._found.extend(found)
-        self._go_on(self._life)
+        self._deliver(self._generation)
 
-    def _go_on(self, life: int) -> None:
-        """Hand over what has come, up to an entry whose pieces have to be read first."""
-        while self._found and not self._is_fetching and life == self._life:
+    def _deliver(self, generation: int) -> None:
+        """Deliver the buffered entries, up to one whose pieces must be fetched first."""
+        while self._found and not self._is_fetching and generation == self._generation:
             one = self._found.popleft()
             try:
                 logged = read_entry(one.key, one.value)
@@ -181,27 +177,27 @@ class Follower:
                 self._reader.lacks(self.next_index)
             elif logged.pieces:
                 self._is_fetching = True
-                self._fetch(life, logged, [])
+                self._fetch(generation, logged, [])
             else:
                 self._reader.take(logged.entry)
-        if life == self._life and not self._found and not self._is_fetching and self._then is not None:
+        if generation == self._generation and not self._found and not self._is_fetching and self._then is not None:
             then, self._then = self._then, None
             then()
 
-    def _fetch(self, life: int, logged: LoggedEntry, pieces: list[bytes]) -> None:
+    def _fetch(self, generation: int, logged: LoggedEntry, pieces: list[bytes]) -> None:
         """Read the next pieces of an entry."""
-        if life != self._life:
+        if generation != self._generation:
             return
         index, term, _, _ = logged.entry
         begin, end = (self._keys.part(index, term, number) for number in (len(pieces), logged.pieces))
         read = Read(begin, end, PIECES_AT_A_TIME)
-        self._etcd.transact([], [read], [], partial(self._fetched, life, logged, pieces))
+        self._etcd.transact([], [read], [], partial(self._fetched, generation, logged, pieces))
 
-    def _fetched(self, life: int, logged: LoggedEntry, pieces: list[bytes], answer: Done | EtcdError) -> None:
-        if life != self._life:
+    def _fetched(self, generation: int, logged: LoggedEntry, pieces: list[bytes], answer: Done | EtcdError) -> None:
+        if generation != self._generation:
             return
         if isinstance(answer, EtcdError):
-            self._scheduler.call_later(RETRY_MS, self._fetch, life, logged, pieces)
+            self._scheduler.call_later(RETRY_MS, self._fetch, generation, logged, pieces)
             return
         if self._epoch != self._history.epoch:
             self.follow()
@@ -213,9 +209,9 @@ class Follower:
             return
         pieces += [one.value for one in found]
         if len(pieces) < logged.pieces:
-            self._fetch(life, logged, pieces)
+            self._fetch(generation, logged, pieces)
             return
         self._is_fetching = False
         index, term, _, _ = logged.entry
         self._reader.take(Entry(index, term, COMMANDS, b"".join(pieces)))
-        self._go_on(life)
+        self._deliver(generation)

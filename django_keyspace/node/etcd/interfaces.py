@@ -1,6 +1,6 @@
-"""What a node needs of etcd, as requests with callbacks: a real one answers over the network, the simulator's over events.
+"""The interface to etcd that the real client and the simulator implement.
 
-All methods are called on the loop's thread, and every callback comes back there, never before the method has returned.
+Methods and callbacks run on the event loop's thread. A callback is never called before its method has returned.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from django_keyspace.exceptions import KeyspaceError
 
 
 class KeyValue(NamedTuple):
-    """One key as etcd has it.
+    """A key in etcd.
 
     Attributes:
         key: its name.
-        value: its value; empty in an event that says that it was deleted.
-        create_revision: of the whole of etcd, when the key was made; 0 if it does not exist.
-        mod_revision: when it was written last.
+        value: its value; empty in a deletion event.
+        create_revision: the revision that created it; 0 in a deletion event.
+        mod_revision: the revision of its last change.
     """
 
     key: bytes
@@ -28,13 +28,7 @@ class KeyValue(NamedTuple):
 
 
 class Compare(NamedTuple):
-    """A condition of a transaction: exactly one of both is not None.
-
-    Attributes:
-        key: what is looked at.
-        value: what has to be its value.
-        create_revision: what has to be its create revision; 0 if it must not exist.
-    """
+    """A condition of a transaction, on either a key's value or its create revision. A missing key has revision 0."""
 
     key: bytes
     value: bytes | None = None
@@ -42,7 +36,7 @@ class Compare(NamedTuple):
 
 
 class Put(NamedTuple):
-    """Write a key; under a lease if that is not 0."""
+    """Write a key, attached to ``lease`` unless that is 0."""
 
     key: bytes
     value: bytes
@@ -60,7 +54,7 @@ class Read(NamedTuple):
     """Read the keys from ``begin`` to before ``end`` in order; only ``begin`` if ``end`` is empty.
 
     Attributes:
-        limit: so many at most; 0 for all.
+        limit: the maximum number of keys; 0 for all.
         is_keys_only: leave the values out.
     """
 
@@ -71,12 +65,12 @@ class Read(NamedTuple):
 
 
 class Done(NamedTuple):
-    """The answer of a transaction.
+    """The response to a transaction.
 
     Attributes:
         succeeded: whether all conditions held.
-        revision: of the whole of etcd, after it.
-        found: for each :class:`Read` that was carried out, what it found.
+        revision: etcd's revision afterwards.
+        found: the result of each :class:`Read` that was executed.
     """
 
     succeeded: bool
@@ -85,11 +79,11 @@ class Done(NamedTuple):
 
 
 class Events(NamedTuple):
-    """What a watch saw: the keys that were written or deleted, in order.
+    """A batch of changes from a watch.
 
     Attributes:
-        revision: everything up to it has been told. With no ``changed``: nothing else happened.
-        changed: the keys; one that was deleted has the create revision 0.
+        revision: all changes up to this revision have been delivered.
+        changed: the written and deleted keys, in order; empty in a progress notification.
     """
 
     revision: int
@@ -97,23 +91,23 @@ class Events(NamedTuple):
 
 
 class EtcdError(KeyspaceError):
-    """Etcd refused, or did not answer. The text names the cause and the remedy."""
+    """A request was refused or not answered. The message names the cause and the remedy."""
 
 
 class EtcdUnknown(EtcdError):
-    """Nobody knows whether the request was carried out: the connection broke, or the time was over."""
+    """The request's outcome is unknown: it timed out, or the connection was lost."""
 
 
 class EtcdCompacted(EtcdError):
-    """A watch, or a read of an earlier revision, began at a revision that etcd has forgotten."""
+    """The requested revision was compacted."""
 
 
 class EtcdLeaseLost(EtcdError):
-    """The lease has ended, or never was."""
+    """The lease has expired, was revoked, or never existed."""
 
 
 class EtcdFull(EtcdError):
-    """Etcd's quota is used up: it takes no writes until it was compacted, defragmented and disarmed."""
+    """The quota is used up. The transaction that first exceeds it may have been applied all the same."""
 
 
 class EtcdDenied(EtcdError):
@@ -129,14 +123,14 @@ class EtcdTooManyOperations(EtcdTooLarge):
 
 
 class Watch(Protocol):
-    """A watch that is under way."""
+    """A running watch."""
 
     def cancel(self) -> None:
-        """Hear no more of it."""
+        """Stop the watch. Its callback is not called again."""
 
 
 class Etcd(Protocol):
-    """A connection to a cluster of etcd, by whichever of its members answers."""
+    """A connection to an etcd cluster, through any member that responds."""
 
     @property
     def trouble(self) -> str:
@@ -153,25 +147,25 @@ class Etcd(Protocol):
         failure: Sequence[Put | Delete | Read],
         done: Callable[[Done | EtcdError], None],
     ) -> None:
-        """Carry out ``success`` if all conditions hold, else ``failure``, in one step. Reads in it are linearizable."""
+        """Atomically run ``success`` if all conditions hold, else ``failure``. Reads are linearizable."""
 
     def watch(self, begin: bytes, end: bytes, revision: int, told: Callable[[Events | EtcdError], None]) -> Watch:
-        """Tell of each change of some keys from a revision on. After an error nothing more is told."""
+        """Report every change to a range of keys, starting at a revision. An error ends the watch."""
 
     def hurry(self) -> None:
-        """Have watches tell at once what they hear, for a moment. Otherwise they may gather it for some hundredths of one."""
+        """Deliver watch events immediately for a moment, instead of batching them for some tens of milliseconds."""
 
     def grant(self, ttl_s: int, done: Callable[[int | EtcdError], None]) -> None:
-        """Begin a lease that ends when it is not kept alive for so long. Gives its number."""
+        """Create a lease. The callback gets its id."""
 
     def keep_alive(self, lease: int, done: Callable[[int | EtcdError], None]) -> None:
-        """Renew a lease once. Gives the seconds that it lasts from when this was asked."""
+        """Renew a lease once. The callback gets its TTL in seconds."""
 
     def revoke(self, lease: int, done: Callable[[EtcdError | None], None]) -> None:
-        """End a lease, and delete its keys."""
+        """Revoke a lease, which deletes its keys."""
 
     def compact(self, revision: int, done: Callable[[EtcdError | None], None]) -> None:
-        """Have etcd forget what was overwritten or deleted before a revision."""
+        """Discard etcd's history before a revision."""
 
     def close(self) -> None:
-        """Let go of the connections; what is under way ends as :class:`EtcdUnknown`."""
+        """Close the connection. Pending requests fail with :class:`EtcdUnknown`."""

@@ -1,18 +1,18 @@
-"""The keys of a log in etcd, and what they hold.
+"""The layout of a log in etcd.
 
-All stand under ``keyspace/NAME/``, so that several logs may share an etcd:
+All keys are under ``keyspace/NAME/``, so that several logs may share an etcd:
 
 =========================  ===========================================================================================
 ``format``                 the number of this layout; a log without the key has format 1
-``cluster``                the cluster's id, drawn by its first node
+``cluster``                the cluster's id, chosen by its first node
 ``head``                   ``index:term`` of the last entry
 ``log/INDEX``              an entry
 ``part/INDEX/TERM/PIECE``  a piece of an entry that is too large for one request
 ``term/COUNTDOWN``         the log time of a term's first entry; never pruned, and not written by release 0.1.0
 ``now/lead``               the node that orders the writes; the key's create revision is the term, and a lease ends it
 ``now/time``               ``log time:index``: the log clock, and the last entry, as the leader publishes them
-``now/node/NAME``          a node that runs: id, address, what it reads, its newest snapshot; a lease ends it
-``now/version/NAME``       the newest version of entries that a node reads, also while it is away
+``now/node/NAME``          a running node's registration, under a lease
+``now/version/NAME``       the newest version of entries that a node reads, kept while it is down
 =========================  ===========================================================================================
 """
 
@@ -35,7 +35,7 @@ PLACE_DIGITS: Final = 20
 
 
 class Head(NamedTuple):
-    """The last entry of a log."""
+    """The index and term of a log's last entry."""
 
     index: int = 0  # type: ignore[assignment]  # tuple.index is not needed here
     term: int = 0
@@ -48,19 +48,14 @@ class Head(NamedTuple):
 
 
 class Published(NamedTuple):
-    """What the leader publishes regularly: the log clock, and the last entry by then."""
+    """The leader's heartbeat: the log time, and the last index at that time."""
 
     log_ms: int = 0
     index: int = 0  # type: ignore[assignment]  # as above
 
 
 class LoggedEntry(NamedTuple):
-    """An entry as it stands in etcd.
-
-    Attributes:
-        entry: its data is empty if that lies in pieces.
-        pieces: how many; 0 if the data is here.
-    """
+    """An entry as stored in etcd. If ``pieces`` is not 0, the entry's data is empty and stored in that many keys."""
 
     entry: Entry
     pieces: int
@@ -68,15 +63,15 @@ class LoggedEntry(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class NodeFacts:
-    """What a node says of itself.
+    """A node's registration.
 
     Attributes:
-        id: its id: the name and the incarnation.
+        id: its name and incarnation.
         address: where clients and other nodes reach it.
-        entry_version: the newest version of entries that it reads.
-        snapshot: the last entry of its newest snapshot; 0 for none.
-        needs: while it copies another node's store: the entry after which it will read on; 0 otherwise.
-        release: of this package.
+        entry_version: the newest entry version that it reads.
+        snapshot: the last index in its newest snapshot; 0 for none.
+        needs: the index of the store that it is copying, from which the log must be kept; otherwise 0.
+        release: its release of this package.
     """
 
     id: str
@@ -113,12 +108,12 @@ class Keys:
 
     @property
     def entries_end(self) -> bytes:
-        """Return what follows the last possible entry."""
+        """The exclusive end of the range of entries."""
         return _after(self._log)
 
     @property
     def now(self) -> tuple[bytes, bytes]:
-        """Return the range of what is true now: who leads, what time it is, which nodes run."""
+        """The range that holds the leader, the log time and the nodes."""
         return self._now, _after(self._now)
 
     def term(self, index: int) -> bytes:
@@ -130,7 +125,7 @@ class Keys:
         return self.nodes + name.encode()
 
     def version(self, name: str) -> bytes:
-        """The key of what a node reads."""
+        """The key of a node's entry version."""
         return self.versions + name.encode()
 
     def part(self, index: int, term: int, piece: int) -> bytes:
@@ -138,7 +133,7 @@ class Keys:
         return self.parts(index) + b"%0*d/%06d" % (PLACE_DIGITS, term, piece)
 
     def parts(self, index: int) -> bytes:
-        """What all pieces of entries with that index begin with, and those of later ones come after."""
+        """The common prefix of all pieces for an index."""
         return self._parts + b"%0*d/" % (PLACE_DIGITS, index)
 
 
@@ -168,22 +163,22 @@ def read_term_start(value: bytes | None) -> int:
 
 
 def pack_head(head: Head) -> bytes:
-    """The value of ``head``."""
+    """Encode the value of ``head``."""
     return b"%d:%d" % head
 
 
 def read_head(value: bytes | None) -> Head:
-    """The same, read; an empty log has none. Raises :class:`StorageError`."""
+    """Decode the value of ``head``, which an empty log lacks. Raises :class:`StorageError`."""
     return Head(*_numbers(value)) if value else Head()
 
 
 def pack_published(published: Published) -> bytes:
-    """The value of ``time``."""
+    """Encode the value of ``time``."""
     return b"%d:%d" % published
 
 
 def read_published(value: bytes | None) -> Published:
-    """The same, read. Raises :class:`StorageError`."""
+    """Decode the value of ``time``. Raises :class:`StorageError`."""
     return Published(*_numbers(value)) if value else Published()
 
 
@@ -196,12 +191,12 @@ def _numbers(value: bytes) -> tuple[int, int]:
 
 
 def pack_entry(entry: Entry, pieces: int = 0) -> bytes:
-    """The value of an entry's key. With ``pieces``, its data lies elsewhere."""
+    """Encode an entry, without its data if that is stored in ``pieces``."""
     return _FRONT.pack(entry.term, pieces) + (b"" if pieces else entry.data)
 
 
 def read_entry(key: bytes, value: bytes) -> LoggedEntry:
-    """The same, read. Raises :class:`StorageError`."""
+    """Decode an entry. Raises :class:`StorageError`."""
     try:
         index = int(key[-PLACE_DIGITS:])
         term, pieces = _FRONT.unpack_from(value)
@@ -211,7 +206,7 @@ def read_entry(key: bytes, value: bytes) -> LoggedEntry:
 
 
 def read_node(value: bytes) -> NodeFacts | None:
-    """What a node says of itself; None if this release cannot read it."""
+    """Decode a registration. Returns None if it is malformed."""
     try:
         found = json.loads(value)
         known = {name: found[name] for name in NodeFacts.__dataclass_fields__ if name in found}

@@ -1,6 +1,6 @@
-"""Who orders the writes: the node that has written ``lead``, for as long as its lease lasts.
+"""Leader election: the node that creates the key ``lead`` leads until its lease ends.
 
-The lease decides who may try, and never who may write: that does the key's create revision, in each transaction.
+The lease only decides when others may campaign. Safety comes from comparing the key in every transaction.
 """
 
 from __future__ import annotations
@@ -29,21 +29,22 @@ from django_keyspace.node.io.interfaces import Scheduler
 logger = logging.getLogger("django_keyspace.node")
 
 LEASE_S: Final = 2
-"""The shortest that etcd grants by default."""
+"""The shortest lease that etcd grants by default."""
 RENEWALS: Final = 4
-"""So many in the time of a lease."""
+"""Renewals per lease period."""
 SPREAD_MS: Final = 40
-"""Nodes that see a leader go ask one after the other, over so long."""
+"""The longest random delay before a campaign."""
 RETRY_MS: Final = 300
 
 
-class Won(NamedTuple):
-    """What a new leader finds.
+class Election(NamedTuple):
+    """The result of a successful campaign.
 
     Attributes:
-        term: the number of its time of leading.
-        head: the last entry, which it needs before it adds one.
-        published: the log clock, as the last leader has published it.
+        term: the create revision of ``lead``.
+        head: the last entry, which the new leader needs before it appends.
+        published: the previous leader's last heartbeat.
+        lead: the value of ``lead``.
     """
 
     term: int
@@ -58,23 +59,15 @@ def lead_value(node: str, lease: int) -> bytes:
 
 
 def leader_in(value: bytes) -> str:
-    """The id of the node that leads, from that value."""
+    """Return the node id in a value of ``lead``."""
     return value.decode(errors="replace").partition("/")[0]
 
 
 class Leadership:
-    """One node's attempts to lead, and its lease while it does.
-
-    Arguments:
-        node: its id.
-        etcd: the client.
-        keys: of the log.
-        clock, scheduler, random: parts of the node.
-        won: told when this node leads.
-        lost: told when it does not any more.
+    """Campaigns for one node and renews its lease. Calls ``won`` and ``lost`` as leadership changes.
 
     Attributes:
-        term: the number of this time of leading; 0 if this node does not lead.
+        term: the node's term, or 0 if it does not lead.
     """
 
     def __init__(
@@ -85,7 +78,7 @@ class Leadership:
         clock: NodeClock,
         scheduler: Scheduler,
         random: Random,
-        won: Callable[[Won], None],
+        won: Callable[[Election], None],
         lost: Callable[[], None],
     ) -> None:
         self._node = node
@@ -101,10 +94,10 @@ class Leadership:
         self._is_trying = False
         self.term = 0
 
-    # --- Beginning ----------------------------------------------------------------------------------------------------
+    # --- Campaigning --------------------------------------------------------------------------------------------------
 
     def campaign(self) -> None:
-        """Nobody leads, as far as this node knows: try it, soon."""
+        """Try to become the leader, after a short random delay."""
         now_ms = self._clock.monotonic_ms()
         if self.term or self._is_trying or now_ms < self._try_at_ms:
             return
@@ -130,7 +123,7 @@ class Leadership:
 
     def _answered(self, lease: int, answer: Done | EtcdError) -> None:
         if isinstance(answer, EtcdError):
-            # Nobody knows whether this node leads: the next answer says it.
+            # If the outcome is unknown, a retry shows whether this node has won.
             if not isinstance(answer, EtcdUnknown) or self._clock.monotonic_ms() >= self._ends_ms:
                 self._give_up(lease)
             else:
@@ -150,7 +143,7 @@ class Leadership:
         self._lease, self.term = lease, term
         self._renew_at_ms = self._clock.monotonic_ms()
         head, published = map(value_of, found)
-        self._won(Won(term, read_head(head), read_published(published), lead_value(self._node, lease)))
+        self._won(Election(term, read_head(head), read_published(published), lead_value(self._node, lease)))
 
     def _give_up(self, lease: int) -> None:
         self._is_trying = False
@@ -158,8 +151,8 @@ class Leadership:
         if lease:
             self._etcd.revoke(lease, lambda error: None)
 
-    def end_former(self, value: bytes) -> None:
-        """The lease in a value of ``lead`` is of this node and not of this time: nobody has to wait for its end."""
+    def revoke_stale_lease(self, value: bytes) -> None:
+        """Revoke a lease that an earlier run or term of this node left behind, instead of waiting for it to expire."""
         number = value.rpartition(b"/")[2]
         if not self.term and not self._is_trying and self._clock.monotonic_ms() >= self._try_at_ms and number.isdigit():
             self._try_at_ms = self._clock.monotonic_ms() + RETRY_MS
@@ -168,7 +161,7 @@ class Leadership:
     # --- Leading ------------------------------------------------------------------------------------------------------
 
     def look(self) -> None:
-        """Renew the lease in time, and notice its end, also after a pause of this process."""
+        """Renew the lease, or step down if it has expired, for example during a pause of this process."""
         if not self.term:
             return
         now_ms = self._clock.monotonic_ms()
@@ -188,12 +181,7 @@ class Leadership:
             self._ends_ms = max(self._ends_ms, asked_ms + answer * 1_000)
 
     def release(self, done: Callable[[EtcdError | None], None] = lambda error: None, pause_ms: int = RETRY_MS) -> None:
-        """Lead no more.
-
-        Arguments:
-            done: told when the others can see it.
-            pause_ms: for so long this node does not try again.
-        """
+        """Step down, and do not campaign for ``pause_ms``. Calls ``done`` once the lease is revoked."""
         lease, self._lease = self._lease, 0
         self._try_at_ms = self._clock.monotonic_ms() + pause_ms
         if self.term:

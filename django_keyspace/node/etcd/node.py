@@ -56,11 +56,11 @@ from django_keyspace.store.folder import boot_id
 logger = logging.getLogger("django_keyspace.node")
 
 CLUSTER_PREFIX: Final = "etcd."
-"""The ids of clusters whose log is in etcd begin so. Those of bundled ones are hexadecimal digits."""
+"""Marks the id of a cluster whose log is in etcd. The ids of bundled clusters are hexadecimal."""
 GROUP_BYTES: Final = 900_000
-"""Writes that are packed together fit into one request."""
+"""Keeps a group of writes within one request."""
 APPLY_HERE_BYTES: Final = 1024 * 1024
-"""Such a group is applied on the loop's thread. Another one would have to take the GIL from the loop after each call of LMDB."""
+"""Groups up to this size are applied on the loop's thread. Another thread would contend for the GIL at each LMDB call."""
 FRESHNESS_MS: Final = 200
 RETRY_S: Final = 1.0
 REFUSALS_MAX: Final = 10
@@ -70,7 +70,7 @@ LEAVE_TIMEOUT_S: Final = 2.0
 
 
 def require_fitting_folder(config: NodeConfig, folder: DataFolder) -> None:
-    """Check that a data folder is one for the kind of log that the node was told.
+    """Check that a data folder matches the configured kind of log.
 
     Raises:
         ConfigurationError: it holds the data of another kind of node.
@@ -84,22 +84,22 @@ def require_fitting_folder(config: NodeConfig, folder: DataFolder) -> None:
     elif folder.has_own_store or (cluster and not cluster.startswith(CLUSTER_PREFIX)):
         kind = "of a bundled cluster" if cluster else "that ran alone"
         raise ConfigurationError(
-            f"The folder {folder.path} holds the data of a node {kind}. Give this one an empty folder, and bring the data over "
+            f"The folder {folder.path} holds the data of a node {kind}. Use an empty folder, and move the data "
             "with keyspace_copy."
         )
 
 
 class EtcdNode(ServedMember):
-    """What a node whose log is in etcd has beside its server.
+    """Assembles the store, the etcd client and the driver for a node's server.
 
     Arguments:
-        config: what it was told.
-        address: of its log.
-        folder: its data folder, held by this process.
-        tls: its certificate, None without TLS.
+        config: the node's configuration.
+        address: the log's address.
+        folder: the data folder, locked by this process.
+        tls: the node's certificate, or None.
         loop: the event loop.
-        give_up: called when the node must end at once, with the reason.
-        ask: has other nodes do operations.
+        give_up: called with the reason when the node must exit.
+        ask: sends requests to other nodes.
     """
 
     runtime: EtcdDriver
@@ -129,13 +129,14 @@ class EtcdNode(ServedMember):
             config.runtime_settings(), group_bytes_max=GROUP_BYTES, apply_here_bytes_max=APPLY_HERE_BYTES
         )
 
-    # --- Beginning ----------------------------------------------------------------------------------------------------
+    # --- Startup ------------------------------------------------------------------------------------------------------
 
     async def find_cluster(self, listening: socket.socket) -> None:
-        """See that the folder and the log belong together; the first node of a log draws the cluster's id.
+        """Join the log's cluster, creating it if this is the first node.
 
         Raises:
-            ConfigurationError: they do not.
+            ConfigurationError: the folder belongs to another log, or the log's format is unknown.
+            EtcdError: etcd keeps refusing the node.
         """
         self.config = replace(self.config, port=listening.getsockname()[1])
         self.config.require_reachable()
@@ -165,7 +166,7 @@ class EtcdNode(ServedMember):
         folder.become(identity if known else identity.in_cluster(found, make_membership(())))
 
     async def settle(self, listening: socket.socket) -> None:
-        """Nothing is to be found out: a copy of a node's folder is as good as the folder, since no node has a vote."""
+        """No-op: nodes do not vote, so a copy of a data folder is as good as the original."""
 
     async def _transact(
         self, compares: Sequence[Compare], success: Sequence[Put | Read], failure: Sequence[Read]
@@ -186,7 +187,7 @@ class EtcdNode(ServedMember):
             await asyncio.sleep(RETRY_S)
 
     def open(self) -> None:
-        """Open the store, and put the parts together. Nothing runs yet.
+        """Open the store and create the driver, without starting it.
 
         Raises:
             KeyspaceError: something is missing or damaged; nothing was changed.
@@ -197,7 +198,7 @@ class EtcdNode(ServedMember):
         try:
             snapshots = SnapshotStore(folder.disk)
             if not machine.is_trustworthy:
-                # What is missing then comes from the log, or from another node.
+                # Later entries come from the log, or from another node.
                 snapshot = snapshot_to_start_from(snapshots, 1, "")
                 if snapshot is None:
                     machine.begin()
@@ -227,7 +228,7 @@ class EtcdNode(ServedMember):
         self.runtime.start()
         self.beside.start()
 
-    # --- What others need ---------------------------------------------------------------------------------------------
+    # --- Status -------------------------------------------------------------------------------------------------------
 
     @property
     def age_ms(self) -> int | None:
@@ -248,7 +249,7 @@ class EtcdNode(ServedMember):
         return self.runtime.not_ready()
 
     def facts(self) -> list[tuple[str, str]]:
-        """For the block that a node prints when it is ready."""
+        """Return the lines that the node prints when it is ready."""
         return [
             ("durability", "a write is on the disks of a majority of etcd's members"),
             ("cluster", self.runtime.cluster),
@@ -256,7 +257,7 @@ class EtcdNode(ServedMember):
             ("log", str(self._address)),
         ]
 
-    # --- The end ------------------------------------------------------------------------------------------------------
+    # --- Shutdown -----------------------------------------------------------------------------------------------------
 
     def _failed(self, reason: str) -> None:
         failure = self.runtime.failure
@@ -287,7 +288,7 @@ class EtcdNode(ServedMember):
         )
 
     async def hand_over(self) -> None:
-        """Lead no more, so that the others do not have to wait for the end of a lease."""
+        """Step down, so that other nodes need not wait for the lease to expire."""
         done: asyncio.Future[KeyspaceError | None] = self._loop.create_future()
 
         def take(error: KeyspaceError | None) -> None:
@@ -301,10 +302,10 @@ class EtcdNode(ServedMember):
         except TimeoutError:
             error = EtcdUnknown("etcd did not answer in time.")
         if error is not None:
-            logger.warning("Node %s ends without having handed over: %s", self.config.node_id, error)
+            logger.warning("Node %s is stopping without a handover: %s", self.config.node_id, error)
 
     async def stop(self) -> None:
-        """Close everything in good order. After the server has answered what was under way."""
+        """Shut down cleanly, after the server has answered its pending requests."""
         self.beside.stop()
         left = asyncio.Event()
         self.runtime.stop(left.set)
@@ -316,7 +317,7 @@ class EtcdNode(ServedMember):
         self.machine.close(clean=True)
 
     async def abandon(self) -> None:
-        """Close everything as it is, after a failure."""
+        """Shut down at once after a failure."""
         self.beside.stop()
         self.runtime.kill()
         self._etcd.close()

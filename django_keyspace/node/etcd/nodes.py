@@ -1,4 +1,4 @@
-"""The nodes of a log in etcd: what each says of itself, who leads, and the log clock. Nobody keeps a list of members."""
+"""Membership: each running node registers under a lease, and watches the other nodes, the leader and the log time."""
 
 from __future__ import annotations
 
@@ -32,37 +32,31 @@ logger = logging.getLogger("django_keyspace.node")
 
 RETRY_MS: Final = 200
 LEASE_S: Final = 10
-"""A node that was killed is listed for so long."""
+"""How long a killed node stays listed."""
 RENEWALS: Final = 4
 PATIENCE_MS: Final = 3 * LEASE_S * 1_000
-"""Another node of the same name has to be gone after so long."""
+"""How long a starting node waits for another registration with its name to expire."""
 
 
 class Listener(Protocol):
-    """Who is told of changes."""
+    """Receives changes from a :class:`Directory`."""
 
     def heard_leader(self, published: Published) -> None:
-        """A leader has published the log clock just now."""
+        """Take a heartbeat that the leader has just published."""
 
     def leader_changed(self) -> None:
-        """Another node leads, or none."""
+        """Note that the leader may have changed."""
 
 
 class Directory:
-    """Everything under ``now/``, as this node has heard it last.
-
-    Arguments:
-        listener: the runtime.
-        etcd: the client.
-        keys: of the log.
-        scheduler: the node's loop.
+    """A local copy of the keys under ``now/``.
 
     Attributes:
-        nodes: what each node says of itself, by its name.
-        versions: the newest version of entries that each reads, also of those that are away.
-        leader: the id of the node that leads; None if none does.
-        lead: the value of its key.
-        is_known: whether all this was read, and is watched. It stays as it is while etcd is out of reach.
+        nodes: the registrations, by node name.
+        versions: the newest entry version that each node reads, including nodes that are down.
+        leader: the leader's id, or None.
+        lead: the value of the key ``lead``.
+        is_known: whether the last attempt to read the keys succeeded.
     """
 
     def __init__(self, listener: Listener, etcd: Etcd, keys: Keys, history: History, scheduler: Scheduler) -> None:
@@ -84,7 +78,7 @@ class Directory:
         self._history.read([Read(*self._keys.now)], self._found)
 
     def stop(self) -> None:
-        """Hear no more."""
+        """Stop watching."""
         self._is_over = True
         if self._watch is not None:
             self._watch.cancel()
@@ -103,8 +97,8 @@ class Directory:
             return
         self.nodes, self.versions, self.leader = {}, {}, None
         for one in answer.found[0]:
-            if one.key != self._keys.time:  # it may be old: nobody has to lead
-                self._note(one)
+            if one.key != self._keys.time:  # not a heartbeat: it may be from a leader that is long gone
+                self._record(one)
         self.is_known = True
         self._watch = self._etcd.watch(*self._keys.now, answer.revision + 1, self._heard)
         self._listener.leader_changed()
@@ -118,11 +112,11 @@ class Directory:
             return
         leader = self.leader
         for one in news.changed:
-            self._note(one)
+            self._record(one)
         if self.leader != leader:
             self._listener.leader_changed()
 
-    def _note(self, one: KeyValue) -> None:
+    def _record(self, one: KeyValue) -> None:
         if one.key == self._keys.lead:
             self.lead = one.value
             self.leader = leader_in(one.value) if one.create_revision else None
@@ -144,17 +138,10 @@ class Directory:
 
 
 class Registration:
-    """This node's own key, for as long as it runs.
-
-    Arguments:
-        facts: what it says of itself.
-        etcd: the client.
-        keys: of the log.
-        clock, scheduler: parts of the node.
-        refused: told when another node of that name is there, and stays.
+    """Keeps this node's key in etcd. Calls ``refused`` if another running node has the same name.
 
     Attributes:
-        is_done: whether others can see this node.
+        is_done: whether the key exists.
     """
 
     def __init__(
@@ -178,14 +165,14 @@ class Registration:
         self._is_busy = self._is_over = self._is_changed = False
         self.is_done = False
 
-    def say(self, facts: NodeFacts) -> None:
-        """Something has changed."""
+    def announce(self, facts: NodeFacts) -> None:
+        """Schedule an update of the key."""
         self._facts = facts
         self._is_changed = True
         self._renew_at_ms = 0
 
     def look(self) -> None:
-        """Renew it in time, and write it again if it is gone or has changed."""
+        """Renew the lease, and rewrite the key if it is missing or outdated."""
         now_ms = self._clock.monotonic_ms()
         if self._is_busy or self._is_over or now_ms < self._renew_at_ms:
             return
@@ -198,7 +185,7 @@ class Registration:
             self._etcd.keep_alive(self._lease, self._renewed)
 
     def stop(self, done: Callable[[], None]) -> None:
-        """The node ends: nobody is to look for it."""
+        """Remove the key, then call ``done``."""
         self._is_over = True
         if self._lease:
             self._etcd.revoke(self._lease, lambda _: done())
@@ -213,7 +200,7 @@ class Registration:
             self._write()
 
     def _write(self) -> None:
-        """Look who is there, and take that key's place if it is this node's, perhaps of an earlier run."""
+        """Write the key, unless a node at another address holds it."""
         self._etcd.transact([], [Read(self._key)], [], self._found)
 
     def _found(self, answer: Done | EtcdError) -> None:
@@ -232,7 +219,7 @@ class Registration:
         self._etcd.transact([is_as_seen], [own, version], [], self._written)
 
     def _wait_for(self, other: NodeFacts) -> None:
-        """A node that was killed a moment ago, and comes back at another address, is still there; a second one stays."""
+        """Wait for the other key to expire: it may be this node's own, from before a crash and a change of address."""
         if self._clock.monotonic_ms() - self._began_ms > PATIENCE_MS and not self.is_done:
             self._refused(
                 ConfigurationError(

@@ -1,4 +1,4 @@
-"""Says how a node reaches etcd: certificates, user and password, and how long a request may take."""
+"""Connection options for etcd: certificates, login and timeout."""
 
 from __future__ import annotations
 
@@ -36,21 +36,21 @@ class EtcdOptions:
         Arguments:
             uses_tls: whether the address begins with ``etcds://``.
         Raises:
-            ConfigurationError: they do not, or cannot.
+            ConfigurationError: the options conflict, or a file is unusable.
         """
         if (self.ca or self.cert or self.key) and not uses_tls:
-            raise ConfigurationError("Certificates are for an etcd with TLS: let its address begin with etcds://.")
+            raise ConfigurationError("Certificates for etcd need TLS: start --log with etcds://.")
         if bool(self.cert) != bool(self.key):
-            raise ConfigurationError("The certificate for etcd and its key belong together: give both files, or none.")
+            raise ConfigurationError("--etcd-cert and --etcd-key must be given together.")
         if bool(self.user) != bool(self.password):
-            raise ConfigurationError("The user of etcd and the password belong together: give both, or none.")
+            raise ConfigurationError("--etcd-user and its password must be given together.")
         if self.timeout_ms < 1:
             raise ConfigurationError(f"The timeout for requests to etcd has to be positive, not {self.timeout_ms} ms.")
         if uses_tls:
             self.read_tls()
 
     def read_tls(self) -> ssl.SSLContext:
-        """Return what the files make of TLS as they are now.
+        """Build a TLS context from the current contents of the files.
 
         Raises:
             ConfigurationError: a file cannot be used.
@@ -68,7 +68,7 @@ class EtcdOptions:
 
 
 def _load(name: str, load: Callable[[], None]) -> None:
-    """Load files, and say what is wrong with them."""
+    """Call ``load``, turning its errors into :class:`ConfigurationError`."""
     try:
         load()
     except (OSError, ValueError) as error:

@@ -1,4 +1,4 @@
-"""Lets the log in etcd forget what snapshots cover, and etcd forget what was overwritten."""
+"""Deletes log entries that snapshots cover, and compacts etcd's history."""
 
 from __future__ import annotations
 
@@ -22,30 +22,21 @@ logger = logging.getLogger("django_keyspace.node")
 
 EVERY_MS: Final = 10_000
 THREAD: Final = "shared snapshots"
-"""Not the one of the node's own snapshots: a file server may take its time."""
+"""Separate from the thread for local snapshots, because a file server may be slow."""
 COPIES: Final = 2
-"""So many nodes have to have a snapshot before the log forgets what it covers; or one node and the shared folder."""
+"""The number of snapshots that must cover an entry before it is deleted. The shared folder counts as one."""
 TAIL_BYTES: Final = 64 * 1024 * 1024
-"""So much is kept for nodes that are away for a moment, although snapshots cover it."""
+"""Kept for nodes that are briefly down, even if snapshots cover it."""
 STEP_BYTES: Final = 1024 * 1024
 COMPACT_BYTES: Final = 64 * 1024 * 1024
 COMPACT_REVISIONS: Final = 100_000
-"""After so much of new entries, or so many changes of whatever kind, etcd forgets its history. That affects its other users, so
-it is not done more often. The time that an idle leader publishes makes so many changes in three hours."""
+"""Compaction affects etcd's other users, so it waits for this many bytes or revisions: three hours when idle."""
 LONG_BYTES: Final = 512 * 1024 * 1024
-"""A log that has grown so much without being shortened is worth a warning."""
+"""The leader warns when the log grows by this much without being pruned."""
 
 
 class Pruner:
-    """The leader's work on the beginning of the log.
-
-    Arguments:
-        core: the runtime.
-        etcd: the client.
-        keys: of the log.
-        parts: of the node.
-        shared: the snapshots in a folder that all nodes reach, if there is one.
-    """
+    """Tracks the log's size on every node, and prunes it on the leader."""
 
     def __init__(
         self, core: EtcdDriver, etcd: Etcd, keys: Keys, parts: NodeParts, shared: SharedSnapshots | None
@@ -66,14 +57,14 @@ class Pruner:
         self._bytes = self._kept_bytes = self._compacted_bytes = self._pruned_index = self._revision = 0
 
     def applied(self, entries: Sequence[Entry]) -> None:
-        """Note how large the log has become."""
+        """Add applied entries to the log's size."""
         for entry in entries:
             self._bytes += entry.size_bytes
             if not self._marks or self._bytes - self._marks[-1][1] >= STEP_BYTES:
                 self._marks.append((entry.index, self._bytes))
 
     def look(self) -> None:
-        """Shorten the log, if this node leads and it is time."""
+        """Prune the log if this node leads and the interval has passed."""
         now_ms = self._clock.monotonic_ms()
         if now_ms < self._next_ms:
             return
@@ -87,20 +78,20 @@ class Pruner:
             self._log.say(
                 logging.WARNING,
                 ("long",),
-                f"The log in etcd has grown by {(self._bytes - self._kept_bytes) >> 20:,} MiB. It is shortened only when "
+                f"The log in etcd has grown by {(self._bytes - self._kept_bytes) >> 20:,} MiB. It is pruned only when "
                 + (
-                    f"{COPIES} nodes that run have a snapshot: start another node, or give this one --shared-snapshots."
+                    f"{COPIES} running nodes have a snapshot: start another node, or give this one --shared-snapshots."
                     if self._shared is None
-                    else "a snapshot is in the folder of --shared-snapshots: look at the warnings about it."
+                    else "a snapshot is in the folder of --shared-snapshots: see the earlier warnings."
                 ),
             )
         self._prune(index)
         self._share(self._shared)
 
     def _covered_index(self) -> int:
-        """Up to where there are so many snapshots that the loss of one loses nothing, and nobody needs the log.
+        """Return the last index that enough snapshots cover and no copying node needs.
 
-        With a shared folder, one of them is there: whoever comes when no node runs has to find it.
+        With a shared folder, one of the snapshots must be there, for a node that starts while no other runs.
         """
         nodes = self._core.directory.nodes.values()
         places = sorted((facts.snapshot for facts in nodes), reverse=True)
@@ -110,7 +101,7 @@ class Pruner:
         return min([places[COPIES - 1], *needed]) if len(places) >= COPIES else 0
 
     def _share(self, shared: SharedSnapshots | None) -> None:
-        """Bring the newest snapshot to the shared folder, if that does not have it."""
+        """Copy the newest snapshot to the shared folder if it is missing there."""
         if shared is None or self._is_sharing:
             return
         self._is_sharing = True
@@ -123,7 +114,7 @@ class Pruner:
                 self._log.say(
                     logging.WARNING,
                     ("shared",),
-                    f"No snapshot was copied to the folder of --shared-snapshots: {result} It is tried again.",
+                    f"No snapshot was copied to the folder of --shared-snapshots: {result} Retrying.",
                 )
             else:
                 self._core.fail(result)
@@ -131,7 +122,7 @@ class Pruner:
         self._scheduler.in_thread(THREAD, lambda: shared.put(self._snapshots, lambda: self._core.is_over), done)
 
     def _tail_index(self) -> int:
-        """What comes after it is kept for nodes that are a little behind."""
+        """Return the index after which entries are kept for lagging nodes."""
         recent = next((index for index, size in self._marks if self._bytes - size <= TAIL_BYTES), 0)
         return max(recent - 1, self._core.applied_index - self._tail_entries)
 
@@ -150,7 +141,7 @@ class Pruner:
         self._etcd.transact([still_leads], deletes, [], done)
 
     def _compact(self, revision: int) -> None:
-        """Have etcd forget what was overwritten before the last time: nodes that are a moment late still find it."""
+        """Compact up to the revision of the previous round, so that lagging watches can continue."""
         if self._bytes - self._compacted_bytes < COMPACT_BYTES and revision - self._revision < COMPACT_REVISIONS:
             return
         self._compacted_bytes = self._bytes

@@ -26,14 +26,7 @@ from django_keyspace.node.runtime_settings import RuntimeSettings
 
 
 class EtcdReads(LogReads):
-    """Reads that etcd confirms.
-
-    Arguments:
-        core: the runtime.
-        etcd: the client.
-        keys: of the log.
-        machine, clock, log_clock, scheduler, settings: parts of the node.
-    """
+    """Confirms safe reads against the end of the log in etcd."""
 
     def __init__(
         self,
@@ -67,12 +60,12 @@ class EtcdReads(LogReads):
         return self._freshness.age_ms(self._machine.applied_index)
 
     def heard_leader(self, published: Published) -> None:
-        """A leader has said what time it is, and how much may have been acknowledged by then."""
+        """Update the log clock and the store's staleness from the leader's heartbeat."""
         self._freshness.heard(published.index, published.log_ms)
         self._log_clock.hear_leader(published.log_ms)
 
     def ask(self) -> None:
-        """Ask etcd once for all reads that have come together. Those that come until it answers go into the next question."""
+        """Confirm all waiting reads with one request. Reads that arrive meanwhile wait for the next one."""
         if self._is_asking or not self._gathering:
             return
         gathering, self._gathering = self._gathering, {}

@@ -1,11 +1,10 @@
-"""Snapshots in a folder that all nodes of a log reach, such as one of a file server.
+"""Snapshots in a folder that all nodes share, for example on a file server.
 
-The leader copies its newest snapshot there. So one node alone can shorten the log, and a node that lacks entries gets on when no
-other one runs. The files are those of ``state/snapshot_files.py``, in a folder that has the cluster's id as its name.
+The leader copies its newest snapshot there. That lets a single node prune the log, and a new node start while no other runs.
+The files are those of ``state/snapshot_files.py``, in a subfolder named after the cluster's id.
 
-Several nodes can take themselves for the leader, and any of them can end in the middle. Each writes a file of its own, which gets
-its final name when it is whole and synced. The folder may be gone at any time: that is no reason for a node to stop, so here no
-error of it is a :class:`DiskFailed`.
+Several nodes may believe that they lead, and any may crash. So each writes its own temporary file, and renames it once synced.
+Losing the folder must not stop a node, so its errors are never :class:`DiskFailed`.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ logger = logging.getLogger("django_keyspace.node")
 
 
 class SharedSnapshots:
-    """The snapshots of one cluster in a shared folder. The methods may take long: call them on a thread beside the loop.
+    """One cluster's snapshots in a shared folder. The methods block, so call them in a worker thread.
 
     Arguments:
         disk: the shared folder.
@@ -46,18 +45,18 @@ class SharedSnapshots:
         self._log = RateLimitedLog(logger)
 
     def put(self, snapshots: SnapshotStore, is_over: Callable[[], bool]) -> int:
-        """Copy a node's newest snapshot here, unless there is one that reaches as far.
+        """Copy a node's newest snapshot to the folder, unless the folder has one that is as recent.
 
         Arguments:
-            snapshots: of the node.
-            is_over: whether the node ends: then the copy is given up.
+            snapshots: the node's own snapshots.
+            is_over: returns True to abort the copy.
         Returns:
             The last entry of the newest snapshot that is here; 0 if there is none.
         Raises:
             StorageError: it was not copied.
         """
         own = snapshots.latest
-        with _elsewhere():
+        with _shared_disk_errors():
             places = [_place(name) for name in self._whole()]
             newest = places[-1] if places else 0
             if own is None or own.place <= newest:
@@ -76,39 +75,41 @@ class SharedSnapshots:
         return own.place
 
     def fetch(self, snapshots: SnapshotStore, index: int) -> Snapshot | None:
-        """Copy the newest snapshot that is whole to a node.
+        """Copy the newest intact snapshot to a node.
 
         Arguments:
-            snapshots: of the node.
-            index: what the node has: a snapshot that reaches no further is of no use.
+            snapshots: the node's own snapshots.
+            index: the node's last index; only later snapshots are considered.
         Returns:
             The snapshot, as the node has it now; None if there is none.
         Raises:
             StorageError: the folder cannot be used, or the node has no room.
             DiskFailed: the node's own disk failed.
         """
-        with _elsewhere():
+        with _shared_disk_errors():
             names = [name for name in self._whole() if _place(name) > index]
         for name in reversed(names):
             try:
-                with _elsewhere():
+                with _shared_disk_errors():
                     reader = SnapshotReader(self._disk, self._path(name))
                 with reader:
                     snapshot = reader.snapshot
                     if snapshot.file_name != name or snapshot.cluster != self._folder:
-                        raise DamagedSnapshot(f"The snapshot {name} is another one by what it says.")
+                        raise DamagedSnapshot(
+                            f"The snapshot {name} has a header that does not match its name or cluster."
+                        )
                     snapshots.build(snapshot, _read(reader))
                 return snapshot
             except DamagedSnapshot as error:
-                self._log.say(logging.WARNING, (name,), f"Another snapshot is tried: {error}")
+                self._log.say(logging.WARNING, (name,), f"Skipping a damaged snapshot: {error}")
         return None
 
     def _whole(self) -> list[str]:
-        """Return the names of all that are complete, the newest last."""
+        """Return the names of the complete snapshots, oldest first."""
         return [name for name in self._disk.list(self._folder) if FILE_NAME.fullmatch(name)]
 
     def _keep(self, count: int) -> None:
-        """Remove all but the newest ones, and what nodes have begun and never ended."""
+        """Remove all but the newest ``count`` snapshots, and abandoned temporary files."""
         whole = self._whole()
         for name in self._disk.list(self._folder):
             if FILE_NAME.match(name) and name not in whole[-count:] and whole and name < whole[-1]:
@@ -125,19 +126,19 @@ def _place(name: str) -> int:
 def _until(is_over: Callable[[], bool], reader: SnapshotReader) -> Iterator[bytes]:
     for piece in reader:
         if is_over():
-            raise StorageError("The node has ended before its snapshot was copied.")
+            raise StorageError("The node stopped before its snapshot was copied.")
         yield piece
 
 
 def _read(reader: SnapshotReader) -> Iterator[bytes]:
     """The pieces of a snapshot of the shared folder."""
-    with _elsewhere():
+    with _shared_disk_errors():
         yield from reader
 
 
 @contextlib.contextmanager
-def _elsewhere() -> Iterator[None]:
-    """What fails is not this node's disk."""
+def _shared_disk_errors() -> Iterator[None]:
+    """Downgrade :class:`DiskFailed`, because the failing disk is not the node's own."""
     try:
         yield
     except DiskFailed as error:

@@ -1,7 +1,4 @@
-"""Makes snapshots of a node's store, so that a power cut costs it little, and the log in etcd can begin later.
-
-It also keeps the store and the snapshots to what the disk has room for.
-"""
+"""Takes snapshots of a node's store, for recovery after a power cut and for pruning the log. Also enforces the disk limit."""
 
 from __future__ import annotations
 
@@ -19,28 +16,22 @@ logger = logging.getLogger("django_keyspace.node")
 
 THREAD: Final = "snapshot"
 JITTER: Final = 0.25
-"""By so much, as a share, nodes differ in when they make a snapshot."""
+"""The fraction by which the snapshot interval varies between nodes."""
 
 
 class SnapshotMaker:
-    """Makes a snapshot when enough has been applied since the last one.
-
-    Arguments:
-        cluster: the cluster's id.
-        parts: of the node.
-        made: told of the last entry of each snapshot.
-        failed: told of a disk that fails.
+    """Takes a snapshot when enough has been applied. Calls ``made`` with its index, or ``failed`` if the disk fails.
 
     Attributes:
         applied_bytes: bytes applied since the last snapshot.
-        is_installing: the store is being replaced: nothing is made meanwhile.
+        is_installing: whether the store is being replaced, which suspends snapshots.
     """
 
     def __init__(
         self, cluster: str, parts: NodeParts, made: Callable[[int], None], failed: Callable[[BaseException], None]
     ) -> None:
-        luck = parts.random.random()
-        share = 1 + JITTER * luck  # not all nodes at the same entry
+        jitter = parts.random.random()
+        share = 1 + JITTER * jitter  # not all nodes at the same entry
         self._entries_max = int(parts.settings.snapshot_entries * share)
         self._bytes_max = int(parts.settings.snapshot_bytes * share)
         self._cluster = cluster
@@ -53,10 +44,10 @@ class SnapshotMaker:
         self._is_making = self._is_measuring = False
         self.is_installing = False
         # The first one comes early, so that nodes that were started together spread theirs over the whole interval.
-        self.applied_bytes = int(parts.settings.snapshot_bytes * (1 - luck))
+        self.applied_bytes = int(parts.settings.snapshot_bytes * (1 - jitter))
 
     def look(self) -> None:
-        """Make a snapshot, if it is time, and look at the disk."""
+        """Take a snapshot if one is due, and check the free disk space."""
         latest = self._snapshots.latest
         entries = self._machine.applied_index - (latest.place if latest is not None else 0)
         if entries >= self._entries_max or (entries > 0 and self.applied_bytes >= self._bytes_max):
@@ -68,12 +59,12 @@ class SnapshotMaker:
     def _measured(self, room: Room | Exception) -> None:
         self._is_measuring = False
         if isinstance(room, Exception):
-            self._not_possible("The room on the disk could not be looked at", room)
+            self._handle_error("The free disk space could not be measured", room)
         else:
             self._space.limit_store(room)
 
     def make(self) -> None:
-        """Make a snapshot of the store as it is in a moment, unless one is being made."""
+        """Start a snapshot unless one is in progress."""
         if self._is_making or self.is_installing:
             return
         self._is_making = True
@@ -109,11 +100,11 @@ class SnapshotMaker:
         if error is None:
             self._told(snapshot.place)
         else:
-            self._not_possible("No snapshot was made", error)
+            self._handle_error("No snapshot was made", error)
 
-    def _not_possible(self, what: str, error: Exception) -> None:
-        """A full disk and a copy that was given up pass; a failed disk ends the node."""
+    def _handle_error(self, what: str, error: Exception) -> None:
+        """Log a temporary error such as a full disk. Stop the node on any other."""
         if isinstance(error, KeyspaceError) and not isinstance(error, DiskFailed):
-            logger.warning("%s: %s It is tried again.", what, error)
+            logger.warning("%s: %s Retrying.", what, error)
         else:
             self._failed(error)

@@ -150,15 +150,15 @@ class Metrics:
         lines += _family("uptime_seconds", "gauge", "Seconds since the node started.", [({}, round(self.uptime_s, 3))])
         lines += _family("requests_total", "counter", "Requests by operation.", _by("operation", self.requests))
         lines += _family("errors_total", "counter", "Answers that are errors, by code.", _by("code", self.errors))
-        lines += _family("connections_total", "counter", "Clients that came.", [({}, self.connections)])
+        lines += _family("connections_total", "counter", "Accepted connections.", [({}, self.connections)])
         lines += _family(
             "connections_refused_total",
             "counter",
-            "Connections that the node ended, by code.",
+            "Connections that the node closed, by code.",
             _by("code", self.refused),
         )
-        lines += _family("writes_total", "counter", "Writes that were done.", [({}, self.writes)])
-        lines += _family("slow_calls_total", "counter", "Calls that took long.", [({}, self.slow_calls.number)])
+        lines += _family("writes_total", "counter", "Completed writes.", [({}, self.writes)])
+        lines += _family("slow_calls_total", "counter", "Slow calls.", [({}, self.slow_calls.number)])
         for name, help_text in GAUGES.items():
             lines += _family(name, "gauge", help_text, [({}, gauges[name])])
         for name, help_text in MORE_GAUGES.items():
@@ -185,8 +185,8 @@ class Metrics:
 
 GAUGES: Final = {
     "connections": "Clients that are connected.",
-    "pending_writes": "Writes that wait or are under way.",
-    "pending_write_bytes": "The same, in bytes of their frames.",
+    "pending_writes": "Writes that are queued or in progress.",
+    "pending_write_bytes": "Size of the pending writes, in bytes.",
     "ready": "1 while the node takes requests.",
     "oldest_reader_seconds": "For how long a process has been reading an old state of the store, which grows meanwhile.",
     "resident_bytes": "Memory of the process.",
@@ -216,9 +216,9 @@ SHARED_COUNTERS: Final = ("hits", "misses", "evicted")
 """Those that the store counts for all its processes, where it does."""
 
 MORE_GAUGES: Final = {
-    "disk_free_bytes": "Room on the disk of the data folder.",
+    "disk_free_bytes": "Free space on the disk of the data folder.",
     "store_reader_slots": "Reader slots that are taken now.",
-    "certificate_expiry_timestamp_seconds": "When the node's certificate ends, in seconds since the epoch.",
+    "certificate_expiry_timestamp_seconds": "When the node's certificate expires, in seconds since the epoch.",
 }
 """Figures of the moment that not every node has."""
 
@@ -276,13 +276,10 @@ def _store_lines(store: Mapping[str, Any], counters: Mapping[str, int]) -> list[
 
 def _cluster_lines(cluster: Mapping[str, Any]) -> list[str]:
     role, leader = cluster["role"], cluster["leader"]
-    lines = _family("cluster_role", "gauge", "1 for what this node is.", [({"role": role}, 1)])
+    lines = _family("cluster_role", "gauge", "1 for this node's role.", [({"role": role}, 1)])
     lines += _family("cluster_has_leader", "gauge", "1 while this node knows of a leader.", [({}, 1 if leader else 0)])
-    if cluster.get("log") == "etcd":
-        is_writable = 0 if cluster["etcd_trouble"] else 1
-        lines += _family(
-            "cluster_etcd_writable", "gauge", "1 while the log in etcd accepts writes.", [({}, is_writable)]
-        )
+    writable: list[Sample] = [({}, 0 if cluster["etcd_trouble"] else 1)] if cluster.get("log") == "etcd" else []
+    lines += _family("cluster_etcd_writable", "gauge", "1 while the log in etcd accepts writes.", writable)
     for name, help_text in CLUSTER_FIGURES.items():
         lines += _family(f"cluster_{name}", "gauge", help_text, [({}, cluster[name])])
     members = [(member["name"], member["lag"]) for member in cluster["members"] if member["lag"] is not None]

@@ -1,4 +1,4 @@
-"""One connection to a member of etcd, for calls of gRPC. All that goes wrong with it is a :class:`CallFailed`."""
+"""Makes gRPC calls over one connection to an etcd member. Every failure is a :class:`CallFailed`."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from django_keyspace.node.etcd.rpc.http2 import Connection, Header
 from django_keyspace.protocol.addresses import Endpoint
 
 Metadata = tuple[Header, ...]
-"""Names and values that go with a call."""
+"""The headers of a call."""
 
 _PATH: Final = "/etcdserverpb."
 
 
 class _Answer:
-    """Who waits for the only answer of a call."""
+    """Receives the response to a unary call."""
 
     def __init__(self) -> None:
         self.answered: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -40,7 +40,7 @@ class _Answer:
 
 
 class _Answers:
-    """Who takes the answers of a call one by one."""
+    """Buffers the responses of a streaming call."""
 
     def __init__(self) -> None:
         self._found: deque[bytes] = deque()
@@ -75,7 +75,7 @@ class _Answers:
 
 
 class Channel:
-    """A connection to one member. It connects with the first call, and once: after a failure, another channel is needed.
+    """A connection to one member, opened by the first call. It never reconnects.
 
     Arguments:
         endpoint: the member.
@@ -132,7 +132,7 @@ class Channel:
                 connection.cancel(number)
 
     def hurry(self) -> None:
-        """Have the answers of streams come at once for a moment, although that takes more time in all."""
+        """See :meth:`Connection.hurry`."""
         connecting = self._connecting
         if connecting is not None and connecting.done() and not connecting.cancelled() and not connecting.exception():
             connecting.result().hurry()
@@ -149,7 +149,7 @@ class Channel:
             connecting.result().close(closed)
 
     async def _connected(self, answered: asyncio.Future[bytes] | None) -> Connection:
-        """Return the connection, as soon as it is there; or raise what ``answered`` raises meanwhile."""
+        """Wait for the connection. Raises the error of ``answered`` if the call times out first."""
         connecting = self._connecting
         if connecting is None:
             connecting = self._connecting = asyncio.get_running_loop().create_task(self._connect())

@@ -65,7 +65,7 @@ class EtcdClient:
         failure: Sequence[Put | Delete | Read],
         done: Callable[[Done | EtcdError], None],
     ) -> None:
-        """Carry out one of two lists of operations atomically."""
+        """See :meth:`Etcd.transact`."""
         data = messages.transaction(compares, success, failure)
         writes = any(not isinstance(operation, Read) for operation in (*success, *failure))
         self._ask(Request("KV/Txn", data, messages.read_transaction, is_repeatable=not writes), done)
@@ -77,11 +77,11 @@ class EtcdClient:
         return watch
 
     def hurry(self) -> None:
-        """Have watches tell at once what they hear, for a moment. Otherwise they may gather it for some hundredths of one."""
+        """See :meth:`Etcd.hurry`."""
         self._members.hurry()
 
     def grant(self, ttl_s: int, done: Callable[[int | EtcdError], None]) -> None:
-        """Begin a lease. If the answer is lost, another one is begun: a lease without keys ends by itself."""
+        """Create a lease. Retrying is safe, because an unused lease expires."""
         self._ask(Request("Lease/LeaseGrant", messages.grant(ttl_s), _read_lease), done)
 
     def keep_alive(self, lease: int, done: Callable[[int | EtcdError], None]) -> None:
@@ -89,15 +89,15 @@ class EtcdClient:
         self._ask(Request("Lease/LeaseKeepAlive", messages.lease(lease), _read_ttl, is_stream=True), done)
 
     def revoke(self, lease: int, done: Callable[[EtcdError | None], None]) -> None:
-        """End a lease. That it has ended already is no error."""
-        self._ask(Request("Lease/LeaseRevoke", messages.lease(lease), _read_nothing, fine=EtcdLeaseLost), done)
+        """Revoke a lease. Succeeds if it has already expired."""
+        self._ask(Request("Lease/LeaseRevoke", messages.lease(lease), _read_nothing, ignored=EtcdLeaseLost), done)
 
     def compact(self, revision: int, done: Callable[[EtcdError | None], None]) -> None:
-        """Have etcd forget old revisions. That it has forgotten them already is no error."""
-        self._ask(Request("KV/Compact", messages.compaction(revision), _read_nothing, fine=EtcdCompacted), done)
+        """Compact etcd's history. Succeeds if it is already compacted that far."""
+        self._ask(Request("KV/Compact", messages.compaction(revision), _read_nothing, ignored=EtcdCompacted), done)
 
     def close(self) -> None:
-        """Let go of the connections; what is under way ends as :class:`EtcdUnknown`."""
+        """See :meth:`Etcd.close`."""
         self._is_closed = True
         under_way, self._under_way = self._under_way, {}
         for task, done in under_way.items():
@@ -109,7 +109,7 @@ class EtcdClient:
         self._begin(ask(self._members, request, self._timeout_s), done)
 
     def _begin(self, work: Coroutine[Any, Any, Any], done: Callable[[Any], None]) -> asyncio.Task[Any] | None:
-        """Have a task do something. Its result, or its error, goes to ``done``."""
+        """Run a coroutine in a task, and pass its result or error to ``done``."""
         if self._is_closed:
             work.close()
             self._loop.call_soon(done, _closed())
@@ -139,16 +139,16 @@ class _Watch:
         self.task: asyncio.Task[Any] | None = None
 
     def tell(self, news: Events | EtcdError) -> None:
-        """Pass something on, unless the watch was cancelled."""
+        """Call the callback, unless the watch was cancelled."""
         if self._told is not None:
             self._told(news)
 
     def tell_soon(self, news: Events) -> None:
-        """Pass something on in another turn of the loop: an error in the callback is none of the connection's."""
+        """Call the callback in the next loop iteration, so that its errors do not break the connection."""
         self._loop.call_soon(self.tell, news)
 
     def cancel(self) -> None:
-        """Hear no more of it."""
+        """Stop the watch."""
         self._told = None
         if self.task is not None:
             self.task.cancel()
@@ -170,4 +170,4 @@ def _read_ttl(answer: bytes) -> int:
 
 
 def _read_nothing(answer: bytes) -> None:
-    """The answer says no more than that it is done."""
+    """Ignore a response that has no useful fields."""

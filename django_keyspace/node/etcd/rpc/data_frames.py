@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 
 OTHER_FRAMES: Final = 0
-"""In place of a stream's number: no DATA frame has this one."""
+"""Stands for the stream id of frames that go to h2. No DATA frame has this id."""
 REFILL_BYTES: Final = 1024 * 1024
 _HEADER: Final = struct.Struct(">BHHI")
 """The length in two parts, type and flags together, and the stream (RFC 9113, 4.1)."""
@@ -21,11 +21,11 @@ _GOAWAY: Final = 0x0700
 _WINDOW_UPDATE: Final = 0x0800
 _STREAM_MASK: Final = 2**31 - 1
 _FRAME_BYTES_MAX: Final = 16_384
-"""Longer ones are not allowed, which h2 says."""
+"""Longer frames are illegal, and are left for h2 to reject."""
 
 
 class FrameSplitter:
-    """Follows the borders of the frames of one connection."""
+    """Tracks the frame boundaries of one connection."""
 
     def __init__(self) -> None:
         self._begun_header = b""
@@ -34,7 +34,7 @@ class FrameSplitter:
         self.has_seen_goaway = False
 
     def split(self, data: bytes) -> Iterator[tuple[int, list[memoryview]]]:
-        """Yield what has come, in order: a stream with pieces of its data, or :data:`OTHER_FRAMES` with bytes for h2."""
+        """Yield, in order, a stream id with pieces of its data, or :data:`OTHER_FRAMES` with bytes for h2."""
         view = memoryview(self._begun_header + data)
         stream, at, size, header_bytes = self._stream, self._left_bytes, len(view), _HEADER.size
         pieces = [view[:at]] if at else []
@@ -56,14 +56,14 @@ class FrameSplitter:
 
 
 class Window:
-    """Counts the data of a stream, or with 0 of the connection, that h2 has not seen."""
+    """Flow control for the data that bypasses h2, on one stream or (stream 0) the whole connection."""
 
     def __init__(self, stream: int) -> None:
         self._stream = stream
         self._used_bytes = 0
 
     def refill(self, size_bytes: int) -> bytes:
-        """Note that so much has come. Returns: the frame that allows as much again; empty while that is not worth one."""
+        """Count received bytes. Returns a WINDOW_UPDATE frame if one is due, else empty bytes."""
         self._used_bytes += size_bytes
         if self._used_bytes < REFILL_BYTES:
             return b""

@@ -1,4 +1,4 @@
-"""Turns failed calls to etcd into errors: what etcd refused, what can be tried again, and what has an unknown outcome."""
+"""Classifies failed calls as refused, safe to retry, or of unknown outcome."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _BAD_LOGIN: Final = (
 
 
 class CallFailed(Exception):
-    """A call to a member of etcd failed. Stays within this package's client.
+    """A gRPC call failed. The client converts it to an :class:`EtcdError`.
 
     Attributes:
         code: the name of its gRPC status, such as ``UNAVAILABLE``.
@@ -44,20 +44,20 @@ class CallFailed(Exception):
 
 
 class Kind(Enum):
-    """What a failure says about the request."""
+    """The outcome of a failed request."""
 
     REFUSED = "refused"
-    """Etcd will not do it; asking again does not help."""
+    """Retrying does not help."""
     TOKEN = "token"
-    """There is no token, or it has ended: the request was not carried out, and a new token helps."""
+    """Not applied, because the token is missing or has expired."""
     NOT_DONE = "not done"
-    """This member cannot do it now, and has not done it."""
+    """Not applied; another member may accept it."""
     UNKNOWN = "unknown"
-    """It may have been carried out."""
+    """Possibly applied."""
 
 
 class Failure(NamedTuple):
-    """A failure in our words."""
+    """A classified failure, with the error to report."""
 
     kind: Kind
     error: EtcdError
@@ -103,7 +103,7 @@ _TEMPORARY: Final = frozenset({"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", 
 
 
 def explain(failed: CallFailed) -> Failure:
-    """Return what a failed call means."""
+    """Classify a failed call, mostly by its text: status codes differ between releases of etcd."""
     details = failed.details
     for part, kind, sentence in _REFUSALS:
         if part in details:

@@ -1,4 +1,4 @@
-"""One connection that carries calls of gRPC. The package h2 speaks HTTP/2; gRPC's messages, and when to read, are done here."""
+"""An HTTP/2 connection for gRPC. h2 implements the protocol; this module frames messages and batches reads."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ Header = tuple[bytes, bytes]
 logging.getLogger(hpack.__name__).setLevel(logging.WARNING)
 
 _PREFIX_BYTES: Final = 5
-"""Before each message of gRPC: whether it is compressed, and its size."""
+"""Each gRPC message starts with a compression flag and its size."""
 WINDOW_BYTES: Final = 8 * 1024 * 1024
-"""So much may come before the other side has to wait for permission."""
+"""The flow-control window for received data."""
 HEADERS_BYTES_MAX: Final = 64 * 1024
 MESSAGE_BYTES_MAX: Final = 2**30
 READ_BYTES: Final = 250_000
-"""Who is handed so much at once has left more in the system's buffer."""
+"""A read of this size suggests that the socket's buffer holds more."""
 GATHER_S: Final = 0.04
-"""While answers nobody waits for stream in, they are read so seldom: each time costs as much as reading tens of kilobytes."""
+"""The read interval while only watch events arrive. Each read costs as much as processing tens of kilobytes."""
 PROMPT_S: Final = 0.1
-"""For so long after :meth:`Connection.hurry` and after a call they are read as they come."""
+"""How long reads are not batched after a call or :meth:`Connection.hurry`."""
 _SHUTTING_DOWN: Final = "the member is closing the connection"
 _STATUS_TEXT: Final = (
     "OK CANCELLED UNKNOWN INVALID_ARGUMENT DEADLINE_EXCEEDED NOT_FOUND ALREADY_EXISTS PERMISSION_DENIED RESOURCE_EXHAUSTED "
@@ -57,17 +57,17 @@ _STATUS_NAMES: Final = _STATUS_TEXT.split()
 
 
 class Caller(Protocol):
-    """Who has begun a call."""
+    """Receives the responses to a call."""
 
     def take(self, message: bytes) -> None:
-        """A message has come."""
+        """Take a response message."""
 
     def end(self, failure: CallFailed | None) -> None:
-        """Nothing more comes. None: the call went well."""
+        """Take the call's final status; None means success."""
 
 
 class _Stream:
-    """A call that is under way."""
+    """A call in progress."""
 
     def __init__(self, number: int, caller: Caller, request: bytes, is_last: bool) -> None:
         self.caller = caller
@@ -79,7 +79,7 @@ class _Stream:
         self._is_prefix, self._missing_bytes = True, _PREFIX_BYTES
 
     def take(self, pieces: Iterable[memoryview]) -> None:
-        """Put messages together. Raises :class:`CallFailed` for one that is too large, or compressed without being asked for."""
+        """Reassemble messages. Raises :class:`CallFailed` for one that is too large or compressed."""
         for piece in pieces:
             while len(piece) >= self._missing_bytes:
                 whole = b"".join([*self._pieces, piece[: self._missing_bytes]])
@@ -159,14 +159,14 @@ class Connection(asyncio.Protocol):
         return number
 
     def hurry(self) -> None:
-        """Read at once what comes: somebody waits for it."""
+        """Stop batching reads for a moment, because a caller is waiting."""
         self._prompt_until_s = self._loop.time() + PROMPT_S
         if self._resuming is not None:
             self._resuming.cancel()
             self._resume()
 
     def cancel(self, number: int) -> None:
-        """End a call whose answers nobody wants any more."""
+        """Cancel a call."""
         if self._streams.pop(number, None) is not None and self.failure is None:
             self._reset(number)
             self._flush()
@@ -178,7 +178,7 @@ class Connection(asyncio.Protocol):
         self._end(failure)
 
     def _send(self, number: int) -> None:
-        """Send as much of a request as the other side takes now."""
+        """Send as much of a request as flow control allows."""
         stream = self._streams[number]
         # The other side may have ended the call already, which a later event will tell.
         with suppress(ProtocolError):
@@ -194,11 +194,11 @@ class Connection(asyncio.Protocol):
             self._http.reset_stream(number, ErrorCodes.CANCEL)
 
     def _flush(self) -> None:
-        """Hand what h2 has to say to the transport."""
+        """Write h2's pending output to the transport."""
         if self._transport is not None and (data := self._http.data_to_send()):
             self._transport.write(data)
 
-    # --- Told by the transport ----------------------------------------------------------------------------------------
+    # --- Transport callbacks ------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """See :class:`asyncio.BaseProtocol`."""
@@ -238,7 +238,7 @@ class Connection(asyncio.Protocol):
                 self._gather()
 
     def _take_data(self, number: int, pieces: list[memoryview]) -> None:
-        """Take data that has gone past h2. That of a call which was cancelled still counts for the connection."""
+        """Take data that bypassed h2. Data for a cancelled call still counts against the connection's window."""
         size_bytes = sum(map(len, pieces))
         frames = self._window.refill(size_bytes)
         if (stream := self._streams.get(number)) is not None:
@@ -248,7 +248,7 @@ class Connection(asyncio.Protocol):
             self._transport.write(frames)
 
     def _gather(self) -> None:
-        """Let what streams in come together in the system's buffer, unless somebody waits."""
+        """Pause reading to batch watch events, unless a caller is waiting."""
         now_s = self._loop.time()
         is_streaming, self._read_at_s = now_s - self._read_at_s < GATHER_S, now_s
         if not is_streaming or now_s < self._prompt_until_s or self._transport is None or self._resuming is not None:
@@ -277,12 +277,12 @@ class Connection(asyncio.Protocol):
         self.failure = failure
         if not self.ready.done():
             self.ready.set_exception(failure)
-            self.ready.exception()  # nobody has to wait for it
+            self.ready.exception()  # marks the exception as retrieved
         streams, self._streams = self._streams, {}
         for stream in streams.values():
             stream.caller.end(failure)
 
-    # --- Told by h2 ---------------------------------------------------------------------------------------------------
+    # --- h2 events ----------------------------------------------------------------------------------------------------
 
     def _take(self, event: Event) -> None:
         if isinstance(event, DataReceived):
@@ -296,7 +296,7 @@ class Connection(asyncio.Protocol):
             self._finish(event.stream_id)
         elif isinstance(event, StreamReset):
             is_refused = event.error_code == ErrorCodes.REFUSED_STREAM
-            words = "too many requests" if is_refused else "the member has given up the call"
+            words = "too many requests" if is_refused else "the member reset the stream"
             self._finish(event.stream_id, CallFailed("UNAVAILABLE", words))
         elif isinstance(event, RemoteSettingsChanged | WindowUpdated):
             if not self.ready.done():
@@ -320,7 +320,7 @@ class Connection(asyncio.Protocol):
 
 
 def _failure_in(headers: dict[bytes, bytes]) -> CallFailed | None:
-    """What the headers of an answer say of the call."""
+    """Return the failure that a response's headers report, or None."""
     status = headers.get(b"grpc-status")
     if status == b"0":
         return None

@@ -1,4 +1,4 @@
-"""Keeps a connection to a member of etcd that answers and knows a leader, and moves on to another member when it does not."""
+"""Keeps a connection to a healthy etcd member, and fails over to the next one."""
 
 from __future__ import annotations
 
@@ -19,29 +19,25 @@ from django_keyspace.protocol.addresses import Endpoint
 logger = logging.getLogger("django_keyspace.node")
 
 PROBE_S: Final = 0.5
-"""Time between two looks at the member in use."""
+"""The interval between health probes."""
 ANSWER_S: Final = 1.0
-"""A member that does not answer such a look for so long is left."""
+"""The timeout of a probe."""
 PAUSE_S: Final = 0.1
 PAUSE_MAX_S: Final = 0.5
-"""Time before the next attempt when no member could be used: at first, and after several."""
+"""The initial and maximum backoff while no member is usable."""
 REFUSED_S: Final = 2.0
 """Pause after all members have refused the login. Each attempt costs etcd a password hash."""
 _HAS_LEADER: Final = (b"hasleader", b"true")
 
 
 class Member:
-    """A member of etcd that is in use.
-
-    Arguments:
-        endpoint: its address.
-        channel: the connection.
+    """A connection to an etcd member.
 
     Attributes:
-        term: of the leader that it knew when the connection began.
-        token: for a user of etcd; empty without one.
-        waiting: requests to it that are not answered yet.
-        has_news: whether a watch has heard of a change since the last look at it.
+        term: etcd's Raft term at the first probe; 0 if unknown.
+        token: the login token; empty without a user.
+        waiting: the number of requests in flight.
+        has_news: whether a watch has received events since the last probe.
     """
 
     def __init__(self, endpoint: Endpoint, channel: Channel) -> None:
@@ -53,11 +49,11 @@ class Member:
 
     @property
     def metadata(self) -> Metadata:
-        """What goes with each request: without a leader, the member is to refuse requests and to end watches."""
+        """The headers of each request. ``hasleader`` makes a member without a leader refuse requests and end watches."""
         return (_HAS_LEADER, (b"token", self.token.encode())) if self.token else (_HAS_LEADER,)
 
-    def is_surely_fine(self) -> bool:
-        """Return whether a look at it can be spared: it has told of changes since the last one, and no request waits for it."""
+    def can_skip_probe(self) -> bool:
+        """Return whether a probe can be skipped: watch events have arrived, and no request is waiting."""
         has_news, self.has_news = self.has_news, False
         return has_news and not self.waiting
 
@@ -80,16 +76,11 @@ class Member:
 
 
 class Members:
-    """Finds the member to use.
-
-    Arguments:
-        endpoints: the members that are known.
-        options: see there.
-        uses_tls: whether to use TLS.
-        loop: the event loop.
+    """Chooses the member to use.
 
     Attributes:
-        trouble: why no member can be used; empty if one can.
+        connection: the number of connections lost so far.
+        trouble: why no member is usable; empty if one is.
     """
 
     def __init__(
@@ -109,11 +100,7 @@ class Members:
         self.trouble = ""
 
     async def current(self) -> Member:
-        """Return the member to use, as soon as there is one.
-
-        Raises:
-            EtcdError: none will do, and waiting does not help.
-        """
+        """Wait for a usable member. Raises :class:`EtcdError` if all of them refuse the login or the certificates."""
         async with self._search:
             pause_s = PAUSE_S
             while self._member is None:
@@ -126,7 +113,7 @@ class Members:
             return self._member
 
     def leave(self, member: Member, why: str) -> None:
-        """Use another member from now on. What is under way with this one fails."""
+        """Disconnect from a member, failing its pending calls."""
         if self._member is member:
             self._member = None
             self.connection += 1
@@ -135,14 +122,10 @@ class Members:
             self._begin(member.channel.close())
 
     async def renew_token(self, member: Member, refused: str, error: EtcdError) -> None:
-        """Get a new token, unless another request has done so since one was refused.
+        """Log in again, unless another request has already replaced the ``refused`` token.
 
-        Arguments:
-            member: the one that refused it.
-            refused: the token; empty if there was none.
-            error: to raise if there is no user to get one for.
         Raises:
-            EtcdError: that one; or etcd does not accept the password any more.
+            EtcdError: the login was refused, or ``error`` if no user is configured.
         """
         if not self._options.user:
             raise error
@@ -158,12 +141,12 @@ class Members:
                     raise error from None
 
     def hurry(self) -> None:
-        """Have watches tell at once what they hear, for a moment."""
+        """See :meth:`Etcd.hurry`."""
         if self._member is not None:
             self._member.channel.hurry()
 
     def close(self) -> None:
-        """Let go of the connection."""
+        """Close the connection."""
         member, self._member = self._member, None
         if member is not None:
             self._begin(member.channel.close())
@@ -184,7 +167,7 @@ class Members:
                 self._turn += 1
             else:
                 self.trouble = ""
-                self._begin(self._look_after(member))
+                self._begin(self._probe_until_failure(member))
                 return member
         if not self.trouble:
             logger.warning("No member of etcd can be used. %s", "; ".join(causes))
@@ -216,31 +199,31 @@ class Members:
         except CallFailed as failed:
             if "authentication is not enabled" not in failed.details:
                 raise
-            member.token = ""  # etcd takes requests from everybody, until that is changed
+            member.token = ""  # a later request logs in if authentication gets enabled
         else:
             member.token = messages.read_token(answer)
 
-    async def _look_after(self, member: Member) -> None:
-        """Leave a member that is stopped or cut off: nothing else would end its watches and requests soon."""
+    async def _probe_until_failure(self, member: Member) -> None:
+        """Probe a member until it fails. Otherwise calls to a frozen or partitioned member would hang."""
         try:
             while self._member is member:
                 await asyncio.sleep(PROBE_S)
-                if not member.is_surely_fine():
+                if not member.can_skip_probe():
                     await member.probe()
         except CallFailed as failed:
             self.leave(member, str(explain(failed).error))
 
     def _read_tls(self) -> ssl.SSLContext | None:
-        """Return the certificates as they are now; while files that are being replaced do not fit together, the former ones."""
+        """Reload the certificates. Keeps the previous ones while the files are inconsistent, as during a renewal."""
         if self._tls is not None:
             try:
                 self._tls = self._options.read_tls()
             except ConfigurationError as error:
-                logger.warning("Changed certificate files are not used yet, the earlier ones stay in force: %s", error)
+                logger.warning("Keeping the previous certificates for etcd: %s", error)
         return self._tls
 
     def _begin(self, work: Coroutine[Any, Any, None]) -> None:
-        """Have something done meanwhile."""
+        """Run a coroutine in the background."""
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

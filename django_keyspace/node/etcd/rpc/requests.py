@@ -1,4 +1,4 @@
-"""Sends one request to etcd: to another member when one fails, and only once where a repetition could do harm."""
+"""Sends a request to etcd, and retries it on another member if that is safe."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Request(Generic[T]):
         read: decodes the answer.
         is_repeatable: whether it may be carried out twice.
         is_stream: whether the method answers more than once; the first answer counts.
-        fine: an error that says that there was nothing left to do. ``read`` then gets an empty answer.
+        ignored: an error that counts as success. ``read`` then gets an empty answer.
     """
 
     method: str
@@ -33,18 +33,14 @@ class Request(Generic[T]):
     read: Callable[[bytes], T]
     is_repeatable: bool = True
     is_stream: bool = False
-    fine: type[EtcdError] | None = None
+    ignored: type[EtcdError] | None = None
 
 
 async def ask(members: Members, request: Request[T], timeout_s: float) -> T:
-    """Send a request, and return what its answer says.
+    """Send a request and return its decoded response.
 
-    Arguments:
-        members: those of etcd.
-        request: what to ask.
-        timeout_s: how long that may take.
     Raises:
-        EtcdUnknown: there was no answer in time; or the connection broke, and the request is not repeatable.
+        EtcdUnknown: it timed out, or the connection was lost and the request is not repeatable.
         EtcdError: etcd refused it.
     """
     # One member that does not answer must not use up the time in which another one can.
@@ -62,7 +58,7 @@ async def ask(members: Members, request: Request[T], timeout_s: float) -> T:
                     failure = explain(failed)
                 finally:
                     member.waiting -= 1
-                if request.fine is not None and isinstance(failure.error, request.fine):
+                if request.ignored is not None and isinstance(failure.error, request.ignored):
                     return request.read(b"")
                 cause = str(failure.error)
                 await _recover(members, member, token, failure)
@@ -77,7 +73,7 @@ async def ask(members: Members, request: Request[T], timeout_s: float) -> T:
 
 
 async def _recover(members: Members, member: Member, token: str, failure: Failure) -> None:
-    """Do what has to be done before another attempt. Raises the error if none would help."""
+    """Prepare for a retry, or raise the error if a retry cannot help."""
     if failure.kind is Kind.REFUSED:
         raise failure.error
     if failure.kind is Kind.TOKEN:
