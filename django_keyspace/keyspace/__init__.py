@@ -43,7 +43,7 @@ _TEXT: Final = int(Tag.TEXT)
 
 
 class Client(Conversation):
-    """A client of a store, with the ancestor's methods.
+    """A client with the methods of Scalien Keyspace's.
 
     Arguments:
         nodes: addresses of nodes, ``["host:port", ...]`` (the first that answers serves, if they are single nodes), or the
@@ -83,7 +83,7 @@ class Client(Conversation):
         return self._set_timeouts(global_ms=timeout)
 
     def get_global_timeout(self) -> int:
-        """The time that one call may take in all, in milliseconds."""
+        """Return the time that one call may take in all, in milliseconds."""
         return self._master.global_timeout_ms
 
     def set_master_timeout(self, timeout: int) -> int | None:
@@ -97,7 +97,7 @@ class Client(Conversation):
     def _set_timeouts(self, **timeouts_ms: Any) -> int | None:
         try:
             if None in timeouts_ms.values():
-                raise InvalidArgument("A timeout is a number of milliseconds, not None. Nothing was changed.")
+                raise InvalidArgument("A timeout must be a number of milliseconds, not None. Nothing was changed.")
             self._master.set_timeouts(**timeouts_ms)
         except KeyspaceError as error:
             self._fail(error)
@@ -105,7 +105,7 @@ class Client(Conversation):
         return KEYSPACE_SUCCESS
 
     def get_master(self) -> int:
-        """The node that serves, or leads the cluster: its place in the list of nodes, from 0. Connects if it must.
+        """Return the leader's index in the list of nodes. Connects if necessary.
 
         Returns:
             A negative status if there is none: ``KEYSPACE_NOCONNECTION``, ``KEYSPACE_NOMASTER``. :attr:`result` stays.
@@ -163,7 +163,7 @@ class Client(Conversation):
 
     @command(WRITE, zero)
     def rename(self, from_: Text, to: Text) -> Call:
-        """Move a value to another key, over what is there, atomically. Returns 0; None if there is nothing to move."""
+        """Atomically move a value to another key, overwriting it. Returns 0, or None if the source is missing."""
         return "rename", self._database, to_key("from", from_), to_key("to", to)
 
     @command(WRITE, integer)
@@ -190,12 +190,12 @@ class Client(Conversation):
 
     @command(WRITE, zero)
     def prune(self, prefix: Text) -> Call:
-        """Delete all keys that begin so. Returns 0."""
+        """Delete all keys with a prefix. Returns 0."""
         return self._checked("prune", self._database, to_bytes("prefix", prefix))
 
     @command(WRITE, zero)
     def set_expiry(self, key: Text, exptime: int) -> Call:
-        """Delete the key after so many seconds, with any value that it has then. The key need not exist. Returns 0.
+        """Delete the key after ``exptime`` seconds, whatever its value is then. The key need not exist. Returns 0.
 
         Writing, deleting or renaming the key does not stop it; :meth:`remove_expiry` does, and another call replaces it.
 
@@ -203,37 +203,37 @@ class Client(Conversation):
             exptime: seconds; 0 and less: at once.
         """
         if type(exptime) not in (int, float) or not abs(exptime) <= DEADLINE_MS_MAX // 1000:
-            raise InvalidArgument(f"An expiry is a number of seconds, not {exptime!r:.80}. Nothing was changed.")
+            raise InvalidArgument(f"An expiry must be a number of seconds, not {exptime!r:.80}. Nothing was changed.")
         return "set_expiry", self._database, to_key("key", key), max(int(exptime * 1000), 0)
 
     @command(WRITE, zero)
     def remove_expiry(self, key: Text) -> Call:
-        """Stop what :meth:`set_expiry` began. Returns 0, also if there is none."""
+        """Cancel the key's expiry, if it has one. Returns 0."""
         return "remove_expiry", self._database, to_key("key", key)
 
     @command(WRITE, zero)
     def clear_expiries(self) -> Call:
-        """Stop all expiries of this database. Returns 0."""
+        """Cancel all expiries in this database. Returns 0."""
         return "clear_expiries", self._database
 
     # ------------------------------------------------------------------------------------------- reads
 
     @command(SAFE, text)
     def get(self, key: Text) -> Call:
-        """The value under a key; None if it is missing."""
+        """Return the value under a key; None if it is missing."""
         if type(key) is str and key.isascii() and 0 < len(key) <= KEY_BYTES_MAX:  # the hot path
             return "get", self._database, key.encode()
         return "get", self._database, to_key("key", key)
 
     @command(DIRTY, text)
     def dirty_get(self, key: Text) -> Call:
-        """The value under a key, as any node knows it, which may not be the newest; None if it is missing."""
+        """Like :meth:`get`, but may be stale."""
         return "get", self._database, to_key("key", key)
 
     def list_keys(
         self, prefix: Text = "", start_key: Text = "", count: int = 0, skip: bool = False, forward: bool = True
     ) -> list[Text] | None:
-        """The keys that begin so, in the order of their bytes.
+        """Return the keys with a prefix, in byte order.
 
         Arguments:
             prefix: how keys begin; all, if it is empty.
@@ -251,7 +251,7 @@ class Client(Conversation):
     def list_key_values(
         self, prefix: Text = "", start_key: Text = "", count: int = 0, skip: bool = False, forward: bool = True
     ) -> dict[Text, Text] | None:
-        """Keys and values as a dict, in order. Arguments as those of :meth:`list_keys`."""
+        """Like :meth:`list_keys`, but return a dict of keys and values."""
         rows = self._list(SAFE, prefix, start_key, count, skip, forward, True)
         return None if rows is None else {self._text(key): self._text(value) for key, value in rows}
 
@@ -264,21 +264,21 @@ class Client(Conversation):
     def dirty_list_keys(
         self, prefix: Text = "", start_key: Text = "", count: int = 0, skip: bool = False, forward: bool = True
     ) -> list[Text] | None:
-        """As :meth:`list_keys`, as any node knows it, which may not be the newest."""
+        """Like :meth:`list_keys`, but may be stale."""
         rows = self._list(DIRTY, prefix, start_key, count, skip, forward, False)
         return None if rows is None else [self._text(key) for key in rows]
 
     def dirty_list_key_values(
         self, prefix: Text = "", start_key: Text = "", count: int = 0, skip: bool = False, forward: bool = True
     ) -> dict[Text, Text] | None:
-        """As :meth:`list_key_values`, as any node knows it, which may not be the newest."""
+        """Like :meth:`list_key_values`, but may be stale."""
         rows = self._list(DIRTY, prefix, start_key, count, skip, forward, True)
         return None if rows is None else {self._text(key): self._text(value) for key, value in rows}
 
     def dirty_count(
         self, prefix: Text = "", start_key: Text = "", count: int = 0, skip: bool = False, forward: bool = True
     ) -> int | None:
-        """As :meth:`count`, as any node knows it, which may not be the newest."""
+        """Like :meth:`count`, but may be stale."""
         return self._count(DIRTY, prefix, start_key, count, skip, forward)
 
     list_keyvalues = list_key_values

@@ -1,4 +1,4 @@
-"""What all calls of a Keyspace client have in common: batches, listings in pages, results and their statuses.
+"""The base class of the Keyspace client: batches, paging, results and statuses.
 
 ``django_keyspace/keyspace/__init__.py`` has the commands themselves. Source: the ancestor's Python API documentation.
 """
@@ -41,13 +41,13 @@ class _Batch:
     def __init__(self) -> None:
         self.kind = ""
         self.calls: list[Call] = []
-        """As operations; a ``set`` also as its pair of key and value."""
+        """The queued operations. A ``set`` may be just a pair of key and value."""
 
 
 def command(
     kind: str, convert: Callable[[Any, bytes], R]
 ) -> Callable[[Callable[Concatenate[C, P], Call]], Callable[Concatenate[C, P], R | None]]:
-    """Make a method from one that says which operation stands for the command.
+    """Turn a method that returns an operation into a command that runs or queues it.
 
     Arguments:
         kind: commands of different kinds cannot be in one batch.
@@ -100,7 +100,7 @@ _SHOWN: Final[dict[Any, str]] = {zero: "int | None", text: "str | bytes | None",
 
 
 class Conversation:
-    """The part of a client that knows no command.
+    """Runs commands and batches, and records their results.
 
     Arguments:
         nodes, database, decode, raise_errors, options: see ``keyspace.Client``.
@@ -139,7 +139,7 @@ class Conversation:
         self._queued = Result(_SUCCESS, Status.SUCCESS, Status.SUCCESS)
 
     def _read_command(self, row: tuple[Call, Any]) -> Row:
-        """Status, key and value of a command and its answer."""
+        """Return status, key and value of a command and its answer."""
         call, answer = row
         if is_pair(call):
             call = ("set", self._database, *call, None, "always")
@@ -152,7 +152,7 @@ class Conversation:
             return status_of_error(error), key, None
 
     def _read_row(self, row: bytes | tuple[bytes, bytes]) -> Row:
-        """Status, key and value of a row of a listing."""
+        """Return status, key and value of a row of a listing."""
         if isinstance(row, bytes):
             return Status.SUCCESS, self._text(row), self._text(b"")
         return Status.SUCCESS, self._text(row[0]), self._text(row[1])
@@ -168,7 +168,7 @@ class Conversation:
         self._connectivity = Status.SUCCESS if has_leader else Status.NOMASTER
 
     def _fail(self, error: KeyspaceError) -> None:
-        """Let the result say what went wrong; raise it, if this client raises."""
+        """Record an error in the result, and raise it if the client is set to raise."""
         statuses = statuses_of_error(error)
         if statuses.connectivity is not None and statuses.timeout is not None:
             self._connectivity, self._timeout = statuses.connectivity, statuses.timeout
@@ -184,8 +184,7 @@ class Conversation:
         """The first command of a batch decides which kind all others must be of."""
         if batch.calls:
             raise InvalidArgument(
-                f"This batch has {batch.kind}, and {kind} cannot be part of it. Nothing was changed, the batch is as it "
-                "was. Submit or cancel it first."
+                f"A batch of {batch.kind} cannot contain {kind}. The batch is unchanged. Submit or cancel it first."
             )
         batch.kind = kind
 
@@ -194,10 +193,10 @@ class Conversation:
     def _range(
         self, prefix: Text, start_key: Text, count: int, skip: bool, forward: bool
     ) -> tuple[tuple[int, bytes, bytes, bool], bool]:
-        """The database, prefix, start and skip of a range, and whether it is read forwards, checked. Raises KeyspaceError."""
+        """Validate a range. Returns its database, prefix, start, skip and direction."""
         if self._batch is not None:
             raise InvalidArgument(
-                "Listings and counts cannot be part of a batch. The batch is as it was. Submit or cancel it first."
+                "A batch cannot contain listings or counts. The batch is unchanged. Submit or cancel it first."
             )
         range_ = (self._database, to_bytes("prefix", prefix), to_bytes("start_key", start_key), bool(skip))
         check_call(("count", *range_, bool(forward), count), self._limits)
@@ -206,7 +205,7 @@ class Conversation:
     def _list(
         self, kind: str, prefix: Text, start_key: Text, count: int, skip: bool, forward: bool, with_values: bool
     ) -> list[Any] | None:
-        """The rows of a listing: keys, or pairs of key and value. None on failure."""
+        """Return the rows of a listing: keys, or pairs of key and value. None on failure."""
         found: list[Any] = []
         execute = self._executes[kind]
         try:
@@ -250,7 +249,7 @@ class Conversation:
             0, or ``KEYSPACE_API_ERROR`` inside a batch, which goes on.
         """
         if self._batch is not None:
-            return self._misused("A batch is open already; it goes on. Submit or cancel it first.")
+            return self._misused("A batch is already open. Submit or cancel it first.")
         self._batch = _Batch()
         self.result = self._queued
         return _OK

@@ -1,4 +1,4 @@
-"""How a batch of Keyspace's commands travels: in pieces of a bounded size, each one operation of the store.
+"""Splits a batch of Keyspace commands into operations of bounded size.
 
 A batch is not atomic. A piece that was answered is done, one whose answer was lost may be, and what comes after that is not
 sent. No command is sent twice.
@@ -72,7 +72,7 @@ def _pieces(execute: Execute, calls: Sequence[Call], reads: bool) -> Iterator[Se
 
 
 def _sizes(execute: Execute, piece: Sequence[Call], names: Set[str]) -> Sequence[int]:
-    """Bytes that each write sends, and those that it brings back, as far as one can know before."""
+    """Estimate the bytes that each write sends and receives."""
     if names == {""}:
         sizes = [len(value[2]) for _, value in piece]
     else:
@@ -86,7 +86,7 @@ def _sizes(execute: Execute, piece: Sequence[Call], names: Set[str]) -> Sequence
 
 
 def _fitting(piece: Sequence[Call], sizes: Sequence[int]) -> Iterator[Sequence[Call]]:
-    """A piece, or parts of it that are small enough."""
+    """Split a piece into parts that are small enough."""
     if len(piece) > 1 and sum(sizes) > PIECE_BYTES:
         half = len(piece) // 2
         yield from _fitting(piece[:half], sizes[:half])
@@ -96,7 +96,7 @@ def _fitting(piece: Sequence[Call], sizes: Sequence[int]) -> Iterator[Sequence[C
 
 
 def _do(execute: Execute, piece: Sequence[Call], reads: bool, database: int, answers: list[Any]) -> None:
-    """Append the answers of a piece. Raises the error because of which it, or a part of it, was not answered."""
+    """Run a piece, and append its answers. Raises if any part was not answered."""
     try:
         if reads:
             answers += execute("get_many", piece[0][1], [call[2] for call in piece])
@@ -118,14 +118,14 @@ def _may_help_to_split(piece: Sequence[Call], error: KeyspaceError) -> bool:
         return not all(is_pair(call) or OPERATIONS[call[0]].grows for call in piece)  # some of them need no space
     if isinstance(error, ValueTooLarge) and any(call[0] in _RETURNS for call in piece):
         raise UnknownOutcome(
-            f"The answer of {len(piece)} commands was too large to be sent. They may have happened. Send fewer at once."
+            f"The reply to {len(piece)} commands was too large. They may have been applied. Use smaller batches."
         ) from error
     # The node does not take the piece as a whole, or cannot answer it in one frame.
     return isinstance(error, InvalidArgument)
 
 
 def _write(execute: Execute, piece: Sequence[Call], database: int) -> list[Any]:
-    """Writes in order: runs of sets as one operation each."""
+    """Run writes in order, merging consecutive sets into one operation."""
     if {type(call[0]) for call in piece} == {bytes}:
         return [execute("set_many", database, piece, None)] * len(piece)
     runs: list[tuple[Call, int]] = []

@@ -1,4 +1,4 @@
-"""Keyspace's commands beside the store's operations: text to bytes, answers to values, refusals to errors.
+"""Converts the arguments, results and errors of Keyspace commands.
 
 The ancestor knows byte strings only. A ``str`` is kept as text and ``bytes`` as bytes, so that caches and Kyoto's clients
 read the same values; what these have written is read as its text. Source: the ancestor's Python API documentation.
@@ -19,11 +19,11 @@ _TEXT, _BYTES = int(Tag.TEXT), int(Tag.BYTES)
 _PLAIN_TAGS: Final = frozenset({*(int(tag) for tag in NATIVE_TAGS), int(Tag.RAW), int(Tag.JSON)})
 _COMPRESSED, _SIGNED = int(Flag.COMPRESSED), int(Flag.SIGNED)
 FLAGS: Final = int(Flag.DECIMAL)
-"""Of every record that Keyspace's commands write: its text may be counted, and it is not evictable."""
+"""The flags of Keyspace's records: their text can be incremented, and they are never evicted."""
 
 
 def to_bytes(name: str, text: Any) -> bytes:
-    """The bytes of a ``str`` or ``bytes``. Surrogate escapes, as :func:`to_text` makes them, become their bytes again.
+    """Return the bytes of a ``str`` or ``bytes``. Surrogate escapes, as :func:`to_text` makes them, become their bytes again.
 
     Raises:
         InvalidArgument: it is neither, or has no UTF-8 form.
@@ -44,7 +44,7 @@ def to_bytes(name: str, text: Any) -> bytes:
 
 
 def to_key(name: str, key: Any) -> bytes:
-    """The bytes of a key, checked. Raises :class:`InvalidKey`."""
+    """Return the bytes of a key, checked. Raises :class:`InvalidKey`."""
     try:
         data = to_bytes(name, key)
     except InvalidArgument as error:
@@ -54,7 +54,7 @@ def to_key(name: str, key: Any) -> bytes:
 
 
 def to_value(name: str, value: Any, limit_bytes: int) -> Value:
-    """The store's form of a value, checked. Raises :class:`InvalidArgument`."""
+    """Return the store's form of a value, checked. Raises :class:`InvalidArgument`."""
     payload = to_bytes(name, value)
     if len(payload) > limit_bytes:
         raise value_too_large(len(payload), limit_bytes)
@@ -72,12 +72,12 @@ def _is_utf8(payload: bytes) -> bool:
 
 
 def to_text(data: bytes) -> str:
-    """Bytes as ``str``. What is not UTF-8 becomes surrogate escapes, as in :func:`os.fsdecode`, so that nothing is lost."""
+    """Decode UTF-8 losslessly, with surrogate escapes like :func:`os.fsdecode`."""
     return data.decode("utf-8", "surrogateescape")
 
 
 def plain_payload(record: bytes, limit_bytes: int) -> bytes:
-    """The bytes that a record stands for.
+    """Return the bytes that a record stands for.
 
     Raises:
         WrongType: it holds a Python object that was serialized, not text, bytes or a number.
@@ -95,19 +95,19 @@ def plain_payload(record: bytes, limit_bytes: int) -> bytes:
 
 
 def missing(key: bytes) -> MissingKey:
-    """The error of a command whose key is not there."""
-    return MissingKey(f"There is nothing under the key {to_text(key)!r:.80}. Nothing was changed.")
+    """Return the error of a command whose key is not there."""
+    return MissingKey(f"The key {to_text(key)!r:.80} does not exist. Nothing was changed.")
 
 
 def _present(call: Call, answer: Any, limit_bytes: int) -> bytes:
-    """A command that answers whether the key was there."""
+    """Convert a result that says whether the key existed."""
     if answer is False:
         raise missing(call[2])
     return b""
 
 
 def _old_value(call: Call, answer: Any, limit_bytes: int) -> bytes:
-    """A command that answers the record, or None."""
+    """Convert a result that is the old record, or None."""
     if answer is None:
         raise missing(call[2])
     return plain_payload(answer, limit_bytes)
@@ -120,7 +120,7 @@ def _swapped(call: Call, answer: Any, limit_bytes: int) -> bytes:
         return payload
     if record is None:
         raise missing(call[2][1])
-    raise ConditionFailed("The value under the key is not the one to test for. Nothing was changed.")
+    raise ConditionFailed("The stored value does not match the test value. Nothing was changed.")
 
 
 def _number(call: Call, answer: Any, limit_bytes: int) -> bytes:
@@ -144,11 +144,11 @@ OUTCOMES: Final[dict[str, Callable[[Call, Any, int], bytes]]] = {
     "remove_expiry": _done,
     "clear_expiries": _done,
 }
-"""By the operation: the bytes of a command's value from the operation's answer, or the error of a command that said no."""
+"""For each operation, a function that converts its result to the command's value or error."""
 
 
 def key_of(call: Call) -> bytes:
-    """The key that a command is about: a rename's old one, a prune's prefix, nothing for clear_expiries."""
+    """Return the key that a command is about: a rename's old one, a prune's prefix, nothing for clear_expiries."""
     if call[0] == "cas":
         key: bytes = call[2][1]
         return key

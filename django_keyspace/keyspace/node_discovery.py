@@ -1,4 +1,4 @@
-"""Where a Keyspace client's commands go: a store in a folder, or the node among some addresses that serves."""
+"""Finds the folder or the node that serves a Keyspace client."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ GLOBAL_TIMEOUT_MS_DEFAULT: Final = 120_000
 MASTER_TIMEOUT_MS_DEFAULT: Final = 21_000
 _OF_NODES: Final = frozenset({"databases", "value_bytes_max", "secret", "tls"})
 _MEETING_MS_MAX: Final = 2_000
-"""How long one address of several may take before the next is asked."""
+"""The timeout for one address, when there are others to try."""
 _PAUSE_S: Final = 0.1
 _ADDRESS: Final = re.compile(r"[A-Za-z0-9_.-]+:\d{1,5}")
 
@@ -60,7 +60,7 @@ class Master:
         else:
             if unknown := options.keys() - _OF_NODES:
                 known = ", ".join(sorted(_OF_NODES))
-                raise ConfigurationError(f"There is no option {min(unknown)!r} for nodes. Known are: {known}.")
+                raise ConfigurationError(f"There is no option {min(unknown)!r} for nodes. Choose from: {known}.")
             self._endpoints = _endpoints(nodes)
             secret, tls = options.pop("secret", None), options.pop("tls", None)
             self._security = make_security(uses_tls=tls is not None, secret=secret, tls=tls)
@@ -90,7 +90,7 @@ class Master:
         return cluster is None or cluster.leader is not None
 
     def set_timeouts(self, *, global_ms: int | None = None, master_ms: int | None = None) -> None:
-        """Change the times that the next calls have, in milliseconds. Raises ConfigurationError."""
+        """Set the timeouts of later calls, in milliseconds. Raises ConfigurationError."""
         for name, timeout_ms in (("global timeout", global_ms), ("master timeout", master_ms)):
             if timeout_ms is not None:
                 check_timeout_ms(name, timeout_ms)
@@ -111,7 +111,7 @@ class Master:
             with contextlib.suppress(TransportError):
                 if self._name_at(endpoint) == leader:
                     return index
-        error = NoLeader(f"Node {leader} leads, and its address is none of this client's.")
+        error = NoLeader(f"Node {leader} is the leader, but its address is not in this client's list.")
         error.reached = True
         raise error
 
@@ -183,7 +183,7 @@ class Master:
             sleep(min(left_s, _PAUSE_S))
         if self.global_timeout_ms <= self.master_timeout_ms:
             raise time_is_over(self._endpoints[index], limit_ms, last)
-        raise NoLeader(f"No node was found within {limit_ms:,} ms. The last thing that happened: {last}")
+        raise NoLeader(f"No node was found within {limit_ms:,} ms. Last error: {last}")
 
 
 def _folder(path: str) -> str:
@@ -196,7 +196,7 @@ def _folder(path: str) -> str:
 
 
 def _endpoints(nodes: Any) -> tuple[Endpoint, ...]:
-    """The addresses in a list: ``host:port``, or the path of a node's Unix socket."""
+    """Return the addresses in a list: ``host:port``, or the path of a node's Unix socket."""
     if not isinstance(nodes, list | tuple) or not nodes or not all(isinstance(node, str) and node for node in nodes):
         raise ConfigurationError(
             f"nodes must be a list of addresses such as ['127.0.0.1:7080'], or one folder, not {nodes!r:.200}."
@@ -206,11 +206,13 @@ def _endpoints(nodes: Any) -> tuple[Endpoint, ...]:
         if node.startswith("/"):
             found.append(Endpoint(path=node))
         elif "/" in node or "," in node:
-            raise ConfigurationError(f"{node!r:.200} is not the address of a node. It looks like 127.0.0.1:7080.")
+            raise ConfigurationError(
+                f"{node!r:.200} is not the address of a node. Use HOST:PORT, such as 127.0.0.1:7080."
+            )
         else:
             found += parse_location(f"keyspace://{node}").endpoints
     if len(set(found)) != len(found):
-        raise ConfigurationError(f"An address stands twice in {nodes!r:.200}.")
+        raise ConfigurationError(f"An address appears twice in {nodes!r:.200}.")
     return tuple(found)
 
 

@@ -1,4 +1,4 @@
-"""``client.result``: what became of the last call of a Keyspace client. Source: the ancestor's Python API documentation."""
+"""``client.result``: the outcome of a Keyspace client's last call."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Result:
         return self._read(self._rows[self._at])
 
     def begin(self) -> None:
-        """Stand on the first row."""
+        """Move to the first row."""
         self._at = 0
 
     def is_end(self) -> bool:
@@ -71,12 +71,12 @@ class Result:
         self._at += 1
 
     def key(self) -> Text | None:
-        """The key of this row; None at the end."""
+        """Return the key of this row; None at the end."""
         row = self._row()
         return None if row is None else row[1]
 
     def value(self) -> Text | None:
-        """The value of this row; None at the end and for a command that failed.
+        """Return the value of this row; None at the end and for a command that failed.
 
         It is a number's text for ``add``, the old value for ``remove``, the new one for ``test_and_set``, and empty for
         other writes.
@@ -85,7 +85,7 @@ class Result:
         return None if row is None else row[2]
 
     def key_values(self) -> dict[Text, Text | None]:
-        """Keys and values of all rows whose command succeeded, in order; of a key that comes twice, the later value.
+        """Return keys and values of all rows whose command succeeded, in order; of a key that comes twice, the later value.
 
         The result stands at its end then.
         """
@@ -96,7 +96,7 @@ class Result:
         return {key: value for status, key, value in map(read, self._rows) if not status}
 
     def command_status(self) -> int:
-        """The status of the command; in a batch, of this row's command, and ``KEYSPACE_API_ERROR`` at the end."""
+        """Return the status of the command; in a batch, of this row's command, and ``KEYSPACE_API_ERROR`` at the end."""
         if not self._of_batch:
             return int(self._statuses.command)
         row = self._row()
@@ -111,10 +111,10 @@ class Result:
         return int(self._connectivity)
 
     def timeout_status(self) -> int:
-        """``KEYSPACE_SUCCESS``: none. ``MASTER_TIMEOUT``, ``GLOBAL_TIMEOUT``: that one was over."""
+        """Return ``MASTER_TIMEOUT`` or ``GLOBAL_TIMEOUT`` if one ran out, otherwise ``KEYSPACE_SUCCESS``."""
         return int(self._timeout)
 
     def close(self) -> None:
-        """Let go of the rows. The statuses stay."""
+        """Release the rows, and keep the statuses."""
         self._rows = ()
         self._read = None

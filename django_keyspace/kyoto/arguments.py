@@ -1,4 +1,4 @@
-"""What callers of kt's clients pass, checked and turned into arguments of operations.
+"""Validates the arguments of kt's methods, and converts them for operations.
 
 Whatever is wrong is refused here, before anything is sent: "Nothing was changed" is true of every error of this file.
 """
@@ -28,7 +28,7 @@ SET: Final = "set"
 
 
 def encode_key(key: Any) -> bytes:
-    """The bytes of a key: text as UTF-8, bytes as they are, anything else by its ``str()``.
+    """Return the bytes of a key: text as UTF-8, bytes as they are, anything else by its ``str()``.
 
     Raises:
         InvalidKey: it is None, empty, or text without a UTF-8 form. (KeyTooLong: it has more than 1,024 bytes.)
@@ -41,7 +41,7 @@ def encode_key(key: Any) -> bytes:
     else:
         data = key if type(key) is bytes else _other_key(key)
     if not 0 < len(data) <= KEY_BYTES_MAX:
-        raise key_too_long(len(data)) if data else EmptyKey("A key has at least one byte. Nothing was changed.")
+        raise key_too_long(len(data)) if data else EmptyKey("A key must have at least one byte. Nothing was changed.")
     return data
 
 
@@ -52,7 +52,7 @@ def _other_key(key: Any) -> bytes:
 
 
 class EmptyKey(InvalidKey):
-    """A key is empty. There is never anything under it, so calls that only read or delete answer that."""
+    """The key is empty. Reads and deletes treat it as missing."""
 
     code = "invalid-key"
 
@@ -78,7 +78,7 @@ def encode_keys(keys: Iterable[Any]) -> list[bytes]:
 
 
 def encode_prefix(name: str, prefix: Any) -> bytes:
-    """The bytes of a prefix or of a start of a range: as a key, but it may be empty."""
+    """Return the bytes of a prefix or of a start of a range: as a key, but it may be empty."""
     return b"" if prefix in ("", b"") else encode_key(prefix)
 
 
@@ -93,7 +93,7 @@ def encode_argument(word: object) -> bytes:
 
 
 def check_database(database: Any, databases: int) -> int:
-    """A database's number.
+    """Validate a database number.
 
     Arguments:
         database: what the caller gave.
@@ -112,14 +112,12 @@ def check_database(database: Any, databases: int) -> int:
 
 def _deadline(seconds: int) -> Expire:
     if abs(seconds) * 1000 > DEADLINE_MS_MAX:
-        raise InvalidArgument(
-            f"expire_time {seconds!r:.40} is beyond all calendars. Nothing was changed. None is never."
-        )
+        raise InvalidArgument(f"expire_time {seconds!r:.40} is too large. Use None for a record that never expires.")
     return seconds * 1000 if seconds > 0 else ("at", -seconds * 1000)
 
 
 def expire_of_set(expire_time: Any) -> Expire:
-    """The ``expire`` of an operation for ``set``, ``set_bulk`` and ``db[k] = (v, t)``.
+    """Return the ``expire`` of an operation for ``set``, ``set_bulk`` and ``db[k] = (v, t)``.
 
     Arguments:
         expire_time: whole seconds from now; negative: that many seconds since the epoch; None or 0: never.
@@ -147,7 +145,7 @@ def expire_of_call(expire_time: Any) -> Expire:
 
 
 def _whole(number: Any) -> Any:
-    """A whole number that was given as text, as kt takes it; anything else as it is."""
+    """Convert decimal text to an integer, as kt does. Other values are returned unchanged."""
     if isinstance(number, str) and re.fullmatch(r"[+-]?[0-9]{1,18}", number):
         return int(number)
     return number
@@ -167,7 +165,7 @@ def check_limit(name: str, number: Any) -> int | None:
 
 
 def check_positive(name: str, number: Any, least: int = 1) -> int:
-    """A whole number that is not below ``least``.
+    """Validate an integer of at least ``least``.
 
     Raises:
         InvalidArgument: it is something else.
@@ -176,7 +174,7 @@ def check_positive(name: str, number: Any, least: int = 1) -> int:
 
 
 def integer(name: str, number: Any) -> int:
-    """A 64-bit integer from an int, a float (cut off, as kt does) or decimal text.
+    """Return a 64-bit integer from an int, a float (cut off, as kt does) or decimal text.
 
     Raises:
         InvalidArgument: it is none of these, or NaN.
@@ -198,7 +196,7 @@ def integer(name: str, number: Any) -> int:
 
 
 def real(name: str, number: Any) -> float:
-    """A finite float from an int, a float or text.
+    """Return a finite float from an int, a float or text.
 
     Raises:
         InvalidArgument: it is none of these, or NaN.

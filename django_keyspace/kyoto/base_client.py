@@ -1,4 +1,4 @@
-"""What KyotoTycoon and TokyoTyrant share: where the data is, keys, records, listings.
+"""The base class of KyotoTycoon and TokyoTyrant.
 
 A method that reads or writes makes one operation and hands it to the engine; all state is in the store. So a client may be
 used by any number of threads and forked children.
@@ -29,7 +29,7 @@ from django_keyspace.store.kyoto.records import chunks, get_records, modify
 from django_keyspace.store.record import Tag, unchanged, unpack_header
 
 GET_KEYS_MAX = 10_000
-"""Keys of one read: what is asked for beyond comes in further reads."""
+"""Larger bulk reads are split."""
 _TEXT, _BYTES = int(Tag.TEXT), int(Tag.BYTES)
 _PICKLE = int(Tag.PICKLE)
 
@@ -86,7 +86,7 @@ class Client(Steppable):
         self.close()
 
     def open(self) -> bool:
-        """Ask the node whether it is there. True; False if this client has done so before, and was not closed since.
+        """Check that the store or node is reachable. Returns True, or False if the client is already open.
 
         Calls connect by themselves: this only shows early that something is wrong.
         """
@@ -113,31 +113,31 @@ class Client(Steppable):
         return None
 
     def close_all(self) -> int:
-        """Close all connections to the node that are idle, those of other clients of this process as well. Their number."""
+        """Close this process's idle connections to the node. Returns their number."""
         self._is_open = False
         closed = None if self._place.is_local else self._engine.close()
         return closed if isinstance(closed, int) else 0
 
     def close_idle(self, cutoff: float = 60) -> int:
-        """As :meth:`close_all`. ``cutoff`` is accepted, and changes nothing: the next call connects again."""
+        """Like :meth:`close_all`. ``cutoff`` is ignored."""
         return self.close_all()
 
     def synchronize(self) -> bool:
-        """True. When a write reaches the disk is decided by the option ``durability`` of the store or the node."""
+        """Return True. The option ``durability`` decides when writes reach the disk."""
         self._ask("exists", self._default_db, b"\0")
         return True
 
     # ------------------------------------------------------------------------------------------- operations
 
     def _ask(self, *call: Any) -> Any:
-        """Do an operation that reads. Errors are kt's and ours."""
+        """Run a read, and translate errors to kt's classes."""
         try:
             return self._read(*call)
         except KeyspaceError as error:
             raise in_kt_words(error) from error.__cause__
 
     def _tell(self, *call: Any) -> Any:
-        """Do an operation that writes."""
+        """Run a write, and translate errors to kt's classes."""
         try:
             return self._write(*call)
         except KeyspaceError as error:
@@ -147,20 +147,20 @@ class Client(Steppable):
         return self._engine.execute(*call)
 
     def _steps(self, steps: Steps[R]) -> R:
-        """Carry out steps of several operations."""
+        """Run steps, and translate errors to kt's classes."""
         try:
             return self._run(steps)
         except KeyspaceError as error:
             raise in_kt_words(error) from error.__cause__
 
     def _database(self, db: int | None) -> int:
-        """The number of a call's database."""
+        """Return the number of a call's database."""
         if db is None:
             return self._default_db
         return check_database(db, self._databases)
 
     def _user_key(self, key: bytes) -> Any:
-        """A key as it is answered."""
+        """Convert a stored key for the caller."""
         if not self._decode_keys:
             return key
         try:
@@ -179,11 +179,11 @@ class Client(Steppable):
     # ------------------------------------------------------------------------------------------- one record
 
     def _value(self, value: Any, encode: bool) -> Value:
-        """A value as it is stored: serialized, or bytes that are the serialized form already."""
+        """Return a value as it is stored: serialized, or bytes that are the serialized form already."""
         return self._encode(value) if encode else self._serializer.encode_stored(value)
 
     def _stored(self, record: bytes) -> bytes:
-        """The serialized form of a record's value."""
+        """Return the serialized form of a record's value."""
         return stored_form(record, self._serializer.limit_bytes)[1]
 
     def _get_record(self, database: int, key: Any) -> bytes | None:
@@ -220,7 +220,7 @@ class Client(Steppable):
         return stored
 
     def _seize(self, database: int, key: Any, decode: bool = True) -> Any:
-        """Delete a record and answer its value. What cannot be read is not deleted."""
+        """Delete a record and return its value. An unreadable record is kept."""
         while (record := self._get_record(database, key)) is not None:
             value = self._decode(record) if decode else self._stored(record)
             if self._tell("cas", database, unchanged(encode_key(key), record), None, None)[0]:
@@ -247,10 +247,7 @@ class Client(Steppable):
         tag, payload = stored_form(record, self._serializer.limit_bytes)
         if tag not in TEXTUAL_TAGS or addition[0] not in TEXTUAL_TAGS:
             raise in_kt_words(
-                WrongType(
-                    "Only text and bytes can be appended to: two serialized values in a row are not a value. "
-                    "Nothing was changed."
-                )
+                WrongType("Only text and bytes can be appended to, not serialized values. Nothing was changed.")
             )
         payload = payload + addition[2]
         payload = self._serializer.checked(payload if width is None else payload[max(len(payload) - width, 0) :])
@@ -270,7 +267,7 @@ class Client(Steppable):
     # ------------------------------------------------------------------------------------------- many records
 
     def _get_records(self, database: int, keys: list[bytes]) -> list[bytes | None]:
-        """The records under keys, in their order."""
+        """Return the records under keys, in order."""
         records: list[bytes | None] = []
         for some in chunks(keys, GET_KEYS_MAX):
             records += self._steps(get_records(database, some))
@@ -326,7 +323,7 @@ class Client(Steppable):
         with_values: bool = False,
         forward: bool = True,
     ) -> Iterator[list[Any]]:
-        """Pages of a listing: keys, or (key, record)."""
+        """Return pages of a listing: keys, or (key, record)."""
         scan = RangeScan(database, prefix, start, forward=forward, limit=limit, with_values=with_values)
         for call in scan:
             yield scan.take(self._ask(*call))
@@ -350,7 +347,7 @@ class Client(Steppable):
         return self._user_keys([key for page in self._pages(database) for key in page])
 
     def _items(self, database: int, start: bytes = b"") -> Iterator[tuple[Any, Any]]:
-        """Pairs of key and value in the order of the keys, a page at a time."""
+        """Return pairs of key and value in the order of the keys, a page at a time."""
         for page in self._pages(database, start=start, with_values=True):
             for key, record in page:
                 yield self._user_key(key), self._decode(record)
@@ -363,7 +360,7 @@ class Client(Steppable):
 
 
 def _pattern(name: str, text: Any) -> bytes:
-    """The bytes of a pattern."""
+    """Return the bytes of a pattern."""
     try:
         if isinstance(text, str):
             return text.encode()

@@ -1,4 +1,4 @@
-"""A cursor of a KyotoTycoon client: stands on a key of a database and steps through them in their order.
+"""The cursor of a KyotoTycoon client.
 
 It holds nothing open: it knows its key and the way it goes, and each call reads from the store as it is then. From a row that was
 deleted, by this cursor or by others, it goes on to the next one on its way.
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Cursor:
-    """A place in a database. ``client.cursor()`` makes it.
+    """A position in a database, created by ``client.cursor()``.
 
     Arguments:
         client: whose serializer and keys it uses.
@@ -37,7 +37,7 @@ class Cursor:
         self.close()
 
     def __iter__(self) -> Iterator[tuple[Any, Any]]:
-        """``(key, value)`` from where the cursor stands, or from the first row. It stands on the row that was answered last."""
+        """Yield ``(key, value)`` from the current or the first row. The cursor stays on the row last yielded."""
         if self._state.key is None and not self.jump():
             return
         while True:
@@ -48,7 +48,7 @@ class Cursor:
                 return
 
     def __next__(self) -> tuple[Any, Any]:
-        """``(key, value)`` where the cursor stands. It goes to the next row afterwards."""
+        """Return ``(key, value)``, and move to the next row."""
         row = self.get(step=True)
         if row is None:
             raise StopIteration

@@ -1,4 +1,4 @@
-"""EmbeddedServer: a node as a sub-process of this one. Source: the ancestor's API documentation, "Embedded Servers".
+"""kt's embedded servers, which run a node as a subprocess.
 
 The process is started by ``django_keyspace.testing.RunningNode``. A thread waits for its end: if nobody has asked for it, it
 is started again on the same port and the same data, a few times per minute at most. The thread belongs to one run, and
@@ -33,7 +33,7 @@ from django_keyspace.process_id import process_id
 logger = logging.getLogger("django_keyspace.kyoto")
 
 MEMORY: Final = ("*", "%", ":", "+", "-")
-"""Names of the ancestors' databases in memory."""
+"""The original servers' names for in-memory databases."""
 PORTS: Final = (16_000, 32_000)
 _RESTARTS_MAX: Final = 5
 _RESTARTS_WITHIN_S: Final = 60.0
@@ -42,11 +42,11 @@ _NODE_ID: Final = "embedded"
 _Client = TypeVar("_Client", bound=Client)
 
 _FLAGS: Final = frozenset({"-dmn", "-ls", "-le", "-lz", "-ld", "-asi", "-uasi", "-sup", "-tout-off", "-kl"})
-"""Flags of the ancestors' servers that have a meaning for their own processes only: they are left out."""
+"""Flags of the original servers that are ignored."""
 _FLAGS_WITH_VALUE: Final = frozenset(
     {"-log", "-tout", "-th", "-thnum", "-timeout", "-pid", "-ulog", "-ulim", "-bgs", "-bgsi"}
 )
-"""The same, for flags that are followed by a value."""
+"""Ignored flags that take a value."""
 
 
 def free_port(host: str) -> int:
@@ -59,7 +59,7 @@ def free_port(host: str) -> int:
 
 
 def node_flags(server_args: Sequence[str]) -> tuple[list[str], list[str]]:
-    """The node's flags for the arguments of the ancestors' servers, and the databases among these.
+    """Translate the arguments of an original server. Returns the node's flags and the databases.
 
     Arguments:
         server_args: flags of ``ktserver`` or ``ttserver``, of our node (they begin with ``--``), and databases.
@@ -115,10 +115,12 @@ class _Monitor(threading.Thread):
         now_s = monotonic()
         self._started_at_s = [at_s for at_s in self._started_at_s if now_s - at_s < _RESTARTS_WITHIN_S]
         if len(self._started_at_s) >= _RESTARTS_MAX:
-            logger.error("The embedded server ended %d times within a minute: it stays down", _RESTARTS_MAX)
+            logger.error("The embedded server exited %d times within a minute and stays down", _RESTARTS_MAX)
             return False
         self._started_at_s.append(now_s)
-        logger.warning("The embedded server has ended by itself and is started again: %s", self._node.errors()[-2000:])
+        logger.warning(
+            "The embedded server exited unexpectedly and is being restarted: %s", self._node.errors()[-2000:]
+        )
         try:
             self._node.start()
         except KeyspaceError as error:
@@ -201,7 +203,7 @@ class _Server(Generic[_Client]):
         return self._client
 
     def run(self) -> bool:
-        """Start the server. True when it can be reached; False, and a warning in the log, if it runs already.
+        """Start the server, and return True once it is reachable. If it is running, log a warning and return False.
 
         Raises:
             KyotoTycoonError: it did not start; the message has what it said.
@@ -248,7 +250,7 @@ class _Server(Generic[_Client]):
         return RunningNode(Path(self._data or self._temporary or "."), self._flags, _NODE_ID, address)
 
     def stop(self) -> bool:
-        """Stop the server in good order. True; False, and a warning in the log, if it is not running."""
+        """Shut the server down, and return True. If it is not running, log a warning and return False."""
         self._forget_if_forked()
         with self._lock:
             node, monitor = self._node, self._monitor
@@ -291,7 +293,7 @@ class _Server(Generic[_Client]):
 
 
 def _data_folder(databases: Sequence[str]) -> str | None:
-    """The folder of a server with these databases, None for one in memory."""
+    """Return the folder of a server with these databases, None for one in memory."""
     # The ancestors write options behind the name: casket.kct#bnum=1000
     paths = sorted({name.partition("#")[0] for name in databases} - set(MEMORY))
     if not databases or not all(databases):
@@ -300,14 +302,14 @@ def _data_folder(databases: Sequence[str]) -> str | None:
         return None
     if len(paths) > 1 or len(paths) < len({name.partition("#")[0] for name in databases}):
         raise ImproperlyConfigured(
-            f"The databases of a server lie in one folder, and these are several places: {', '.join(databases)}. Give one "
-            "folder, and use its databases by number: client.set(key, value, db=1)."
+            f"A server keeps all databases in one folder, but several were given: {', '.join(databases)}. Pass "
+            "one folder, and select databases by number: client.set(key, value, db=1)."
         )
     path = os.path.abspath(paths[0])
     if os.path.isfile(path):
         raise ImproperlyConfigured(
-            f"{path} is a file, and a server of this package keeps its data in a folder. If it is a database of the "
-            "ancestor, start the ancestor's server on it and use manage.py keyspace_import."
+            f"{path} is a file, but this server keeps its data in a folder. To migrate a Kyoto or Tokyo database, "
+            "start the original server on it and run manage.py keyspace_import."
         )
     return path
 
@@ -400,7 +402,7 @@ class EmbeddedTokyoTyrantServer(_Server[TokyoTyrant]):
 
 
 def stop_all() -> None:
-    """Stop every server that this process has started. Runs by itself when the interpreter ends."""
+    """Stop every server that this process has started. Called at exit."""
     for server in list(_servers):
         if server._is_ours() and server._node is not None:
             server.stop()

@@ -26,7 +26,7 @@ class KyotoTycoonError(KeyspaceError):
 
 
 class ImproperlyConfigured(KyotoTycoonError, ConfigurationError):
-    """A client cannot work as it was made: an unknown serializer, a missing library, no secret for pickles."""
+    """The client is misconfigured: an unknown serializer, a missing library, or no secret for pickles."""
 
     code = "kyoto-configuration"
 
@@ -38,13 +38,13 @@ class ProtocolError(KyotoTycoonError):
 
 
 class ServerConnectionError(KyotoTycoonError):
-    """The node did not answer, or not in time. Of a write, the message says whether it may have happened."""
+    """The node did not answer in time. For a write, the message says whether it may have been applied."""
 
     code = "kyoto-connection"
 
 
 class ServerError(KyotoTycoonError):
-    """The store itself has trouble: it is full, locked or damaged."""
+    """The store is full, locked or damaged."""
 
     code = "kyoto-server"
 
@@ -62,11 +62,11 @@ _FAMILIES: Final[tuple[tuple[type[KeyspaceError], type[KyotoTycoonError]], ...]]
     (UnknownOutcome, ServerConnectionError),
     (KeyspaceError, ServerError),
 )
-"""Which of kt's classes stands for which branch of our tree; the first that fits."""
+"""kt's class for each branch of the exception tree. The first match wins."""
 
 
 def _combined(cls: type[KeyspaceError], family: type[KyotoTycoonError] | None = None) -> type[KeyspaceError]:
-    """The class of ours that is also the one of kt's."""
+    """Return a subclass of both ``cls`` and the matching class of kt."""
     if family is None:
         family = next(kt for branch, kt in _FAMILIES if issubclass(cls, branch))
     if issubclass(cls, family):

@@ -1,4 +1,4 @@
-"""From a client's ``host`` and ``port`` to an engine: a node's address, a URL, or the folder of an embedded store."""
+"""Resolves a client's ``host`` and ``port`` to a node or an embedded store."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Place:
 
 
 def timeout_ms_of(timeout: Any) -> int:
-    """Milliseconds of a client's ``timeout``.
+    """Convert a client's ``timeout`` to milliseconds.
 
     Arguments:
         timeout: seconds, or None for the default of 5 s: no call waits without an end.
@@ -68,7 +68,7 @@ def _is_folder(host: Any) -> bool:
 
 
 def find_place(host: Any, port: Any, timeout: Any, options: dict[str, Any]) -> Place:
-    """The place that a client's arguments name. Nothing is opened or connected.
+    """Resolve a client's arguments, without opening or connecting.
 
     Arguments:
         host: a node's host name or address; or ``keyspace://...``, ``keyspace+unix://...``; or a folder: a ``Path``, or
@@ -103,8 +103,8 @@ def _folder(host: str, timeout_ms: int, options: dict[str, Any]) -> Place:
 def _node(host: Any, port: Any, timeout_ms: int, options: dict[str, Any]) -> Place:
     if options.keys() - _NODE_OPTIONS:
         raise ConfigurationError(
-            f"{', '.join(sorted(options.keys() - _NODE_OPTIONS))}: options of a store are for a host that is a folder; a node "
-            "is started with its own."
+            f"{', '.join(sorted(options.keys() - _NODE_OPTIONS))}: store options apply only when host is a "
+            "folder. For a node, set them with its flags."
         )
     if not isinstance(host, str) or not host:
         raise ConfigurationError(f"host must be a host name, an address, a URL or a folder, not {host!r:.80}.")

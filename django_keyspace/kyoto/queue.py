@@ -28,7 +28,7 @@ _INTEGER: Final = int(Tag.INTEGER)
 _SUFFIX_BYTES: Final = 13
 _SEARCH_ROWS: Final = 200
 _TAKEN_MAX: Final = 10_000
-"""Items that one atomic block takes at most."""
+"""The most items that one atomic operation pops."""
 
 
 class Queue:
@@ -51,25 +51,25 @@ class Queue:
         self._database = client._database(db)
 
     def _do(self, conditions: Sequence[Sequence[Any]], calls: Sequence[Call]) -> bool:
-        """Carry out calls if the conditions hold. Whether they did."""
+        """Apply calls atomically if the conditions hold. Returns True if they did."""
         located = [(self._database, condition) for condition in conditions]
         return bool(self._client._tell("atomic", located, list(calls))[0])
 
     # ------------------------------------------------------------------------------------------- adding
 
     def add(self, item: Any) -> int:
-        """Put an item at the end. Its number."""
+        """Append an item. Returns its sequence number."""
         return self._add([item])
 
     def extend(self, items: Iterable[Any]) -> int:
-        """Put several items at the end, all or none of them. The number of them."""
+        """Append items atomically. Returns how many."""
         added = list(items)
         if added:
             self._add(added)
         return len(added)
 
     def _add(self, items: list[Any]) -> int:
-        """Put items at the end. The number of the last one."""
+        """Append items. Returns the last sequence number."""
         encoded = self._client._serializer.encode_many(items)
         while True:
             record = self._client._ask("get", self._database, self._key)
@@ -86,19 +86,17 @@ class Queue:
             return 0, ("absent", self._key)
         payload = stored_form(record, self._client._serializer.limit_bytes)[1]
         if unpack_header(record)[0] != _INTEGER:
-            raise in_kt_words(
-                NotANumber(f"Key {self._key!r:.80} holds something else than a queue. Nothing was changed.")
-            )
+            raise in_kt_words(NotANumber(f"Key {self._key!r:.80} does not hold a queue. Nothing was changed."))
         return int(payload), ("value", self._key, _INTEGER, payload)
 
     # ------------------------------------------------------------------------------------------- taking
 
     def pop(self, n: int = 1) -> Any:
-        """Take the first item, or None; for ``n`` above 1, a list of the first so many, of fewer if there are fewer."""
+        """Remove and return the first item, or None. If ``n`` is above 1, return a list of up to ``n`` items."""
         return self._take(n, forward=True)
 
     def rpop(self, n: int = 1) -> Any:
-        """Take the last item, or the last so many, the last one first. See :meth:`pop`."""
+        """Like :meth:`pop`, but from the end, last item first."""
         return self._take(n, forward=False)
 
     def peek(self, n: int = 1) -> Any:
@@ -137,14 +135,14 @@ class Queue:
         return [self._client._decode(record) for _, record in rows]
 
     def _rows(self, limit: int, forward: bool) -> list[Row]:
-        """The first items, or the last ones, with their keys; all if ``limit`` is None."""
+        """Return the keys and records of the first or last items."""
         pages = self._client._pages(self._database, self._prefix, limit=limit, with_values=True, forward=forward)
         return [row for page in pages for row in page]
 
     # ------------------------------------------------------------------------------------------- the whole queue
 
     def count(self) -> int:
-        """The number of items."""
+        """Return the number of items."""
         return self._client._count(self._database, self._prefix)
 
     __len__ = count
@@ -154,7 +152,7 @@ class Queue:
         return bool(self._rows(1, forward=True))
 
     def remove(self, data: Any, n: int | None = None) -> int:
-        """Delete items that are equal to ``data``, the first ones first, at most ``n`` (None: all). The number of them."""
+        """Delete the first ``n`` items that equal ``data``, or all of them. Returns how many."""
         return self._remove(data, n, forward=True)
 
     def rremove(self, data: Any, n: int | None = None) -> int:
@@ -175,7 +173,7 @@ class Queue:
         return removed
 
     def clear(self) -> int:
-        """Delete all items; the next one has the number 1 again. The number of items that there were."""
+        """Delete all items, and restart the numbering. Returns how many items there were."""
         while True:
             record = self._client._ask("get", self._database, self._key)
             _, condition = self._counter(record)

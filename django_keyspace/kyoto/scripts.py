@@ -1,4 +1,4 @@
-"""Lua functions as kt's clients call them. What runs them is ``store/scripting``; here is what goes in and comes out."""
+"""Converts the arguments and results of Lua functions for kt's clients."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def _raw(value: Any) -> bytes:
 
 
 def plain_argument(serializer: Serializer, value: Any, encode_value: bool) -> bytes:
-    """The bytes of a value that a function of Tokyo Tyrant's kind gets; none for None."""
+    """Encode the value for a Tokyo Tyrant function. None becomes empty bytes."""
     if value is None:
         return b""
     return _dumped(serializer, value) if encode_value else _raw(value)
@@ -87,7 +87,7 @@ def _called(client: Client, database: int, name: str, arguments: Any, library: s
 def run_kyoto(
     client: KyotoTycoon, name: str, data: dict[str, Any], encode_values: bool, decode_values: bool
 ) -> dict[str, Any]:
-    """``KyotoTycoon.script``: see there."""
+    """Implement ``KyotoTycoon.script``."""
     db = data.pop("db", None)
     database = client._database(int(db) if isinstance(db, str) and db.isdecimal() else db)
     serializer = client._serializer
@@ -113,7 +113,7 @@ def _named(answer: dict[Any, Any] | None) -> dict[bytes, Any]:
 
 
 def run_tokyo(client: Client, database: int, name: str, key: Any, value: bytes) -> bytes:
-    """A function of Tokyo Tyrant's kind: a key and a value in, bytes out. Raises :class:`ScriptError`."""
+    """Call a Tokyo Tyrant function with a key and a value. Raises :class:`ScriptError`."""
     try:
         answer = _called(client, database, name, [key, value], "tokyo")
         if answer is None:
@@ -124,7 +124,7 @@ def run_tokyo(client: Client, database: int, name: str, key: Any, value: bytes) 
 
 
 def as_integer(answer: bytes) -> int | None:
-    """The integer in a script's answer; None if it is empty. Raises :class:`ScriptError`."""
+    """Return the integer in a script's answer; None if it is empty. Raises :class:`ScriptError`."""
     try:
         return int(answer) if answer else None
     except ValueError:

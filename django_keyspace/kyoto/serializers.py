@@ -55,7 +55,7 @@ TEXTUAL_TAGS: Final = frozenset({_BYTES, _TEXT, _INTEGER, _FLOAT, int(Tag.RAW)})
 
 
 def stored_form(record: bytes, limit_bytes: int) -> tuple[int, bytes]:
-    """``(tag, payload)`` of a record, after its checksum was compared and what a cache has compressed was inflated.
+    """Return ``(tag, payload)`` of a record, verified and decompressed.
 
     Raises:
         DamagedStore: it is not what was written. (Also kt's ServerError.)
@@ -73,30 +73,30 @@ def stored_form(record: bytes, limit_bytes: int) -> tuple[int, bytes]:
 
 
 def not_text(what: str, error: UnicodeDecodeError) -> WrongType:
-    """The error for bytes that have to be text and are not."""
+    """Return the error for bytes that have to be text and are not."""
     made = in_kt_words(
         WrongType(
-            f"The {what} is not UTF-8: {error.reason} at byte {error.start}. It was left as it is. "
-            "A client with KT_NONE and decode_keys=False reads all bytes."
+            f"The {what} is not UTF-8: {error.reason} at byte {error.start}. Read it with KT_NONE and "
+            "decode_keys=False."
         )
     )
     return made  # type: ignore[return-value]
 
 
 def plain_bytes(value: Any) -> bytes:
-    """The bytes of a value that no serializer is to touch: text as UTF-8, numbers as their text."""
+    """Encode a value without a serializer: text as UTF-8, and numbers as decimal text."""
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     if isinstance(value, str | int | float):
         try:
             return str(value).encode()
         except UnicodeEncodeError as error:
-            raise CannotSerialize(f"The text has no UTF-8 form: {error}. Nothing was changed.") from error
-    raise CannotSerialize(f"This takes bytes or text, not a {type(value).__name__}. Nothing was changed.")
+            raise CannotSerialize(f"The text cannot be encoded as UTF-8: {error}. Nothing was changed.") from error
+    raise CannotSerialize(f"Expected bytes or text, not a {type(value).__name__}. Nothing was changed.")
 
 
 class Serializer:
-    """Values to records and back. A subclass per constant.
+    """Converts between values and records. Each ``KT_`` constant has a subclass.
 
     Arguments:
         limit_bytes: largest payload of a value.
@@ -104,7 +104,7 @@ class Serializer:
 
     name = ""
     tag = _BYTES
-    """Tag of what is neither a number nor, for some, text."""
+    """The tag of serialized values."""
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
@@ -114,11 +114,11 @@ class Serializer:
         raise NotImplementedError
 
     def load(self, payload: bytes) -> Any:
-        """The value of a serialized form. May raise anything."""
+        """Deserialize a value. May raise any exception."""
         raise NotImplementedError
 
     def encode(self, value: Any) -> Value:
-        """``(tag, flags, payload)`` of a value.
+        """Return ``(tag, flags, payload)`` of a value.
 
         Raises:
             CannotSerialize: the serializer does not take it.
@@ -148,13 +148,13 @@ class Serializer:
         )
 
     def checked(self, payload: bytes) -> bytes:
-        """The payload; :class:`ValueTooLarge` if it is too large."""
+        """Return the payload. Raises :class:`ValueTooLarge` above the limit."""
         if len(payload) > self.limit_bytes:
             raise value_too_large(len(payload), self.limit_bytes)
         return payload
 
     def encode_stored(self, payload: Any) -> Value:
-        """``(tag, flags, payload)`` of bytes, or of text, that are the serialized form already."""
+        """Return ``(tag, flags, payload)`` for an already serialized value."""
         return self.tag, 0, self.checked(plain_bytes(payload))
 
     def loaded(self, payload: bytes) -> Any:
@@ -166,13 +166,13 @@ class Serializer:
         except Exception as error:
             raise in_kt_words(
                 WrongType(
-                    f"The value is not one of the serializer {self.name!r}: {error or type(error).__name__}. It was left as "
-                    "it is. get_bytes reads its bytes."
+                    f"The serializer {self.name!r} cannot read this value: {error or type(error).__name__}. Use get_bytes "
+                    "to read it."
                 )
             ) from None
 
     def decode(self, record: bytes) -> Any:
-        """The value of a record.
+        """Return the value of a record.
 
         Raises:
             WrongType: this serializer cannot read it. (Also kt's ProtocolError.)
@@ -204,8 +204,7 @@ def _foreign(tag: int, name: str) -> WrongType:
     except ValueError:
         writer = f"tag {tag}"
     return WrongType(
-        f"The value was written as {writer}, and this client's serializer is {name!r}. It was left as it is. "
-        "get_bytes reads its bytes."
+        f"The value was written as {writer}, but this client's serializer is {name!r}. Use get_bytes to read it."
     )
 
 
@@ -365,9 +364,7 @@ class PickleSerializer(Serializer):
         try:
             return self._codec.decode(record)
         except Unreadable as error:
-            raise in_kt_words(
-                WrongType(f"The value cannot be read: {error}. It was left as it is. get_bytes reads its bytes.")
-            ) from None
+            raise in_kt_words(WrongType(f"The value cannot be loaded: {error}. Use get_bytes to read it.")) from None
 
 
 def _keys_of(secret: Secret) -> Callable[[], tuple[bytes, ...]] | None:
@@ -393,7 +390,7 @@ _PLAIN: Final[dict[str, type[Serializer]]] = {
 
 
 def make_serializer(name: Any, limit_bytes: int, secret: Secret = None) -> Serializer:
-    """The serializer of a client.
+    """Return the serializer of a client.
 
     Arguments:
         name: one of the constants.

@@ -1,4 +1,4 @@
-"""KyotoTycoon: kt's client of that name. Source: the ancestor's API documentation, "Kyoto Tycoon client"."""
+"""kt's ``KyotoTycoon`` client."""
 
 from __future__ import annotations
 
@@ -71,24 +71,24 @@ class KyotoTycoon(Client):
         self.lua = Lua(self)
 
     def set_database(self, db: int) -> KyotoTycoon:
-        """Make a database the default of this client. The client itself."""
+        """Set the client's default database. Returns the client."""
         self._default_db = self._database(db)
         return self
 
     # ------------------------------------------------------------------------------------------- one record
 
     def get(self, key: Any, db: int | None = None) -> Any:
-        """The value under a key, or None."""
+        """Return the value under a key, or None."""
         return self._get(self._database(db), key)
 
     def get_bytes(self, key: Any, db: int | None = None) -> bytes | None:
-        """The serialized form of the value under a key, or None."""
+        """Return the serialized form of the value under a key, or None."""
         return self._get_bytes(self._database(db), key)
 
     def set(
         self, key: Any, value: Any, db: int | None = None, expire_time: int | None = None, no_reply: bool = False
     ) -> int | None:
-        """Store a value. 1.
+        """Store a value. Returns 1.
 
         Arguments:
             expire_time: whole seconds from now; negative: seconds since the epoch; None or 0: never.
@@ -100,14 +100,14 @@ class KyotoTycoon(Client):
     def set_bytes(
         self, key: Any, value: Any, db: int | None = None, expire_time: int | None = None, no_reply: bool = False
     ) -> int | None:
-        """Store bytes, or text, that are the serialized form of a value already. 1."""
+        """Store an already serialized value. Returns 1."""
         self._set(self._database(db), key, self._serializer.encode_stored(value), expire_of_set(expire_time))
         return None if no_reply else 1
 
     def add(
         self, key: Any, value: Any, db: int | None = None, expire_time: int | None = None, encode_value: bool = True
     ) -> bool:
-        """Store a value if there is none under the key. Whether it was stored.
+        """Store a value if the key is missing. Returns whether it was stored.
 
         Arguments:
             encode_value: whether to serialize it; otherwise it is the serialized form already.
@@ -118,14 +118,14 @@ class KyotoTycoon(Client):
     def replace(
         self, key: Any, value: Any, db: int | None = None, expire_time: int | None = None, encode_value: bool = True
     ) -> bool:
-        """Store a value if there is one under the key. Whether it was stored. Arguments as those of :meth:`add`."""
+        """Like :meth:`add`, but only if the key exists."""
         encoded = self._value(value, encode_value)
         return self._set(self._database(db), key, encoded, expire_of_call(expire_time), "present")
 
     def append(
         self, key: Any, value: Any, db: int | None = None, expire_time: int | None = None, encode_value: bool = True
     ) -> bool:
-        """Append to the value under a key, or store it if there is none. True. Arguments as those of :meth:`add`."""
+        """Append to a value, or create it. Returns True. See :meth:`add` for the arguments."""
         encoded = self._value(value, encode_value)
         return self._append(self._database(db), key, encoded, expire_of_call(expire_time))
 
@@ -134,16 +134,16 @@ class KyotoTycoon(Client):
         return self._exists(self._database(db), key)
 
     def length(self, key: Any, db: int | None = None) -> int | None:
-        """Bytes of the stored form of a value, or None."""
+        """Return the size of the serialized value in bytes, or None."""
         return self._length(self._database(db), key)
 
     def remove(self, key: Any, db: int | None = None, no_reply: bool = False) -> int | None:
-        """Delete a key. The number of keys that were there: 1 or 0."""
+        """Delete a key. Returns 1 if it existed, otherwise 0."""
         number = int(self._remove(self._database(db), key))
         return None if no_reply else number
 
     def seize(self, key: Any, db: int | None = None, decode_value: bool = True) -> Any:
-        """Delete a key and answer the value that it had, atomically; None if there is none.
+        """Atomically delete a key and return its value, or None.
 
         Arguments:
             decode_value: whether to deserialize it; otherwise it is bytes.
@@ -161,7 +161,7 @@ class KyotoTycoon(Client):
         expire_time: int | None = None,
         encode_value: bool = True,
     ) -> bool:
-        """Store ``new_val`` if the value under the key is ``old_val``. Whether it was.
+        """Store ``new_val`` if the current value is ``old_val``. Returns whether it was stored.
 
         Arguments:
             old_val: None: there must be nothing.
@@ -193,7 +193,7 @@ class KyotoTycoon(Client):
     def incr(
         self, key: Any, n: Any = 1, orig: Any = None, db: int | None = None, expire_time: int | None = None
     ) -> int:
-        """Add to an integer. The new one.
+        """Add to an integer, and return the sum.
 
         Arguments:
             n: what to add; fractions are cut off.
@@ -209,18 +209,18 @@ class KyotoTycoon(Client):
     def incr_double(
         self, key: Any, n: Any = 1.0, orig: Any = None, db: int | None = None, expire_time: int | None = None
     ) -> float:
-        """Add to a number. The new one, a float. Arguments and errors as those of :meth:`incr`."""
+        """Like :meth:`incr`, for floats."""
         number, database, full = real("n", n), self._database(db), encode_key(key)
         origin: float | str = orig if orig in (SET, TRY) else real("orig", 0 if orig is None else orig)
         return self._steps(records.increment(database, full, number, origin, expire_of_call(expire_time)))
 
     def touch(self, key: Any, expire_time: int | None = None, db: int | None = None) -> bool:
-        """Give a record another deadline; None or 0: none. Whether the key was there."""
+        """Set a key's expiry; None or 0 removes it. Returns whether the key exists."""
         found: bool = self._tell("touch", self._database(db), encode_key(key), expire_of_set(expire_time))
         return found
 
     def ttl(self, key: Any, db: int | None = None) -> float | None:
-        """Seconds that a record has left; -1 if it has no deadline; None if there is none."""
+        """Return the seconds until a key expires, -1 if it never does, or None if it is missing."""
         try:
             left_ms: int | None = self._ask("ttl", self._database(db), encode_key(key))
         except EmptyKey:
@@ -230,7 +230,7 @@ class KyotoTycoon(Client):
     # ------------------------------------------------------------------------------------------- many records
 
     def get_bulk(self, keys: Iterable[Any], db: int | None = None, decode_values: bool = True) -> dict[Any, Any]:
-        """The values under many keys, as a dict of those that are there, in the order of the keys.
+        """Return a dict of the keys that exist, in the given order.
 
         Arguments:
             decode_values: whether to deserialize them; otherwise they are bytes.
@@ -247,7 +247,7 @@ class KyotoTycoon(Client):
         encode_values: bool = True,
         **kwargs: Any,
     ) -> int | None:
-        """Store many values: all, or none of them (of more than 100,000, so many at a time). The number of them.
+        """Store many values, atomically in groups of 100,000. Returns how many.
 
         Arguments:
             data: values by key.
@@ -262,14 +262,14 @@ class KyotoTycoon(Client):
     update = set_bulk
 
     def remove_bulk(self, keys: Iterable[Any], db: int | None = None, no_reply: bool = False) -> int | None:
-        """Delete many keys. The number of those that were there."""
+        """Delete many keys. Returns how many existed."""
         number = self._remove_bulk(self._database(db), keys)
         return None if no_reply else number
 
     def get_bulk_details(
         self, keys: Iterable[Any], db: int | None = None, decode_values: bool = True
     ) -> list[tuple[int, Any, Any, int]]:
-        """``(db, key, value, expire_time)`` of each key that is there, in the order of the keys.
+        """Return ``(db, key, value, expire_time)`` of each key that exists, in the order of the keys.
 
         ``expire_time`` is in seconds since the epoch; 1099511627775 for a record without a deadline.
         """
@@ -277,13 +277,13 @@ class KyotoTycoon(Client):
         return self.get_bulk_raw_details([(database, key) for key in keys], decode_values)
 
     def get_bulk_raw(self, db_key_list: Iterable[tuple[int, Any]], decode_values: bool = True) -> dict[Any, Any]:
-        """The values under many ``(db, key)``, as a dict by key; of a key in two databases, the last one's."""
+        """Return a dict by key for many ``(db, key)``. If a key is in two databases, the last one wins."""
         return {key: value for _, key, value, _ in self.get_bulk_raw_details(db_key_list, decode_values)}
 
     def get_bulk_raw_details(
         self, db_key_list: Iterable[tuple[int, Any]], decode_values: bool = True
     ) -> list[tuple[int, Any, Any, int]]:
-        """``(db, key, value, expire_time)`` of each ``(db, key)`` that is there, in their order."""
+        """Return ``(db, key, value, expire_time)`` of each ``(db, key)`` that exists, in order."""
         decode = self._decode if decode_values else self._stored
         pairs = _tuples(db_key_list, 2, "(db, key)")
         wanted = [(self._database(db), encode_key(key)) for db, key in pairs if key not in ("", b"")]
@@ -304,7 +304,7 @@ class KyotoTycoon(Client):
     def set_bulk_raw(
         self, data: Iterable[tuple[int, Any, Any, int | None]], no_reply: bool = False, encode_values: bool = True
     ) -> int | None:
-        """Store ``(db, key, value, expire_time)``: all, or none of them. The number of them."""
+        """Store many ``(db, key, value, expire_time)`` atomically. Returns how many."""
         rows = [
             (self._database(db), encode_key(key), self._value(value, encode_values), expire_of_set(expire_time))
             for db, key, value, expire_time in _tuples(data, 4, "(db, key, value, expire_time)")
@@ -313,17 +313,17 @@ class KyotoTycoon(Client):
         return None if no_reply else len(rows)
 
     def remove_bulk_raw(self, db_key_list: Iterable[tuple[int, Any]], no_reply: bool = False) -> int | None:
-        """Delete many ``(db, key)``: all, or none of them. The number of those that were there."""
+        """Delete many ``(db, key)`` atomically. Returns how many existed."""
         addresses = [(self._database(db), encode_key(key)) for db, key in _tuples(db_key_list, 2, "(db, key)")]
         number = self._steps(records.delete_many(addresses))
         return None if no_reply else number
 
     def clear(self, db: int | None = None) -> bool:
-        """Delete everything in the database, what caches have stored there as well. True."""
+        """Delete everything in the database, including cached values. Returns True."""
         return self._clear(self._database(db))
 
     def count(self, db: int | None = None) -> int:
-        """The number of keys in the database."""
+        """Return the number of keys in the database."""
         return self._count(self._database(db))
 
     # ------------------------------------------------------------------------------------------- as a mapping
@@ -352,75 +352,73 @@ class KyotoTycoon(Client):
         return self.exists(*_key_and_db(key_or_keydb))
 
     def __len__(self) -> int:
-        """The number of keys in the default database."""
+        """Return the number of keys in the default database."""
         return self.count()
 
     def __bool__(self) -> bool:
-        """True, also if the database is empty: a client is not nothing."""
+        """Return True, even if the database is empty."""
         return True
 
     def __iter__(self) -> Iterator[Any]:
-        """The keys of the default database, in their order."""
+        """Return the keys of the default database, in order."""
         for page in self._pages(self._default_db):
             yield from self._user_keys(page)
 
     # ------------------------------------------------------------------------------------------- listing and searching
 
     def match_prefix(self, prefix: Any, max_keys: int | None = None, db: int | None = None) -> list[Any]:
-        """The keys that begin with a prefix, in their order; at most ``max_keys`` of them, all if None or negative."""
+        """Return the keys that begin with a prefix, in order; at most ``max_keys`` of them, all if None or negative."""
         return self._match_prefix(self._database(db), prefix, max_keys)
 
     def match_regex(self, regex: str, max_keys: int | None = None, db: int | None = None) -> list[Any]:
-        """The keys in which a regular expression (RE2) is found, in their order. Needs the extra ``search``."""
+        """Return the keys in which a regular expression (RE2) is found, in order. Needs the extra ``search``."""
         return self._match_regex(self._database(db), regex, max_keys)
 
     def match_similar(
         self, origin: str, distance: int | None = None, max_keys: int | None = None, db: int | None = None
     ) -> list[Any]:
-        """The keys within an edit distance (1 if None) of a text, nearest first. Needs the extra ``search``."""
+        """Return the keys within an edit distance (1 if None) of a text, nearest first. Needs the extra ``search``."""
         return self._match_similar(self._database(db), origin, distance, max_keys)
 
     def keys(self, db: int | None = None) -> list[Any]:
-        """All keys, in their order."""
+        """Return all keys, in order."""
         return self._keys(self._database(db))
 
     keys_nonlazy = keys
 
     def values(self, db: int | None = None) -> Iterator[Any]:
-        """All values, in the order of their keys; read a page at a time."""
+        """Return all values, in key order; read a page at a time."""
         return (value for _, value in self._items(self._database(db)))
 
     def items(self, db: int | None = None) -> Iterator[tuple[Any, Any]]:
-        """All ``(key, value)``, in the order of the keys; read a page at a time."""
+        """Return all ``(key, value)``, in the order of the keys; read a page at a time."""
         return self._items(self._database(db))
 
     def cursor(self, db: int | None = None, cursor_id: int | None = None) -> Cursor:
-        """A cursor on the database, which stands nowhere yet. ``cursor_id`` is accepted, and changes nothing."""
+        """Return a cursor without a position. ``cursor_id`` is ignored."""
         return Cursor(self, self._database(db))
 
     # ------------------------------------------------------------------------------------------- scripts and figures
 
     def synchronize(self, hard: bool = False, command: str | None = None, db: int | None = None) -> bool:
-        """True. When a write reaches the disk is decided by the option ``durability`` of the store or the node.
+        """Return True. The option ``durability`` decides when writes reach the disk.
 
         Arguments:
             hard: accepted, and changes nothing.
             command: None: a node runs no programs.
         """
         if command is not None:
-            raise in_kt_words(
-                NotSupported("A node runs no programs: synchronize takes no command. Nothing was changed.")
-            )
+            raise in_kt_words(NotSupported("synchronize does not support command, because a node runs no programs."))
         self._database(db)
         return super().synchronize()
 
     def vacuum(self, step: int = 0, db: int | None = None) -> bool:
-        """True. Expired records are deleted without being asked for."""
+        """Return True. Expired records are deleted automatically."""
         return self.synchronize(db=db)
 
     def ulog_list(self) -> NoReturn:
         """Raises ``ProtocolError``: there are no update logs, as on an original server that was started without them."""
-        raise in_kt_words(NotSupported("There are no update logs here. Nothing was changed."))
+        raise in_kt_words(NotSupported("Update logs are not supported."))
 
     def ulog_remove(self, max_dt: object = None) -> NoReturn:
         """Raises ``ProtocolError``: see :meth:`ulog_list`."""
@@ -456,27 +454,27 @@ class KyotoTycoon(Client):
         return None if no_reply else answer
 
     def status(self, db: int | None = None) -> dict[str, bytes]:
-        """Figures of a database, as bytes by name."""
+        """Return a database's statistics as a dict of bytes."""
         database = self._database(db)
         return kyoto_report.status(self._ask("status"), database, self._count(database))
 
     def report(self) -> dict[str, bytes]:
-        """Figures of the whole store, as bytes by name."""
+        """Return the whole store's statistics as a dict of bytes."""
         return kyoto_report.report(self._ask("status"))
 
     @property
     def size(self) -> int:
-        """Bytes of the store's data: of all its databases together."""
+        """The size of all databases together, in bytes."""
         return int(self._ask("status")["used_bytes"])
 
     @property
     def path(self) -> str:
-        """The store's folder, where it lies."""
+        """The path of the store's folder."""
         return str(self._ask("status")["path"])
 
 
 def _tuples(items: Iterable[Any], elements: int, wanted: str) -> list[tuple[Any, ...]]:
-    """The items, which have to be tuples of so many elements."""
+    """Check that each item is a tuple of the given length."""
     found = list(items)
     for item in found:
         if not isinstance(item, list | tuple) or len(item) != elements:
@@ -485,11 +483,11 @@ def _tuples(items: Iterable[Any], elements: int, wanted: str) -> list[tuple[Any,
 
 
 def _key_and_db(key: Any) -> tuple[Any, int | None]:
-    """The key and the database of ``db[...]``."""
+    """Return the key and the database of ``db[...]``."""
     return _pair(key, "(key, db)") if isinstance(key, tuple) else (key, None)
 
 
 def _pair(found: tuple[Any, ...], wanted: str) -> tuple[Any, Any]:
     if len(found) != 2:
-        raise InvalidArgument(f"A tuple here is {wanted}, and this one has {len(found)} elements. Nothing was changed.")
+        raise InvalidArgument(f"Expected the tuple {wanted}, but got {len(found)} elements. Nothing was changed.")
     return found[0], found[1]

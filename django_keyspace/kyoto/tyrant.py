@@ -1,4 +1,4 @@
-"""TokyoTyrant: kt's client of that name. Source: the ancestor's API documentation, "Tokyo Tyrant client"."""
+"""kt's ``TokyoTyrant`` client."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from django_keyspace.store.record import Tag
 from django_keyspace.units import checked_integer
 
 MATCHES_DEFAULT: Final = 1024
-"""``match_prefix`` and ``match_regex`` answer so many keys if they are not told otherwise."""
+"""The default limit of ``match_prefix`` and ``match_regex``."""
 SUCCESS: Final = (0, "success")
 NO_RECORD: Final = (22, "no record found")
 EXISTS: Final = (21, "record exists")
@@ -93,7 +93,7 @@ class TokyoTyrant(Client):
         self.lua = Lua(self)
 
     def close(self, allow_reuse: bool = True) -> bool:
-        """Close the connections to the node that are idle; see ``KyotoTycoon.close``. True."""
+        """Close idle connections, like ``KyotoTycoon.close``. Returns True."""
         super().close(allow_reuse)
         return True
 
@@ -109,27 +109,27 @@ class TokyoTyrant(Client):
     # ------------------------------------------------------------------------------------------- one record
 
     def get(self, key: Any) -> Any:
-        """The value under a key, or None."""
+        """Return the value under a key, or None."""
         record = self._get_record(self._default_db, key)
         return self._decode(record) if self._noted(record is not None) and record is not None else None
 
     def get_bytes(self, key: Any) -> bytes | None:
-        """The serialized form of the value under a key, or None."""
+        """Return the serialized form of the value under a key, or None."""
         stored = self._get_bytes(self._default_db, key)
         self._noted(stored is not None)
         return stored
 
     def set(self, key: Any, value: Any, no_reply: bool = False) -> bool | None:
-        """Store a value. True; with ``no_reply``, None."""
+        """Store a value. Returns True, or None with ``no_reply``."""
         self._noted(self._set(self._default_db, key, self._encode(value), None))
         return None if no_reply else True
 
     def set_bytes(self, key: Any, value: Any) -> bool:
-        """Store bytes, or text, that are the serialized form of a value already. True."""
+        """Store an already serialized value. Returns True."""
         return self._noted(self._set(self._default_db, key, self._serializer.encode_stored(value), None))
 
     def add(self, key: Any, value: Any, encode_value: bool = True) -> bool:
-        """Store a value if there is none under the key. Whether it was stored.
+        """Store a value if the key is missing. Returns whether it was stored.
 
         Arguments:
             encode_value: whether to serialize it; otherwise it is the serialized form already.
@@ -138,11 +138,11 @@ class TokyoTyrant(Client):
         return self._noted(self._set(self._default_db, key, encoded, None, "absent"), EXISTS)
 
     def append(self, key: Any, value: Any, encode_value: bool = True) -> bool:
-        """Append to the value under a key, or store it if there is none. True. Arguments as those of :meth:`add`."""
+        """Append to a value, or create it. Returns True. See :meth:`add` for the arguments."""
         return self._noted(self._append(self._default_db, key, self._value(value, encode_value)))
 
     def addshl(self, key: Any, value: Any, width: int, encode_value: bool = True) -> bool:
-        """Append to the value under a key and keep its last ``width`` bytes, or store the whole value if there is none. True.
+        """Append to a value and keep its last ``width`` bytes. A missing key gets the whole value. Returns True.
 
         Other arguments as those of :meth:`add`.
         """
@@ -150,11 +150,11 @@ class TokyoTyrant(Client):
         return self._noted(self._append(self._default_db, key, self._value(value, encode_value), KEEP, width))
 
     def remove(self, key: Any) -> int:
-        """Delete a key. The number of keys that were there: 1 or 0."""
+        """Delete a key. Returns 1 if it existed, otherwise 0."""
         return int(self._noted(self._remove(self._default_db, key)))
 
     def seize(self, key: Any, decode_value: bool = True) -> Any:
-        """Delete a key and answer the value that it had, atomically; None if there is none.
+        """Atomically delete a key and return its value, or None.
 
         Arguments:
             decode_value: whether to deserialize it; otherwise it is bytes.
@@ -170,13 +170,13 @@ class TokyoTyrant(Client):
         return self._noted(self._exists(self._default_db, key))
 
     def length(self, key: Any) -> int | None:
-        """Bytes of the stored form of a value, or None."""
+        """Return the size of the serialized value in bytes, or None."""
         length = self._length(self._default_db, key)
         self._noted(length is not None)
         return length
 
     def get_part(self, key: Any, start: int | None = None, end: int | None = None, decode_value: bool = True) -> Any:
-        """A part of a value; False if there is none, or it ends before ``start``.
+        """Return a part of a value; False if there is none, or it ends before ``start``.
 
         Arguments:
             start: where the part begins; None or a negative number: at the beginning.
@@ -198,7 +198,7 @@ class TokyoTyrant(Client):
         return whole[begin:] if length < 0 else whole[begin : begin + length]
 
     def incr(self, key: Any, n: int = 1) -> int | None:
-        """Add to an integer; a missing key counts from 0. The new one.
+        """Add to an integer, and return the sum. A missing key counts from 0.
 
         None if there is something else than an integer, or if the sum would leave 64 bits: nothing was changed.
         """
@@ -206,7 +206,7 @@ class TokyoTyrant(Client):
         return total
 
     def incr_double(self, key: Any, n: float = 1.0) -> float | None:
-        """Add to a number; a missing key counts from 0. The new one, a float. None as for :meth:`incr`."""
+        """Like :meth:`incr`, for floats."""
         total: float | None = self._counted("incr_float", key, real("n", n), 0.0)
         return total
 
@@ -222,7 +222,7 @@ class TokyoTyrant(Client):
     # ------------------------------------------------------------------------------------------- many records
 
     def get_bulk(self, keys: Iterable[Any], decode_values: bool = True) -> dict[Any, Any]:
-        """The values under many keys, as a dict of those that are there, in the order of the keys.
+        """Return a dict of the keys that exist, in the given order.
 
         Arguments:
             decode_values: whether to deserialize them; otherwise they are bytes.
@@ -237,7 +237,7 @@ class TokyoTyrant(Client):
         encode_values: bool = True,
         **kwargs: Any,
     ) -> bool | None:
-        """Store many values: all, or none of them (of more than 100,000, so many at a time). True.
+        """Store many values, atomically in groups of 100,000. Returns True.
 
         Arguments:
             data: values by key.
@@ -251,24 +251,24 @@ class TokyoTyrant(Client):
     def update(
         self, data: Mapping[Any, Any] | None = None, /, db: None = None, expire_time: None = None, **kwargs: Any
     ) -> bool | None:
-        """As :meth:`set_bulk`. Tokyo Tyrant has neither databases nor deadlines: ``db`` and ``expire_time`` are refused."""
+        """Like :meth:`set_bulk`. ``db`` and ``expire_time`` are refused, since Tokyo Tyrant has neither."""
         if db is not None or expire_time is not None:
             raise InvalidArgument(
-                "TokyoTyrant has one database and no deadlines: db and expire_time are KyotoTycoon's. Nothing was changed."
+                "TokyoTyrant does not support db and expire_time. Use KyotoTycoon. Nothing was changed."
             )
         return self.set_bulk(data, **kwargs)
 
     def remove_bulk(self, keys: Iterable[Any]) -> bool:
-        """Delete many keys. True, whether or not they were there."""
+        """Delete many keys. Returns True."""
         self._remove_bulk(self._default_db, keys)
         return True
 
     def clear(self) -> bool:
-        """Delete everything in the database, what caches have stored there as well. True."""
+        """Delete everything in the database, including cached values. Returns True."""
         return self._clear(self._default_db)
 
     def count(self) -> int:
-        """The number of keys."""
+        """Return the number of keys."""
         return self._count(self._default_db)
 
     # ------------------------------------------------------------------------------------------- as a mapping
@@ -277,7 +277,7 @@ class TokyoTyrant(Client):
         """``db[key]``: as :meth:`get`. ``db["a":"b"]``: the records from one key up to another, as a dict."""
         if isinstance(key, slice):
             if key.step is not None:
-                raise InvalidArgument("A slice of keys has a start and a stop, and no step.")
+                raise InvalidArgument("A slice of keys cannot have a step.")
             return self.get_range("" if key.start is None else key.start, key.stop)
         return self.get(key)
 
@@ -294,44 +294,44 @@ class TokyoTyrant(Client):
         return self.exists(key)
 
     def __len__(self) -> int:
-        """The number of keys."""
+        """Return the number of keys."""
         return self.count()
 
     def __bool__(self) -> bool:
-        """True, also if the database is empty: a client is not nothing."""
+        """Return True, even if the database is empty."""
         return True
 
     def __iter__(self) -> Iterator[Any]:
-        """The keys, in their order."""
+        """Return the keys, in order."""
         for page in self._pages(self._default_db):
             yield from self._user_keys(page)
 
     # ------------------------------------------------------------------------------------------- listing and searching
 
     def match_prefix(self, prefix: Any, max_keys: int | None = MATCHES_DEFAULT) -> list[Any]:
-        """The keys that begin with a prefix, in their order; at most ``max_keys`` of them, all if None or negative."""
+        """Return the keys that begin with a prefix, in order; at most ``max_keys`` of them, all if None or negative."""
         return self._match_prefix(self._default_db, prefix, max_keys)
 
     def match_regex(self, regex: str, max_keys: int | None = MATCHES_DEFAULT) -> list[Any]:
-        """The keys in which a regular expression (RE2) is found, in their order. Needs the extra ``search``."""
+        """Return the keys in which a regular expression (RE2) is found, in order. Needs the extra ``search``."""
         return self._match_regex(self._default_db, regex, max_keys)
 
     def match_similar(
         self, origin: str, distance: int | None = None, max_keys: int | None = MATCHES_DEFAULT
     ) -> list[Any]:
-        """The keys within an edit distance (1 if None) of a text, nearest first. Needs the extra ``search``."""
+        """Return the keys within an edit distance (1 if None) of a text, nearest first. Needs the extra ``search``."""
         return self._match_similar(self._default_db, origin, distance, max_keys)
 
     def match_regexlist(
         self, regex: str, max_keys: int | None = MATCHES_DEFAULT, decode_values: bool = True
     ) -> list[tuple[Any, Any]]:
-        """``(key, value)`` of the keys that :meth:`match_regex` answers."""
+        """Like :meth:`match_regex`, but return ``(key, value)`` pairs."""
         return list(self.get_bulk(self.match_regex(regex, max_keys), decode_values).items())
 
     def get_rangelist(
         self, start: Any = "", stop: Any = None, max_keys: int = 0, decode_values: bool = True
     ) -> list[tuple[Any, Any]]:
-        """``(key, value)`` of the range that :meth:`get_range` answers."""
+        """Like :meth:`get_range`, but return ``(key, value)`` pairs."""
         decode = self._decode if decode_values else self._stored
         limit = check_limit("max_keys", max_keys) or None
         first = encode_prefix("start", start)
@@ -340,7 +340,7 @@ class TokyoTyrant(Client):
         return [(self._user_key(key), decode(record)) for key, record in self._steps(records.collect(scan, end, inf))]
 
     def get_range(self, start: Any, stop: Any = None, max_keys: int = 0, decode_values: bool = True) -> dict[Any, Any]:
-        """The records from ``start`` on, up to and without ``stop``, in the order of their keys.
+        """Return the records from ``start`` up to but excluding ``stop``, in key order.
 
         Arguments:
             start: the first key; it need not exist. ``""``: from the beginning.
@@ -351,25 +351,25 @@ class TokyoTyrant(Client):
         return dict(self.get_rangelist(start, stop, max_keys, decode_values))
 
     def iter_from(self, start_key: Any) -> Pairs:
-        """The records from a key on, in the order of their keys: a dict that iterates over pairs."""
+        """Return the records from a key on, in key order: a dict that iterates over pairs."""
         return Pairs(self.get_rangelist(start_key))
 
     def keys(self) -> list[Any]:
-        """All keys, in their order."""
+        """Return all keys, in order."""
         return self._keys(self._default_db)
 
     keys_fast = keys
 
     def values(self) -> Iterator[Any]:
-        """All values, in the order of their keys; read a page at a time."""
+        """Return all values, in key order; read a page at a time."""
         return (value for _, value in self._items(self._default_db))
 
     def items(self, start_key: Any = None) -> Iterator[tuple[Any, Any]]:
-        """All ``(key, value)``, or those from a key on, in the order of the keys; read a page at a time."""
+        """Return all ``(key, value)``, or those from a key on, in the order of the keys; read a page at a time."""
         return self._items(self._default_db, b"" if start_key is None else encode_prefix("start_key", start_key))
 
     def items_fast(self) -> list[tuple[Any, Any]]:
-        """All ``(key, value)``, in the order of the keys."""
+        """Return all ``(key, value)``, in the order of the keys."""
         return list(self.items())
 
     # ------------------------------------------------------------------------------------------- scripts and figures
@@ -424,21 +424,21 @@ class TokyoTyrant(Client):
         return self._serializer.loaded(answer) if decode_value else answer
 
     def setdup(self, key: Any, value: Any, encode_value: bool = True) -> bool:
-        """False, as on an original server whose database is no B+ tree on the disk: a key has one value."""
+        """Return False: a key cannot have duplicate values."""
         return False
 
     setdupback = setdup
 
     def optimize(self, options: str = "") -> bool:
-        """True. The store keeps itself in order, and has no options that could be changed while it is used."""
+        """Return True. The store needs no maintenance."""
         return self.synchronize()
 
     def defragment(self, nsteps: int | None = None) -> bool:
-        """True: see :meth:`optimize`."""
+        """Return True. The store needs no maintenance."""
         return self.synchronize()
 
     def clear_cache(self) -> bool:
-        """True: see :meth:`optimize`."""
+        """Return True. The store needs no maintenance."""
         return self.synchronize()
 
     def misc(
@@ -481,10 +481,10 @@ class TokyoTyrant(Client):
         return answer
 
     def status(self) -> dict[str, Any]:
-        """Figures of the database: numbers and text by name."""
+        """Return the database's statistics as a dict."""
         return kyoto_report.tyrant_status(self._ask("status"), self._default_db, self._count(self._default_db))
 
     @property
     def size(self) -> int:
-        """Bytes of the store's data: of all its databases together."""
+        """The size of all databases together, in bytes."""
         return int(self._ask("status")["used_bytes"])

@@ -1,1 +1,1 @@
-"""The protocols of Kyoto Tycoon and Tokyo Tyrant, served by a node: bytes to operations and back, without a socket."""
+"""Serves the protocols of Kyoto Tycoon and Tokyo Tyrant. Only ``connection.py`` and ``listening.py`` do I/O."""

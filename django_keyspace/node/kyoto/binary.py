@@ -25,7 +25,7 @@ _NO_REPLY: Final = 1
 
 
 def _guarded(magic: bytes, wants_answer: bool, steps: Steps[bytes]) -> Steps[bytes]:
-    """The answer that steps make, or the byte of an error; nothing if the client wants none."""
+    """Run steps, and return the reply or the error byte. Returns empty bytes if the client wants no reply."""
     try:
         answer = magic + (yield from steps)
     except KeyspaceError:
@@ -98,7 +98,7 @@ def _play_script(budget: Budget, encoding: Encoding) -> Reading:
 
 
 def run_script(name: bytes, arguments: dict[bytes, bytes]) -> Steps[dict[bytes, bytes]]:
-    """Run a Lua function of Kyoto Tycoon's kind: a table in, a table out. An argument ``db`` says on which database."""
+    """Run a Lua function that takes and returns a table. The argument ``db`` selects the database."""
     number = arguments.get(b"db", b"")
     database = int(number) if number.isdigit() and len(number) < 6 else 0
     given = {key: value for key, value in arguments.items() if key != b"db"}

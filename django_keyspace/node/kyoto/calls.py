@@ -32,7 +32,7 @@ _NO_RECORD: Final = "There is no record under this key."
 
 
 class RpcCall:
-    """A call's arguments, as they are asked for.
+    """Parses the arguments of one call on demand.
 
     Arguments:
         arguments: as they came.
@@ -47,18 +47,18 @@ class RpcCall:
         self.encoding = Encoding(limits.value_bytes_max)
 
     def get(self, name: bytes) -> bytes:
-        """An argument that there must be. Raises :class:`InvalidArgument`."""
+        """Return a required argument. Raises :class:`InvalidArgument`."""
         if name not in self.arguments:
             raise InvalidArgument(f"The argument {name.decode()} is missing. Nothing was changed.")
         return self.arguments[name]
 
     @property
     def existing_key(self) -> bytes:
-        """The key of a record that there may be. Raises :class:`Refused` for the empty one, which there never is."""
+        """The key to look up. Raises :class:`Refused` for the empty key, which never exists."""
         return _present(self.get(b"key") or None)
 
     def number(self, name: bytes, default: int | None = None) -> int | None:
-        """A whole number. Raises :class:`InvalidArgument`."""
+        """Return an integer argument. Raises :class:`InvalidArgument`."""
         text = self.arguments.get(name)
         if text is None:
             return default
@@ -71,7 +71,7 @@ class RpcCall:
         return found
 
     def real(self, text: bytes) -> float:
-        """A number with a point. Raises :class:`InvalidArgument`."""
+        """Parse a finite float. Raises :class:`InvalidArgument`."""
         try:
             if isfinite(number := float(text)):
                 return number
@@ -96,7 +96,7 @@ class RpcCall:
 
     @property
     def limit(self) -> int | None:
-        """Return how many keys to answer; None for all."""
+        """The maximum number of keys, or None for all."""
         number = self.number(b"max")
         return None if number is None or number < 0 else number
 
@@ -106,7 +106,7 @@ class RpcCall:
         return [(name[1:], value) for name, value in self.arguments.items() if name.startswith(_KEYS)]
 
     def row(self, record: bytes) -> Pairs:
-        """A record's value and expiration time."""
+        """Return a record's value and expiration time."""
         return {b"value": self.encoding.decode(record), **_expiry(record)}
 
 
@@ -130,7 +130,7 @@ def _echo(call: RpcCall) -> Steps[Pairs]:
 
 
 def _nothing(call: RpcCall) -> Steps[Pairs]:
-    """Return what needs no doing here: the database is only checked."""
+    """No-op: only checks that the database exists."""
     call.database  # noqa: B018 - raises if there is none
     return {}
     yield
@@ -368,6 +368,6 @@ CALLS: Final[dict[str, Function]] = {
 }
 """Each call by its name."""
 UNSUPPORTED: Final = frozenset({"tune_replication", "ulog_list", "ulog_remove"})
-"""Calls of the original about files that a node does not have."""
+"""Calls about Kyoto Tycoon's update logs and replication."""
 SIGNALS: Final = frozenset({b"WAIT", b"WAITTIME", b"SIGNAL", b"SIGNALBROAD"})
 """Arguments that stand for a signal between clients."""

@@ -1,4 +1,4 @@
-"""The connection of one client that speaks a protocol of Kyoto Tycoon or Tokyo Tyrant: one request after the other."""
+"""The connection of a Kyoto Tycoon or Tokyo Tyrant client. Requests run one at a time."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Dialect(Protocol):
         """Take bytes, and return the requests that are complete. Their steps return the bytes of an answer."""
 
     def refusal(self, error: KeyspaceError) -> bytes:
-        """Return what says that nothing more is served."""
+        """Encode an error reply."""
 
 
 class SilentWrites:
@@ -154,5 +154,5 @@ class DialectConnection(BaseConnection):
 def dialect_factory(
     make: Callable[[Service], Dialect], service: Service, loop: asyncio.AbstractEventLoop
 ) -> Callable[[], DialectConnection]:
-    """Return what an event loop's server calls for each client."""
+    """Return the protocol factory of a listener."""
     return partial(DialectConnection, make, SilentWrites(), service, loop)

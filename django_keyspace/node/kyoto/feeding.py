@@ -1,4 +1,4 @@
-"""Requests out of a stream that comes in pieces of any size.
+"""Incremental parsing of requests from a stream.
 
 A parser is a generator: it yields how many bytes it needs next, or the bytes up to which it needs them, and gets them; or it
 yields a request that is complete. Each byte is looked at once, however the stream is cut.
@@ -13,9 +13,9 @@ from django_keyspace.exceptions import KeyspaceError, ProtocolError
 from django_keyspace.operations.steps import Steps
 
 HEAD_BYTES_MAX: Final = 16 * 1024
-"""What is read up to a mark has at most so many bytes."""
+"""The limit for a read up to a delimiter."""
 RECORDS_MAX: Final = 1_000_000
-"""Of one request."""
+"""The limit for one request."""
 
 Reading = Generator[Any, bytes, Any]
 """A piece of a parser."""
@@ -36,7 +36,7 @@ class Request(NamedTuple):
 
 
 def at_once(answer: bytes) -> Steps[bytes]:
-    """The steps of a request that needs no operation."""
+    """Return the steps of a request that needs no operation."""
     return answer
     yield  # what makes this a generator
 
@@ -92,17 +92,17 @@ class Feeder:
         return found
 
     def _find(self, mark: bytes) -> int | None:
-        """Return how many bytes there are up to a mark, and with it; None if it has not come."""
+        """Return the length up to and including a delimiter, or None if it has not arrived."""
         place = self._buffer.find(mark, 0, HEAD_BYTES_MAX)
         if place < 0:
             if len(self._buffer) >= HEAD_BYTES_MAX:
-                raise ProtocolError(f"The head of a request has more than {HEAD_BYTES_MAX:,} bytes.")
+                raise ProtocolError(f"The request's headers exceed {HEAD_BYTES_MAX:,} bytes.")
             return None
         return place + len(mark)
 
 
 class Budget:
-    """The bytes that a request may have, over all its parts.
+    """Limits the total size of a request.
 
     Arguments:
         most: how many.
@@ -113,11 +113,11 @@ class Budget:
 
     @property
     def used(self) -> int:
-        """Return how many it had so far."""
+        """The bytes read so far."""
         return self._most - self._left
 
     def read(self, size: int) -> Reading:
-        """Read so many bytes. Raises :class:`ProtocolError` if they are too many."""
+        """Read ``size`` bytes. Raises :class:`ProtocolError` above the limit."""
         self.take(size)
         return (yield size) if size else b""
 
@@ -130,7 +130,7 @@ class Budget:
         self._left -= size
 
     def check_count(self, number: int) -> int:
-        """The number of records that a request says it has. Raises :class:`ProtocolError` if they are too many."""
+        """Validate a request's record count. Raises :class:`ProtocolError` above the limit."""
         if not 0 <= number <= RECORDS_MAX:
             raise ProtocolError(f"A request may have {RECORDS_MAX:,} records, not {number:,}. Nothing was changed.")
         return number

@@ -1,4 +1,4 @@
-"""As much of HTTP as Kyoto Tycoon's calls need, with arguments and results as tab-separated values."""
+"""The HTTP transport of Kyoto Tycoon's RPC, with tab-separated arguments and results."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from django_keyspace.node.kyoto.feeding import Budget, Reading, Request, at_once
 from django_keyspace.node.server.http_head import HEAD_END, format_head, parse_head
 
 REFUSED: Final = 450
-"""Kyoto Tycoon's own status for what the stored records do not allow."""
+"""Kyoto Tycoon's status for a call that fails because of the stored data."""
 _TSV: Final = "text/tab-separated-values"
 _FORM: Final = "application/x-www-form-urlencoded"
 _DECODERS: Final[Mapping[str, Callable[[bytes], bytes]]] = {
@@ -75,7 +75,7 @@ def read_call(first: bytes, budget: Budget) -> Reading:
 
 
 def _browser_refusal(headers: Mapping[str, str]) -> tuple[int, str] | None:
-    """Why a request is refused that a page of some site has its visitor's browser send here; None if it is not one."""
+    """Return the refusal for a request that a web page may have caused, or None."""
     host = headers.get("host", "").rpartition(":")[0] or headers.get("host", "")
     try:
         is_here = "." not in host or bool(ip_address(host.strip("[]")))
@@ -85,7 +85,7 @@ def _browser_refusal(headers: Mapping[str, str]) -> tuple[int, str] | None:
         return None
     return (
         403,
-        "Pages in browsers may not call this node, nor may clients that know it by a public name: use its address.",
+        "Requests from browsers, and requests to a public host name, are refused. Use the node's IP address.",
     )
 
 
@@ -110,11 +110,11 @@ def _arguments(content_type: str, body: bytes) -> Pairs:
         columns = (line.partition(b"\t") for line in body.replace(b"\r\n", b"\n").split(b"\n") if line)
         return {decode(name): decode(value) for name, _, value in columns}
     except binascii.Error as error:
-        raise InvalidArgument(f"A column is no Base64: {error}. Nothing was changed.") from error
+        raise InvalidArgument(f"A column is not valid Base64: {error}. Nothing was changed.") from error
 
 
 def response(status: int, pairs: Mapping[bytes, bytes], *, keep_alive: bool = True, with_body: bool = True) -> bytes:
-    """The bytes of an answer."""
+    """Encode a response."""
     text = b"".join(name + b"\t" + value for name, value in pairs.items())
     encode: Callable[[bytes], bytes]
     if _PLAIN.issuperset(text.replace(b"\t", b"")) and text.count(b"\t") == len(pairs):

@@ -15,11 +15,11 @@ from django_keyspace.node.server.server import Server
 logger = logging.getLogger("django_keyspace.node")
 
 _DIALECTS: Final[dict[str, Callable[..., Any]]] = {"kyoto": tycoon, "tyrant": tyrant}
-"""By the word of the flag that has the address."""
+"""The dialect of each command-line flag."""
 
 
 async def listen_for_kyoto(server: Server) -> list[tuple[str, str]]:
-    """Open those that the node was told to have. Returns what they are, and where.
+    """Open the configured listeners. Returns their names and addresses.
 
     Raises:
         ConfigurationError: an address cannot be listened on.
@@ -31,6 +31,8 @@ async def listen_for_kyoto(server: Server) -> list[tuple[str, str]]:
             continue
         address = await server.listen_for(dialect_factory(make, server, loop), place, f"--{word}")
         if config.secret is not None and config.tls_ca is None:
-            logger.warning("Clients at %s need no secret, since their protocol has none: --%s", address, word)
+            logger.warning(
+                "The port %s (--%s) is not protected by the secret: its protocol has no authentication", address, word
+            )
         facts.append((word, f"{address}{' (TLS)' if config.tls_cert else ''}"))
     return facts

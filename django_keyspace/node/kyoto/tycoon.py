@@ -29,7 +29,7 @@ from django_keyspace.store.kyoto.records import Refused
 
 _RPC: Final = "/rpc/"
 _ENCODED: Final = 3
-"""A body may be so many times as long as what it stands for."""
+"""Encoding can make a body this many times larger."""
 _STATUSES: Final = (
     ((UnknownScript, NotSupported), 501),
     ((MissingKey, NotANumber, NumberOverflow, WrongType, ScriptError), http.REFUSED),
@@ -64,7 +64,7 @@ class TycoonDialect:
         return found
 
     def refusal(self, error: KeyspaceError) -> bytes:
-        """Return what says that nothing more is served."""
+        """Encode an error reply."""
         return _failed(error, keep_alive=False) if self._speaks_http else ERROR
 
     def _requests(self) -> Reading:
@@ -87,11 +87,15 @@ class TycoonDialect:
         name = call.path.removeprefix(_RPC)
         if call.method not in ("GET", "HEAD", "POST"):
             return at_once(
-                _response(501, f"There are calls under {_RPC}, by GET and POST.", keep_alive=call.keep_alive)
+                _response(
+                    501, f"Unsupported method. Use GET or POST with a path under {_RPC}.", keep_alive=call.keep_alive
+                )
             )
         if name in UNSUPPORTED or call.arguments.keys() & SIGNALS:
             what = "signals" if name not in UNSUPPORTED else name
-            return at_once(_response(501, f"This node has no {what}.", keep_alive=call.keep_alive, has_body=has_body))
+            return at_once(
+                _response(501, f"This node does not support {what}.", keep_alive=call.keep_alive, has_body=has_body)
+            )
         if not call.path.startswith(_RPC) or name not in CALLS:
             sentence = f"There is no {call.path[:80]}. Calls are under {_RPC}: {', '.join(CALLS)}."
             return at_once(_response(501, sentence, keep_alive=call.keep_alive, has_body=has_body))
@@ -117,5 +121,5 @@ def _response(status: int, sentence: str, *, keep_alive: bool, has_body: bool = 
 
 
 def tycoon(service: Service) -> TycoonDialect:
-    """The dialect of a new connection."""
+    """Return the dialect of a new connection."""
     return TycoonDialect(service.limits, service.hello.frame_bytes_max)

@@ -25,7 +25,7 @@ OK, FAILED = b"\0", b"\1"
 DATABASE: Final = 0
 """Tokyo Tyrant has one database."""
 _FRACTIONS: Final = 10**12
-"""A number with a point is sent as its whole part and as so many parts of one."""
+"""A float is sent as two integers: its whole part, and its fraction times this number."""
 
 Function = Callable[["TyrantDialect", tuple[int, ...], list[bytes]], Steps[bytes]]
 
@@ -48,13 +48,13 @@ class TyrantDialect:
         self.is_over = False
 
     def feed(self, data: bytes) -> list[Request]:
-        """Returns the requests that are complete with these bytes."""
+        """Return the requests that are complete with these bytes."""
         found = self._feeder.feed(data)
         self.is_over = self._feeder.is_over
         return found
 
     def refusal(self, error: KeyspaceError) -> bytes:
-        """Returns the code of an error."""
+        """Encode an error reply."""
         return FAILED
 
     def _requests(self) -> Reading:
@@ -130,10 +130,10 @@ def _as_misc(name: str, reply: Callable[[bytes], bytes] | None = None) -> Functi
 
 
 def _put_shifted(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
-    """Append, and keep so many bytes at the end."""
+    """Append, and keep only the last ``width`` bytes."""
     (width,), (key, data) = numbers, parts
     if width < 0:
-        raise Refused("A width is not negative.")
+        raise Refused("The width is negative.")
 
     def change(old: bytes | None) -> Value:
         whole = dialect.encoding.decode(old) + data if old else data
@@ -165,7 +165,7 @@ def _add_float(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[byt
     whole, fraction = numbers
     total = yield "incr_float", DATABASE, parts[0], whole + fraction / _FRACTIONS, 0.0, None, 0
     if abs(total) >= 2**63:
-        raise Refused("The sum cannot be sent.")
+        raise Refused("The sum exceeds 64 bits.")
     fraction_part, whole_part = modf(total)
     return pack("!qq", int(whole_part), round(fraction_part * _FRACTIONS))
 
@@ -180,7 +180,7 @@ def _run_script(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[by
 
 
 def _unsupported(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
-    """Refuse what is about files and servers that a node does not have."""
+    """Refuse ``copy``, ``restore`` and ``setmst``."""
     return _unknown()
 
 
@@ -237,5 +237,5 @@ _COMMANDS: Final[dict[int, _Command]] = {
 
 
 def tyrant(service: Service) -> TyrantDialect:
-    """Returns the dialect of a new connection."""
+    """Return the dialect of a new connection."""
     return TyrantDialect(service.limits, service.hello.frame_bytes_max)

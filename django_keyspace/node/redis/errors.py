@@ -1,4 +1,4 @@
-"""Errors of the store and the cluster in Redis' words."""
+"""Translates errors of the store and the cluster to Redis errors."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ logger = logging.getLogger("django_keyspace.node")
 
 
 def error_reply(error: Exception) -> ErrorReply:
-    """An error of the store or the cluster in Redis' words."""
+    """Return the Redis error for an exception."""
     sentence = str(error)
     if isinstance(error, ErrorReply):
         return error

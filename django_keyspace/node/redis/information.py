@@ -1,4 +1,4 @@
-"""Redis' commands on the connection, and on what the node is and does."""
+"""Redis commands about the connection and the server."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from django_keyspace.node.redis.session import Session
 
 REDIS_VERSION: Final = "7.0.0"
-"""The release of Redis whose commands are followed: clients look at it."""
+"""The version of Redis that the node imitates. Clients choose features by it."""
 SLOW_CALLS_DEFAULT: Final = 10
 
 
@@ -266,7 +266,7 @@ def _human(size_bytes: int) -> str:
 
 @command("config", -2, "server")
 def config(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
-    """``CONFIG GET``: what tools ask for. Settings are the node's own: its flags."""
+    """``CONFIG GET``, for the settings that tools ask about."""
     if arguments[0].upper() != b"GET" or len(arguments) < 2:
         raise ErrorReply("ERR Only CONFIG GET is supported. Configure the node with its command-line flags.")
     figures = yield ("status",)

@@ -1,4 +1,4 @@
-"""Redis' commands on keys, their deadlines, and databases as a whole."""
+"""Redis commands on keys, expiries and whole databases."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def _expire(name: str, context: Context, arguments: Sequence[bytes]) -> Steps[ob
 
 
 def _conditions(words: Sequence[bytes]) -> set[bytes]:
-    """The options of ``EXPIRE``. Raises :class:`ErrorReply`."""
+    """Return the options of ``EXPIRE``. Raises :class:`ErrorReply`."""
     found = {word.upper() for word in words}
     for word in words:
         if word.upper() not in (b"NX", b"XX", b"GT", b"LT"):
@@ -152,7 +152,7 @@ class Cursors:
         return number
 
     def key(self, number: int) -> bytes:
-        """Return the key. Raises :class:`ErrorReply` for a number that was not given out, or long ago."""
+        """Return the key of a cursor. Raises :class:`ErrorReply` if the cursor is unknown or too old."""
         found = self._keys.get(number)
         if found is None:
             raise ErrorReply("ERR invalid cursor")
@@ -229,7 +229,7 @@ def flushall(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 @command("memory", -2, "read", (2, 2, 1))
 def memory(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    """``MEMORY USAGE``: what a record takes in the store."""
+    """``MEMORY USAGE``: the stored size of a record."""
     if arguments[0].upper() != b"USAGE" or len(arguments) not in (2, 4):
         raise ErrorReply("ERR unknown subcommand or wrong number of arguments for 'memory'. Use MEMORY USAGE key.")
     length = yield "length", context.database, arguments[1]

@@ -1,4 +1,4 @@
-"""Redis' protocol as bytes: requests in, replies of RESP2 and RESP3 out. Sans-IO."""
+"""Parses Redis requests, and encodes RESP2 and RESP3 replies. Does no I/O."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ INLINE_BYTES_MAX: Final = 64 * 1024
 ARGUMENTS_MAX: Final = 1024 * 1024
 UNAUTHENTICATED_ARGUMENTS_MAX: Final = 10
 UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024
-"""What clients may send before they have shown the secret."""
+"""The limit for one argument before authentication."""
 _LINE_BYTES_MAX: Final = 32
 
 Request = Sequence[bytes]
@@ -21,7 +21,7 @@ Request = Sequence[bytes]
 
 
 class ErrorReply(Exception):
-    """An error as clients get it.
+    """A RESP error.
 
     Arguments:
         text: a word in capitals, which they look at, and a sentence.
@@ -34,14 +34,14 @@ class ErrorReply(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A short word that says how it went, such as ``OK``."""
+    """A RESP simple string, such as ``OK``."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Verbatim:
-    """A text for people."""
+    """A RESP3 verbatim string, which is a bulk string in RESP2."""
 
     text: str
 
@@ -55,7 +55,7 @@ NULL_ARRAY: Final = NullArray()
 
 
 class RequestReader:
-    """Takes a stream apart into requests: arrays of strings, or lines as people type them.
+    """Parses a stream into requests: arrays of strings, or inline commands.
 
     Arguments:
         request_bytes_max: the limit of one request.
@@ -120,7 +120,7 @@ class RequestReader:
         return found
 
     def _next(self) -> Request | None:
-        """The next request; an empty one for nothing, None if there is no whole one."""
+        """Return the next request; an empty one for nothing, None if there is no whole one."""
         if not self._wanted:
             head = self._line(INLINE_BYTES_MAX, "too big inline request")
             if head is None:
@@ -154,7 +154,7 @@ class RequestReader:
         return self._arguments
 
     def _line(self, bytes_max: int, sentence: str) -> bytes | None:
-        """The next line without its end, None if it is not complete."""
+        """Return the next line without its end, None if it is not complete."""
         end = self._rest.find(b"\n", self._at, self._at + bytes_max + 2)
         if end < 0:
             if len(self._rest) - self._at > bytes_max:
@@ -165,7 +165,7 @@ class RequestReader:
         return line.removesuffix(b"\r")
 
     def _number(self, line: bytes, highest: int, restricted_highest: int, what: str) -> int:
-        """The length in a line such as ``*3``."""
+        """Return the length in a line such as ``*3``."""
         text = line[1:]
         if text == b"-1" and what == "multibulk":
             return 0
@@ -184,7 +184,7 @@ _ESCAPES: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\
 
 
 def split_line(line: bytes) -> Request:
-    """The words of a request that somebody has typed, also in quotes."""
+    """Split an inline command into words, honouring quotes."""
     words, at = [], 0
     line = line.strip()
     while at < len(line):
@@ -206,7 +206,7 @@ def _unescaped(found: re.Match[bytes]) -> bytes:
 
 
 def encode(reply: Any, version: int) -> bytes:
-    """The bytes of a reply.
+    """Encode a reply.
 
     Arguments:
         reply: None, a number, text, bytes, a list or dict of these, or one of this module's classes.

@@ -1,4 +1,4 @@
-"""Redis' scripts: ``EVAL`` and what belongs to it, run as the node runs every script."""
+"""``EVAL``, ``EVALSHA`` and ``SCRIPT``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LIBRARY: Final = "redis"
 
 
 class ScriptCache:
-    """The scripts that clients have sent, by their digests. The oldest ones go when there are too many."""
+    """Keeps the most recently loaded scripts by their digests."""
 
     def __init__(self) -> None:
         self._sources: OrderedDict[bytes, str] = OrderedDict()
@@ -45,7 +45,7 @@ class ScriptCache:
         return self._sources.get(digest.lower())
 
     def clear(self) -> None:
-        """Forget all."""
+        """Forget all scripts."""
         self._sources.clear()
 
 

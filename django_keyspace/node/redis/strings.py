@@ -62,7 +62,7 @@ def getrange(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 
 def expire_of(unit: bytes, text: bytes, name: str) -> Expire:
-    """The deadline that ``EX 10`` and its kind ask for. Raises :class:`ErrorReply`."""
+    """Parse an expiry option such as ``EX 10``. Raises :class:`ErrorReply`."""
     number = integer_of(text) * (1 if unit.startswith(b"P") else 1000)
     if not 0 < number <= DEADLINE_MS_MAX:
         raise ErrorReply(f"ERR invalid expire time in '{name}' command")

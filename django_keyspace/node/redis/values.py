@@ -1,4 +1,4 @@
-"""Redis' strings and the records that other clients write: text and integers stay what they are."""
+"""Converts between Redis strings and typed records."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ _FLOAT: Final = re.compile(
 
 
 def value_of(data: bytes) -> Value:
-    """Return what is stored for a string."""
+    """Return the value to store for a string: an integer, text or bytes."""
     return tag_of(data), EVICTABLE, data
 
 
 def piece_of(data: bytes) -> Value:
-    """Return what is stored for a string that others may follow: text, or bytes."""
+    """Return the value to store for a string that may be appended to: text or bytes."""
     return text_tag_of(data), EVICTABLE, data
 
 
 def data_of(record: bytes, bytes_max: int) -> bytes:
-    """The string that a record is to Redis' clients, whoever wrote it.
+    """Return a record's value as a Redis string.
 
     Arguments:
         record: as it is stored.
@@ -43,7 +43,7 @@ def data_of(record: bytes, bytes_max: int) -> bytes:
 
 
 def integer_of(data: bytes) -> int:
-    """The number that an argument or a value is. Raises :class:`ErrorReply`."""
+    """Parse a 64-bit integer. Raises :class:`ErrorReply`."""
     if is_integer(data):
         return int(data)
     raise ErrorReply(NOT_AN_INTEGER)

@@ -26,19 +26,19 @@ from django_keyspace.protocol.frames import PROTOCOL_VERSION
 from django_keyspace.store.errors import free_disk_bytes
 
 Handler = Callable[[Call, Callable[[Any], None]], None]
-"""Carries a checked call out, and hands its result or error over, on the loop's thread."""
+"""Runs a validated call, and passes its result or error to a callback on the loop's thread."""
 
 STORE_FIGURES: Final = (
     *("records", "used_bytes", "max_bytes", "file_bytes", "readers"),
     *("hits", "misses", "hit_ratio", "evicted", "evicted_idle_s"),
 )
-"""What the status of a node has of its store."""
+"""The store's statistics that a node's status includes."""
 MEMBER_CHANGES: Final = frozenset({"change_member", "move_member", "transfer_leadership"})
 ALONE: Final = "alone"
 
 
 class NodeLinks(Protocol):
-    """What is asked of the links to the other nodes.
+    """The interface to the node's peer connections.
 
     Attributes:
         entry_versions: the newest version of entries that each member reads.
@@ -49,11 +49,11 @@ class NodeLinks(Protocol):
     removed: str | None
 
     def connected(self) -> list[str]:
-        """The members that frames can be sent to."""
+        """Return the members that frames can be sent to."""
 
 
 class Served(Protocol):
-    """What is asked of the server."""
+    """The parts of the server that admin requests use."""
 
     config: NodeConfig
     store: ReadStore
@@ -65,7 +65,7 @@ class Served(Protocol):
 
 
 class Control:
-    """Answers operators.
+    """Dispatches admin requests.
 
     Arguments:
         served: the node's server.
@@ -93,7 +93,7 @@ class Control:
         return log if isinstance(log, LogDriver) else None
 
     def answer(self, call: Call, take: Done) -> None:
-        """Carry a request out.
+        """Handle a request.
 
         Arguments:
             call: a checked call of ``operations.CONTROLS``.
@@ -109,7 +109,7 @@ class Control:
                 done(self.status())
             elif call[0] == "node_store":
                 if self.beside is None:
-                    raise NotSupported(f"Node {self._served.config.node_id} does not tell where its store is.")
+                    raise NotSupported(f"Node {self._served.config.node_id} does not expose the location of its store.")
                 done(self.beside.answer())
             elif call[0] == "node_digest":
                 self._cluster().digest(done)
@@ -118,22 +118,22 @@ class Control:
             elif call[0] in self.handlers:
                 self.handlers[call[0]](call, done)
             else:
-                raise NotSupported(f"Node {self._served.config.node_id} does not answer {call[0]}.")
+                raise NotSupported(f"Node {self._served.config.node_id} does not support {call[0]}.")
         except KeyspaceError as error:
             done(error)
 
     def _cluster(self) -> LogDriver:
         if self.runtime is None:
             raise NotSupported(
-                f"Node {self._served.config.node_id} runs alone: it has no members to change and nobody to hand over to. "
-                "Nothing was changed. A cluster is made of nodes that are started with --peer, each with an empty folder."
+                f"Node {self._served.config.node_id} runs alone, so it has no members and no leadership to transfer. "
+                "To form a cluster, see docs/cluster.md."
             )
         return self.runtime
 
     # --- State --------------------------------------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
-        """The node at this moment, as plain data. See :meth:`LogDriver.describe` for what a node of a cluster adds."""
+        """Return the node at this moment, as plain data. See :meth:`LogDriver.describe` for what a node of a cluster adds."""
         served = self._served
         config, requests = served.config, served.metrics.requests
         writes = sum(number for name, number in requests.items() if name in WRITES)
@@ -170,7 +170,7 @@ class Control:
         return found
 
     def _store_figures(self) -> dict[str, Any] | None:
-        """None while the store is being replaced."""
+        """Return the store's statistics, or None while it is being replaced."""
         try:
             figures = self._served.store.read("status")
         except KeyspaceError:

@@ -1,4 +1,4 @@
-"""Copies of a node's store for backups: a client reads them piece by piece while the node goes on.
+"""Streams consistent copies of a running node's store to clients, for backups.
 
 A copy is the state of one read transaction: see ``store/backup.py``. It keeps old pages alive for as long as it takes, so a
 client that stops reading loses it, and so does every client when the store needs its quiet: then it begins anew.
@@ -19,7 +19,7 @@ from django_keyspace.store.backup import StoreCopy
 
 PIECE_BYTES: Final = 1024 * 1024
 IDLE_S: Final = 30.0
-"""A copy that is not read for so long ends."""
+"""A copy is cancelled after this long without a read."""
 COPIES_MAX: Final = 8
 CRC_BYTES: Final = 4
 
@@ -27,7 +27,7 @@ Answer = Callable[[Any], None]
 
 
 def copy_store(store: Store) -> StoreCopy:
-    """A copy of a store as it is when the ``with`` is entered; its ``facts`` say what it is of.
+    """Open a consistent copy of a store. Its ``facts`` describe the source.
 
     Arguments:
         store: an open store.
@@ -53,17 +53,19 @@ class _Copy:
         self._source: Iterator[bytes] = iter(())
 
     def begin(self) -> dict[str, Any]:
-        """Enter it. Raises :class:`StorageError`."""
+        """Open the copy. Raises :class:`StorageError`."""
         self.copy.__enter__()
         if self.copy.facts is None:
             self.end()
-            raise StorageError("The copy was given up, because the store needed its quiet. Begin again.")
+            raise StorageError(
+                "The backup was cancelled because the store had to close its transactions. Start it again."
+            )
         self._source = iter(self.copy)
         facts: dict[str, Any] = self.copy.facts
         return facts
 
     def next_piece(self) -> bytes:
-        """The next piece behind its checksum, empty at the end. Raises :class:`StorageError`."""
+        """Return a checksum followed by the next piece, or empty bytes at the end. Raises :class:`StorageError`."""
         parts: list[bytes] = []
         size_bytes = 0
         for part in self._source:
@@ -75,7 +77,7 @@ class _Copy:
         return crc32(data).to_bytes(CRC_BYTES, "big") + data if data else b""
 
     def end(self) -> None:
-        """Let go of the store."""
+        """Release the store."""
         self.copy.__exit__()
 
 
@@ -106,10 +108,11 @@ class Copies:
         copy = self._copies.get(number)
         if copy is None:
             raise StorageError(
-                f"There is no copy {number}: it was not read for {IDLE_S:.0f} seconds, or given up. Begin again."
+                f"There is no copy {number}: it was cancelled, or idle for {IDLE_S:.0f} seconds. Start the backup "
+                "again."
             )
         if copy.is_busy or piece not in (copy.number, copy.number + 1) or not piece:
-            raise InvalidArgument(f"Piece {piece} of copy {number} cannot be had now: the latest one is {copy.number}.")
+            raise InvalidArgument(f"Piece {piece} of copy {number} is not available: the latest one is {copy.number}.")
         if piece == copy.number:
             self._watch(number, copy)
             take(copy.piece)
@@ -123,7 +126,7 @@ class Copies:
         self._do(number, copy, advance, take)
 
     def _do(self, number: int, copy: _Copy, work: Callable[[], Any], take: Answer) -> None:
-        """Do a part of a copy beside the loop, and hand the result over."""
+        """Run part of a copy on a thread, and pass on the result."""
         copy.is_busy = True
         if copy.timer is not None:
             copy.timer.cancel()
@@ -145,7 +148,7 @@ class Copies:
         asyncio.get_running_loop().run_in_executor(None, work).add_done_callback(done)
 
     def _watch(self, number: int, copy: _Copy) -> None:
-        """End the copy if nobody goes on reading it."""
+        """Cancel the copy when it becomes idle."""
         if copy.timer is not None:
             copy.timer.cancel()
         copy.timer = asyncio.get_running_loop().call_later(IDLE_S, self._drop, number)

@@ -21,7 +21,7 @@ from django_keyspace.protocol.shared_secret import (
 
 
 class ClientHandshake:
-    """The greeting of one connection.
+    """The node's side of one client's handshake.
 
     Arguments:
         service: the server.
@@ -38,7 +38,7 @@ class ClientHandshake:
         self.hello = ClientHello()
 
     def receive(self, message: Any) -> tuple[tuple[Any, ...] | None, bool]:
-        """Take the client's next message.
+        """Handle the client's next message.
 
         Returns:
             What to answer, None for nothing; and whether the client may send requests from now on.
@@ -49,10 +49,10 @@ class ClientHandshake:
             return self._greet(message)
         expected, sentence = (
             self._expected_proof,
-            "The client's secret is not that of this node. See its option secret.",
+            "The client's secret does not match this node's. Check the option secret.",
         )
         if type(message) is not tuple or len(message) != 2 or message[0] != PROOF:
-            raise AuthenticationFailed("The client sent a request before it had shown that it knows the secret.")
+            raise AuthenticationFailed("The client sent a request before it had authenticated.")
         shared_secret(self._service.secret or b"", message[1:], expected, sentence)
         self._expected_proof = None
         return None, True
@@ -64,7 +64,7 @@ class ClientHandshake:
             raise too_many_connections(service)
         if hello.cluster is not None and hello.cluster != service.hello.cluster:
             raise ProtocolError(
-                f"The client looks for cluster {hello.cluster:.80}; node {service.hello.node} is not part of it."
+                f"The client expects cluster {hello.cluster:.80}, but node {service.hello.node} is not part of it."
             )
         self.hello = hello
         own = service.hello if service.secret is None else self._challenge(service.secret, hello)
@@ -74,12 +74,12 @@ class ClientHandshake:
         return (answer[0], min(hello.version, PROTOCOL_VERSION), answer[2]), service.secret is None
 
     def _challenge(self, secret: bytes, hello: ClientHello) -> NodeHello:
-        """The hello to a client that has yet to show that it knows the secret, as it shows that this node does."""
+        """Return a hello that proves that this node knows the secret, and challenges the client to do so."""
         own = self._service.hello
         if hello.nonce is None or len(hello.nonce) != NONCE_BYTES:
             raise AuthenticationFailed(
-                f"Node {own.node} takes clients with its secret only, and this one has none. Give it with the option secret, "
-                "or with --secret-file of a command."
+                f"Node {own.node} requires a secret, and this client has none. Set the option secret, or pass "
+                "--secret-file to the command."
             )
         facts = hello.nonce, new_nonce(), own.node, own.cluster
         self._expected_proof = lambda one: client_proof(one, *facts)

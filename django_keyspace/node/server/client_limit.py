@@ -17,13 +17,13 @@ from django_keyspace.node.server.interfaces import SPARE_CONNECTIONS
 logger = logging.getLogger("django_keyspace.node")
 
 OWN_FILES: Final = 192
-"""For everything but clients: store, journal, snapshots, links to other nodes, scripts, 64 connections of operators."""
+"""File descriptors reserved for the store, journal, snapshots, peers, scripts and 64 HTTP connections."""
 _MACOS_FILES_MAX: Final = 10_240
-"""More are refused there, whatever the hard limit says."""
+"""macOS refuses a higher limit, whatever the hard limit says."""
 
 
 def limit_connections(wanted: int) -> int:
-    """Let this process open as many files as so many connections need, or as many as it may.
+    """Raise the limit of open files to fit the connections, as far as the system allows.
 
     Arguments:
         wanted: connections of clients.

@@ -42,12 +42,12 @@ from django_keyspace.protocol.frames import (
 _UNTIMED_GETS: Final = GETS_PER_TIMED_ONE - 1
 _PROPOSED: Final = WRITES - {"clear"}
 _SPECIAL: Final = frozenset({*RUNS, *CONTROLS, "at", "clear", "members"})
-"""Operations that neither go to the log as they are nor are plain reads."""
+"""Operations that are neither plain writes nor plain reads."""
 
 logger = logging.getLogger("django_keyspace.node")
 
 PendingRequest = tuple[int, int, tuple[Any, ...], float]
-"""A request under way: its id, the bytes of its frame, the operation, and when it came."""
+"""A request in flight: its id, frame size, operation and arrival time."""
 
 
 class ClientConnection(BaseConnection):
@@ -121,17 +121,17 @@ class ClientConnection(BaseConnection):
         self._backlog.clear()
 
     def _serve(self, body: Body, *, is_alone: bool = False) -> bytes | None:
-        """Serve one frame, which came alone or with others. Returns the frame with the answer, None if that comes later.
+        """Serve one request. Returns the reply frame, or None if the reply comes later.
 
         Raises:
             KeyspaceError: the connection cannot go on.
         """
         message = self._decode(body)
         if type(message) is not tuple or len(message) < 2:
-            raise ProtocolError("A request is [id, operation, arguments...].")
+            raise ProtocolError("A request must be [id, operation, arguments...].")
         request_id = message[0]
         if type(request_id) is not int or not 0 < request_id <= REQUEST_ID_MAX:
-            raise ProtocolError("A request's id is an integer from 1 up.")
+            raise ProtocolError("A request's id must be a positive integer.")
         call = message[1:]
         try:
             if not is_ordinary(call, self._limits):
@@ -165,13 +165,13 @@ class ClientConnection(BaseConnection):
             return self._answer_fault(request_id, str(call[0]))
 
     def _answer_read(self, pending: PendingRequest, result: Any, took: Callable[..., None]) -> bytes:
-        """The answer to a read that did not have to wait."""
+        """Return the answer to a read that did not have to wait."""
         frame = self._answer(pending[0], OK, result)
         took(pending[2], perf_counter() - pending[3], self)
         return frame
 
     def _serve_special(self, pending: PendingRequest) -> bytes | None:
-        """Serve what is neither proposed as it is nor a plain read."""
+        """Serve an operation of :data:`_SPECIAL`."""
         service, (request_id, size_bytes, call, _) = self._service, pending
         if call[0] == "members":
             return self._answer(request_id, OK, service.members())
@@ -195,7 +195,7 @@ class ClientConnection(BaseConnection):
         return None
 
     def _readable(self, pending: PendingRequest, view: View | KeyspaceError) -> None:
-        """A read may be answered now, or not at all."""
+        """Answer a read that had to wait, or send its error."""
         request_id, _, call, began_s = pending
         self._in_flight -= 1
         try:
@@ -214,13 +214,13 @@ class ClientConnection(BaseConnection):
         self._service.unflushed.add(self)
 
     def _ran(self, pending: PendingRequest, results: list[Any]) -> None:
-        """A script is done. Nobody else's answer comes with it."""
+        """Send the result of a script or admin request, which is not part of a commit group."""
         self._written(pending, results)
         self._service.unflushed.discard(self)
         self.group_done()
 
     def _written(self, pending: PendingRequest, results: list[Any]) -> None:
-        """A write is done. If more of this client's are under way, the server flushes when the whole group is."""
+        """Send the result of a write, or queue it until the rest of its commit group is answered."""
         self._in_flight -= 1
         self._in_flight_bytes -= pending[1]
         frame = self._answer_write(pending, results[0])
@@ -231,7 +231,7 @@ class ClientConnection(BaseConnection):
             self._transport.write(frame)
 
     def _answer_write(self, pending: PendingRequest, result: Any) -> bytes:
-        """The answer to a write that is done."""
+        """Return the answer to a write that is done."""
         request_id, _, call, began_s = pending
         self._took(call, perf_counter() - began_s, self)
         if not isinstance(result, Exception):
@@ -243,12 +243,12 @@ class ClientConnection(BaseConnection):
         return self._answer_fault(request_id, call[5][0] if call[0] == "once" else call[0], result)
 
     def _refuse(self, request_id: int, error: KeyspaceError) -> bytes:
-        """The frame that says that something was not done, and why."""
+        """Encode an error reply."""
         result = (str(error), error.address) if isinstance(error, NotLeader) else str(error)
         return self._answer(request_id, error.code, result)
 
     def _answer(self, request_id: int, status: str, result: Any, *index: int) -> bytes:
-        """The frame of an answer."""
+        """Encode a reply."""
         try:
             frame = self._encode((request_id, status, result, *index))
             if len(frame) > OUTPUT_BYTES_HIGH:
@@ -265,7 +265,7 @@ class ClientConnection(BaseConnection):
         return self._answer(request_id, KeyspaceError.code, f"The node failed to do {name:.40}. See its log.")
 
     def watch(self, note: Callable[[Any], None] | None) -> None:
-        """Have each message noted while an operator looks; None ends that. Costs nothing at other times."""
+        """Pass each request to ``note``. None stops that, and leaves no overhead."""
         decode = Decoder().decode
 
         def noted(body: Body) -> Any:
@@ -289,7 +289,7 @@ class ClientConnection(BaseConnection):
         self.leave(ProtocolError(f"No hello within {HANDSHAKE_TIMEOUT_S:.0f} seconds."))
 
     def _shake_hands(self, data: bytes) -> bool:
-        """Take one frame of the handshake. False if there is none yet, or the connection is over."""
+        """Handle one frame of the handshake. Returns False if it is incomplete or the connection has ended."""
         bodies = self._reader.feed(data)
         if not bodies:
             return False
@@ -320,5 +320,5 @@ class ClientConnection(BaseConnection):
 
 
 def connection_factory(service: Service, loop: asyncio.AbstractEventLoop) -> Callable[[], ClientConnection]:
-    """Return what an event loop's server calls for each client."""
+    """Return the protocol factory of a listener."""
     return partial(ClientConnection, service, loop)

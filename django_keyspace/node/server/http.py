@@ -1,4 +1,4 @@
-"""The pages of operators: /healthz, /readyz, /metrics and /status, over plain HTTP on an address of their own.
+"""Serves /healthz, /readyz, /metrics and /status over plain HTTP, on a separate address.
 
 Four fixed pages that are only read, and the smallest HTTP that probes, Prometheus and browsers understand: GET and HEAD, one
 request per connection, bounded in size and time.
@@ -34,7 +34,7 @@ _JSON: Final = "application/json"
 
 @dataclass(frozen=True, slots=True)
 class Pages:
-    """What the pages show, read at each request.
+    """Functions that produce the content of the pages.
 
     Attributes:
         not_ready: why the node takes no requests, or None if it does.
@@ -80,7 +80,7 @@ class HttpServer:
             self._server.close()
 
     async def drain(self, timeout_s: float) -> None:
-        """Return when all requests are answered, or after a time."""
+        """Wait until all requests are answered, or for the timeout."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while self._open:
@@ -101,9 +101,9 @@ class HttpServer:
         except (TimeoutError, OSError, EOFError):
             pass  # whoever asked has gone, or never finished
         except Exception:
-            logger.exception("A page could not be made")
+            logger.exception("Unexpected error in a status page")
             writer.write(
-                _answer(HTTPStatus.INTERNAL_SERVER_ERROR, _TEXT, "The node could not make this page. See its log.\n")
+                _answer(HTTPStatus.INTERNAL_SERVER_ERROR, _TEXT, "The node failed to render this page. See its log.\n")
             )
         finally:
             self._open -= 1
@@ -112,18 +112,18 @@ class HttpServer:
                 await writer.wait_closed()
 
     def _answer_to(self, request: bytes) -> bytes:
-        """The whole answer to a request's head."""
+        """Return the whole answer to a request's head."""
         head = parse_head(request)
         if head is None:
             return _answer(HTTPStatus.BAD_REQUEST, _TEXT, "This is not HTTP.\n")
         method, path, headers = head.method, head.path, head.headers
         if method not in ("GET", "HEAD"):
-            return _answer(HTTPStatus.METHOD_NOT_ALLOWED, _TEXT, "These pages are only read: use GET.\n")
+            return _answer(HTTPStatus.METHOD_NOT_ALLOWED, _TEXT, "These pages are read-only. Use GET.\n")
         if path in ("/metrics", "/status") and not self._may_see_figures(headers.get("authorization", "")):
             return _answer(
                 HTTPStatus.UNAUTHORIZED,
                 _TEXT,
-                "The figures want the token of KEYSPACE_HTTP_TOKEN: send Authorization: Bearer TOKEN.\n",
+                "This page requires the token in KEYSPACE_HTTP_TOKEN. Send Authorization: Bearer TOKEN.\n",
             )
         status, content_type, body = self._page(path)
         return _answer(status, content_type, body, with_body=method == "GET")
@@ -151,7 +151,7 @@ class HttpServer:
                 return HTTPStatus.OK, _JSON, json.dumps(self._pages.status(), indent=2) + "\n"
         except KeyspaceError as error:
             return HTTPStatus.SERVICE_UNAVAILABLE, _TEXT, f"{error}\n"
-        return HTTPStatus.NOT_FOUND, _TEXT, "There are /healthz, /readyz, /metrics and /status.\n"
+        return HTTPStatus.NOT_FOUND, _TEXT, "Not found. The pages are /healthz, /readyz, /metrics and /status.\n"
 
 
 def http_socket(config: NodeConfig) -> socket.socket:

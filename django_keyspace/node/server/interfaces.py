@@ -18,11 +18,11 @@ from django_keyspace.operations import Call, Limits
 from django_keyspace.protocol.frames import ClientHello, NodeHello
 
 SPARE_CONNECTIONS: Final = 64
-"""Beyond the clients' limit, for those that have not said yet whether they are clients or nodes."""
+"""Extra room for connections that have not yet identified themselves as clients or nodes."""
 
 
 class Operators(Protocol):
-    """Answers what operators ask: ``admin.py``."""
+    """Handles admin requests: see ``admin.py``."""
 
     def answer(self, call: Call, take: Done) -> None:
         """Carry out a checked call of ``operations.CONTROLS``; ``take`` gets a list of its result or error, later."""
@@ -37,36 +37,36 @@ class Client(Protocol):
         """Return the client's description of itself."""
 
     def group_done(self) -> None:
-        """Requests that had to wait were answered: send that, and go on."""
+        """Send the replies that are ready, and start waiting requests."""
 
     def leave(self, reason: KeyspaceError) -> None:
-        """Answer what is under way, and close."""
+        """Answer the requests in flight, and close."""
 
     def close(self) -> None:
-        """Close after what is answered, whatever is under way."""
+        """Close once the replies that are ready have been sent."""
 
     def abort(self) -> None:
-        """Close without another word."""
+        """Close the connection at once."""
 
     def peer(self) -> str:
-        """Return where the client is, for operators."""
+        """Return the client's address."""
 
     def watch(self, note: Callable[[Any], None] | None) -> None:
-        """Have each request noted while an operator looks; None ends that."""
+        """Pass each request to ``note``. None stops that."""
 
 
 class ReadStore(Protocol):
-    """What a connection needs of a store."""
+    """The parts of a store that a connection uses."""
 
     def read(self, name: str, *arguments: Any) -> Any:
         """Do a read operation, in the calling thread."""
 
     def log_time_ms(self) -> int:
-        """The log clock now."""
+        """Return the log clock now."""
 
 
 class Service(Protocol):
-    """What a connection needs of its server."""
+    """The parts of the server that a connection uses."""
 
     store: ReadStore
     log: ReplicatedLog
@@ -85,13 +85,13 @@ class Service(Protocol):
 
     @property
     def control(self) -> Operators:
-        """Return who answers operators."""
+        """The handler of admin requests."""
 
     def members(self) -> dict[str, Any]:
-        """Return what the operation ``members`` answers."""
+        """Return the result of the operation ``members``."""
 
     def peer_link(self) -> PeerLink:
-        """What takes over a connection on which a node has greeted. Raises :class:`ProtocolError` if this one runs alone."""
+        """Return a link to take over a peer's connection. Raises :class:`ProtocolError` on a single node."""
 
 
 def is_full(service: Service) -> bool:

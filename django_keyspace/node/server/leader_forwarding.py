@@ -1,4 +1,4 @@
-"""Operations that a follower passes on to the leader, for clients whose protocol cannot send them there.
+"""Forwards operations from a follower to the leader, for clients whose protocol has no redirects.
 
 The node is then a client of the leader, with one connection for all of its own clients, so that what one of them has sent
 stays in order. Nothing is sent twice: whoever asked is told when the outcome of a write is not known.
@@ -30,13 +30,13 @@ from django_keyspace.protocol.link import Link
 
 CONNECT_TIMEOUT_S: Final = 5.0
 ANSWER_TIMEOUT_S: Final = 10.0
-"""A leader that has said nothing for so long, while something is under way, is taken for lost."""
+"""The connection is dropped if the leader is silent for this long while requests are in flight."""
 
 Take = Callable[[list[Any]], None]
 
 
 class Forwarder:
-    """Passes operations on.
+    """Keeps a connection to the current leader.
 
     Arguments:
         name: this node's name, for operators of the other one.
@@ -51,7 +51,7 @@ class Forwarder:
         self._link: LeaderLink | None = None
 
     def forward(self, address: str, call: Call, take: Take) -> None:
-        """Have the leader do an operation.
+        """Send an operation to the leader.
 
         Arguments:
             address: where it is.
@@ -100,7 +100,7 @@ class LeaderLink(asyncio.Protocol):
         self._task: asyncio.Task[None] | None = None
 
     def connect(self, tls: ssl.SSLContext | None) -> None:
-        """Connect. What is asked meanwhile waits."""
+        """Start connecting. Operations are queued meanwhile."""
         self._task = self._loop.create_task(self._connect(tls))
         self._timer = self._loop.call_later(ANSWER_TIMEOUT_S, self._check_timeout)
 
@@ -115,7 +115,7 @@ class LeaderLink(asyncio.Protocol):
             self.end(NoConnection(f"The leader at {self.address} cannot be reached: {error or 'it does not answer'}."))
 
     def send(self, call: Call, take: Take) -> None:
-        """Send an operation, at once or when the leader has greeted."""
+        """Send an operation, or queue it until the handshake is complete."""
         if not self._is_busy():
             self._heard_s = self._loop.time()
         if not self._is_greeted or self._transport is None:
@@ -141,12 +141,12 @@ class LeaderLink(asyncio.Protocol):
     # What the event loop calls
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The leader is there."""
+        """Start the handshake."""
         self._transport = cast("asyncio.Transport", transport)
         self._transport.write(self._link.hello(self._name))
 
     def data_received(self, data: bytes) -> None:
-        """It has said something."""
+        """Complete the handshake, or deliver answers."""
         self._heard_s = self._loop.time()
         try:
             answers = self._link.receive(data)
@@ -165,14 +165,14 @@ class LeaderLink(asyncio.Protocol):
                 self.send(call, take)
 
     def connection_lost(self, error: Exception | None) -> None:
-        """The leader is gone."""
+        """Fail the pending operations."""
         self._transport = None
         self.end(NoConnection(f"The connection to the leader at {self.address} has ended."))
 
     # The end
 
     def _check_timeout(self) -> None:
-        """Whether the leader has fallen silent."""
+        """Close the connection if the leader has stopped answering."""
         self._timer = self._loop.call_later(ANSWER_TIMEOUT_S / 4, self._check_timeout)
         if self._is_busy() and self._loop.time() - self._heard_s > ANSWER_TIMEOUT_S:
             self.end(NoConnection(f"The leader at {self.address} has not answered for {ANSWER_TIMEOUT_S:.0f} seconds."))
@@ -184,7 +184,7 @@ class LeaderLink(asyncio.Protocol):
             self.end(NoConnection("The connection is not needed any more."))
 
     def end(self, reason: KeyspaceError) -> None:
-        """Close, and tell whoever still waits."""
+        """Close the connection, and fail the pending operations."""
         self.is_over = True
         if self._timer is not None:
             self._timer.cancel()
@@ -206,6 +206,6 @@ class LeaderLink(asyncio.Protocol):
 
 
 def _error(status: str, result: Any) -> KeyspaceError:
-    """The error of an answer: that of a node which does not lead has an address, too."""
+    """Decode an error answer, without the address that ``NotLeader`` carries."""
     sentence = result[0] if isinstance(result, tuple) and result else result
     return error_from_code(status, str(sentence))

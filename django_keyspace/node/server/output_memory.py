@@ -13,11 +13,11 @@ from django_keyspace.protocol.large_frames import packed_parts
 
 BYTES_MAX: Final = 256 * 1024 * 1024
 STALLED_S: Final = 5.0
-"""When there is no room, a client that has taken nothing for so long is disconnected."""
+"""When memory is short, a client that has read nothing for this long is disconnected."""
 
 
 class OutputBudget:
-    """What waits to be taken, over all connections of a server.
+    """Tracks the unread output of all connections.
 
     Arguments:
         now_s: the clock of the event loop.
@@ -28,17 +28,17 @@ class OutputBudget:
         self._waiting: dict[asyncio.Transport, tuple[float, int]] = {}
 
     def wait(self, transport: asyncio.Transport | None) -> None:
-        """A client does not take its answers as fast as they come."""
+        """Start tracking a connection whose output is backing up."""
         if transport is not None:
             self._waiting[transport] = self._now_s(), transport.get_write_buffer_size()
 
     def end(self, transport: asyncio.Transport | None) -> None:
-        """It has taken them, or is gone."""
+        """Stop tracking a connection."""
         if transport is not None:
             self._waiting.pop(transport, None)
 
     def require_room(self, size_bytes: int) -> None:
-        """Raise :class:`Overloaded` if a large answer finds no room beside those that others do not take."""
+        """Raise :class:`Overloaded` if a large reply does not fit the budget."""
         if not self._waiting or self._held_bytes() + size_bytes <= BYTES_MAX:
             return
         now_s = self._now_s()
@@ -52,12 +52,12 @@ class OutputBudget:
         held_bytes = self._held_bytes()
         if held_bytes and held_bytes + size_bytes > BYTES_MAX:
             raise Overloaded(
-                f"The node holds {held_bytes:,} bytes of answers that other clients have not taken yet, and this one has "
-                f"{size_bytes:,}. Nothing was changed. Try again in a few seconds."
+                f"No memory for a reply of {size_bytes:,} bytes: other clients have not read {held_bytes:,} bytes of "
+                "theirs. Nothing was changed. Try again in a few seconds."
             )
 
     def large_answer(self, request_id: int, status: str, result: Any) -> list[bytes]:
-        """Return the frame of an answer with a large value, in parts, of which that value is one: nobody copies it.
+        """Encode a reply with a large value in parts, so that the value is not copied.
 
         Arguments:
             result: what a read has found: a value, or a tuple of a value and what it is as of. For others nothing is returned.

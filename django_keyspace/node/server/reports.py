@@ -1,4 +1,4 @@
-"""What a node reports to operators about its clients, slow calls and keys.
+"""Reports on a node's clients, slow calls and keys.
 
 Slow calls are noted all the time. Clients and keys are watched only while somebody asks: then each message of each connection
 is looked at for as long as the question says, and nothing of it runs at other times.
@@ -53,7 +53,7 @@ class Reports:
         watch(window_ms / 1000, take)
 
     def _watch(self, seconds: float, notes: dict[Any, Callable[[Any], None]], done: Callable[[], None]) -> None:
-        """Have messages of connections noted for a while."""
+        """Observe the requests of connections for some seconds."""
         loop = asyncio.get_running_loop()
 
         def end() -> None:
@@ -87,7 +87,11 @@ class Reports:
         def finish(future: asyncio.Future[Any]) -> None:
             error = future.exception()
             if error is not None:
-                take(error if isinstance(error, KeyspaceError) else StorageError(f"The store was not read: {error!r}."))
+                take(
+                    error
+                    if isinstance(error, KeyspaceError)
+                    else StorageError(f"The store could not be read: {error!r}.")
+                )
                 return
             take(report(future.result(), counts))
 
@@ -100,7 +104,7 @@ class Reports:
 
 
 def describe_client(client: Client, now_s: float, calls_per_s: float | None) -> dict[str, Any]:
-    """A client as plain data."""
+    """Return a client as plain data."""
     hello = client.client_hello()
     return {
         "address": client.peer(),

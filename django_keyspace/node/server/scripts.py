@@ -30,7 +30,7 @@ from django_keyspace.store.scripting.threads import ScriptThreads, threads
 logger = logging.getLogger("django_keyspace.node")
 
 COMMIT_TIMEOUT_S: Final = 120.0
-"""How long a script's thread waits for the log: much longer than any commit takes, so that it ends in any case."""
+"""How long a script's thread waits for a commit. This only guards against waiting forever."""
 START_TIME_MS: Final = 30_000
 CLEAR_WAIT_S: Final = 30.0
 """How long a slice of a ``clear`` waits for its turn."""
@@ -71,7 +71,7 @@ class ScriptService:
         return ScriptRunner(store, _LogOrderer(self._log, self._loop), self._sources, hosts={LIBRARY: RedisDatabase})
 
     def submit(self, call: Call, done: Done) -> None:
-        """Run a script, or clear a database. What comes again while it runs is not run twice.
+        """Run a script, or clear a database. A retry of a running call waits for the same result.
 
         Arguments:
             call: the operation ``script`` or ``clear``, or ``once`` with it, already checked.
@@ -130,11 +130,11 @@ class ScriptService:
         except KeyspaceError as error:
             return error
         except Exception as error:
-            logger.exception("A script failed in a way that it should not")
+            logger.exception("Unexpected error while running a script")
             return error
 
     def _clear(self, call: Call) -> Any:
-        """Do a ``clear`` of evictable records so that other writes come in between, and its last part as it was asked."""
+        """Delete evictable records in slices, so that other writes can interleave, then propose the ``clear`` itself."""
         orderer, deleted = _LogOrderer(self._log, self._loop), None
         _, database, everything = call[5] if call[0] == "once" else call
         is_done_perhaps = call[0] == "once" and call[4]  # it comes again: the log knows
@@ -151,7 +151,7 @@ class ScriptService:
 
 
 def load_sources(store: Store, paths: Sequence[str]) -> list[Source]:
-    """The node's own scripts, run once to see whether they are right.
+    """Read the node's own scripts, and run them once to check them.
 
     Arguments:
         store: the node's store; nothing is written.
@@ -167,7 +167,7 @@ def load_sources(store: Store, paths: Sequence[str]) -> list[Source]:
 
 
 class _LogOrderer:
-    """The log, for the thread of a script."""
+    """Gives a script's thread blocking access to the log."""
 
     def __init__(self, log: ReplicatedLog, loop: asyncio.AbstractEventLoop) -> None:
         self._log = log
@@ -193,8 +193,8 @@ class _LogOrderer:
             except FutureTimeout:
                 if granted.cancel():
                     raise LockTimeout(
-                        f"Other scripts and writes kept the node's log busy for all of the {wait_s:.3g} s that this script "
-                        "had left. Nothing was changed. Try again."
+                        f"The script timed out after waiting {wait_s:.3g} s for other scripts and writes. Nothing was "
+                        "changed. Try again."
                     ) from None
                 granted.result()  # it was granted, or refused, at the last moment
             yield partial(self._propose, self._log.propose_held)
@@ -226,7 +226,7 @@ class _LogOrderer:
 
 
 def _size_bytes(call: Call) -> int:
-    """About how much memory an operation takes."""
+    """Estimate the memory that an operation takes."""
     if call[0] == "once":
         return _size_bytes(call[5]) + len(call[6] or b"")
     parts = len(call[-1]) if isinstance(call[-1], Sized) else 0
@@ -243,4 +243,4 @@ def _grant(granted: Future[None], error: KeyspaceError | None) -> None:
 
 
 def _stopped() -> NoConnection:
-    return NoConnection("The node is shutting down. Whether what the script wrote was stored is not known.")
+    return NoConnection("The node is shutting down. The script's writes may or may not have been stored.")

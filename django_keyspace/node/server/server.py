@@ -39,7 +39,7 @@ logger = logging.getLogger("django_keyspace.node")
 DRAIN_TIMEOUT_S: Final = 10.0
 BACKLOG: Final = 1024
 UNIX_PATH_BYTES_MAX: Final = 100
-"""A little less than what every system takes as the path of a Unix socket."""
+"""A socket path of this length works on every system."""
 
 
 class Server:
@@ -94,11 +94,11 @@ class Server:
         self.connections_max = config.connections_max
         self.unauthenticated, self.outputs = UnauthenticatedConnections(), OutputBudget(monotonic)
         self.forwarder: Forwarder | None = None
-        """Brings operations to the leader for clients that cannot go there; None for a node that runs alone."""
+        """Forwards the operations of Redis and Kyoto clients to the leader. None on a single node."""
         self.draining = False
         self.address = ""
         self.unflushed: set[Client] = set()
-        """Connections with answers to writes of the group that is being answered."""
+        """Connections with replies that are sent when the current commit group ends."""
         self.control = Control(self)
         self._listeners: list[asyncio.AbstractServer | TlsListener] = []
         self._socket_path: str | None = None
@@ -156,16 +156,16 @@ class Server:
         return format_address(name[0], name[1])
 
     def members(self) -> dict[str, Any]:
-        """Return what the operation ``members`` answers: the nodes of the cluster, or this one alone."""
+        """Return the result of the operation ``members``."""
         if self.log.reads is not None:
             return self.log.reads.members()
         node = self.config.node_id
         return {"cluster": None, "leader": node, "nodes": [{"name": node, "address": self.address, "role": "voter"}]}
 
     def peer_link(self) -> PeerLink:
-        """What takes over a connection on which another node has greeted. Raises :class:`ProtocolError` if there can be none."""
+        """Return a link to take over a peer's connection. Raises :class:`ProtocolError` on a single node."""
         if self._links is None:
-            raise ProtocolError(f"Node {self.config.node_id} runs alone: it is in no cluster.")
+            raise ProtocolError(f"Node {self.config.node_id} runs alone and accepts no peers.")
         if self.draining:
             raise NoConnection(f"Node {self.config.node_id} is shutting down.")
         return self._links()
@@ -201,14 +201,14 @@ class Server:
         return True
 
     async def stop(self) -> None:
-        """Take no more requests, answer those under way, say goodbye, and return when all connections are closed."""
+        """Stop accepting requests, answer those in flight, and wait until all connections are closed."""
         self.draining = True
         for listener in self._listeners:
             listener.close()
         if self._socket_path is not None:
             with contextlib.suppress(OSError):
                 os.unlink(self._socket_path)
-        goodbye = NoConnection(f"Node {self.config.node_id} is shutting down. What it has not answered was not done.")
+        goodbye = NoConnection(f"Node {self.config.node_id} is shutting down. Unanswered requests were not applied.")
         for connection in list(self.connections):
             connection.leave(goodbye)
         try:
@@ -216,14 +216,14 @@ class Server:
                 while self.log.pending_calls or self.connections:
                     await asyncio.sleep(0.01)
         except TimeoutError:
-            logger.warning("%d connections did not end in time and are cut", len(self.connections))
+            logger.warning("Aborting %d connections that did not close in time", len(self.connections))
         for connection in list(self.connections):
             connection.abort()
         if self.forwarder is not None:
             self.forwarder.close()
 
     def _group_done(self, calls: int) -> None:
-        """The log has answered a group of writes: send the answers."""
+        """Send the replies of a commit group."""
         if not self.unflushed:
             return
         ready = list(self.unflushed)
@@ -236,12 +236,12 @@ class Server:
 
 
 def tls_of(config: NodeConfig) -> ServerTls | None:
-    """A node's certificate, None if it has none. Raises :class:`ConfigurationError` if it cannot be used."""
+    """Return a node's certificate, None if it has none. Raises :class:`ConfigurationError` if it cannot be used."""
     return ServerTls(config.tls_cert, config.tls_key, config.tls_ca) if config.tls_cert and config.tls_key else None
 
 
 def listening_socket(config: NodeConfig) -> socket.socket:
-    """A socket at the node's address, for :meth:`Server.listen`.
+    """Return a socket at the node's address, for :meth:`Server.listen`.
 
     Raises:
         ConfigurationError: the address cannot be listened on.

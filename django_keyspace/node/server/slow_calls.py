@@ -12,14 +12,14 @@ KEPT: Final = 128
 
 
 class Client(Protocol):
-    """Who has called."""
+    """The source of a call."""
 
     def peer(self) -> str:
-        """Its address."""
+        """Return the client's address."""
 
 
 class SlowCalls:
-    """Keeps the latest ones.
+    """Keeps the latest slow calls.
 
     Attributes:
         latest: they, the last one at the end.
@@ -36,5 +36,5 @@ class SlowCalls:
         self.latest.append(slow_call(call, seconds, client.peer()))
 
     def report(self) -> list[dict[str, Any]]:
-        """All of them, the latest first, as plain data."""
+        """Return the calls as plain data, latest first."""
         return [call._asdict() for call in reversed(self.latest)]

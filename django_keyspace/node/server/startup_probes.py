@@ -44,7 +44,7 @@ class StartingPages:
         self._thread.start()
 
     def stop(self) -> None:
-        """End the thread. The socket goes on to listen."""
+        """Stop the thread, and leave the socket listening."""
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._stopping.set)
             self._thread.join()

@@ -1,4 +1,4 @@
-"""Shakes hands with those who connect to a TLS listener, and counts them as unauthenticated meanwhile.
+"""Accepts TLS connections, and counts them as unauthenticated during the handshake.
 
 The servers of event loops tell nobody of a connection before its TLS handshake is over. Whoever stopped in the middle of one
 would hold a file of the node that no limit knows of.
@@ -25,7 +25,7 @@ NO_FILES_PAUSE_S: Final = 0.5
 
 
 class Listening(Protocol):
-    """What a door needs of the server."""
+    """The parts of the server that a TLS listener uses."""
 
     connections_max: int
     unauthenticated: UnauthenticatedConnections
@@ -42,7 +42,7 @@ class _Handshake:
         self.connection = connection
 
     def abort(self) -> None:
-        """End it: whoever waits for its next message finds it closed."""
+        """Shut the socket down, which fails the handshake."""
         with contextlib.suppress(OSError):
             self.connection.shutdown(socket.SHUT_RDWR)
 
@@ -73,7 +73,7 @@ class TlsListener:
         self._accepting = asyncio.get_running_loop().create_task(self._accept())
 
     def close(self) -> None:
-        """Accept nobody any more, and let go of those who have not shown anything."""
+        """Stop accepting connections, and cancel pending handshakes."""
         self._accepting.cancel()
         for task in self._handshakes:
             task.cancel()

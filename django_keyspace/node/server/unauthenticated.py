@@ -9,14 +9,14 @@ from django_keyspace.node.cluster.link import PeerLink
 
 
 class Abortable(Protocol):
-    """A connection of which nobody knows whose it is: a transport, or a TLS handshake."""
+    """A transport, or a TLS handshake."""
 
     def abort(self) -> None:
-        """End it at once."""
+        """Close the connection at once."""
 
 
 class UnauthenticatedConnections:
-    """The connections of a server on which no client has said hello, or shown the secret, and no node has been taken.
+    """The connections that have not completed the handshake of a client or a peer.
 
     They begin with the TLS handshake, if there is one.
 
@@ -32,16 +32,16 @@ class UnauthenticatedConnections:
         self._handshakes: dict[Abortable, None] = {}
 
     def add_handshake(self, handshake: Abortable, connections: int, connections_max: int) -> bool:
-        """A connection begins its TLS handshake. See :meth:`add`; it is none of the server's ``connections`` yet."""
+        """Like :meth:`add`, for a TLS handshake, which ``connections`` does not include yet."""
         self._handshakes[handshake] = None
         return self._make_room(handshake, connections, connections_max)
 
     def discard_handshake(self, handshake: Abortable) -> None:
-        """It has succeeded, or failed."""
+        """Forget a TLS handshake that has ended."""
         self._handshakes.pop(handshake, None)
 
     def add(self, transport: asyncio.Transport, connections: int, connections_max: int) -> bool:
-        """A connection was accepted.
+        """Register a new connection.
 
         Arguments:
             transport: the connection.
@@ -70,10 +70,10 @@ class UnauthenticatedConnections:
         return True
 
     def add_peer(self, transport: asyncio.Transport, link: PeerLink) -> None:
-        """A connection says that it is a node's; its link knows when that is shown."""
+        """Register a connection that claims to be a peer. It counts until its link is up."""
         self._links[transport] = link
 
     def discard(self, transport: asyncio.Transport | None) -> None:
-        """A client has shown who it is, or is gone."""
+        """Forget a client that has authenticated or disconnected."""
         if transport is not None:
             self.clients.pop(transport, None)

@@ -13,7 +13,7 @@ NEVER_S: Final = 2**40 - 1
 
 
 def expire_of(seconds: int) -> Expire:
-    """The ``expire`` of an operation for seconds from now; negative: since the epoch; 0: the end of this second."""
+    """Return the ``expire`` of an operation for seconds from now; negative: since the epoch; 0: the end of this second."""
     if abs(seconds) >= min(NEVER_S, DEADLINE_MS_MAX // 1000):
         return None
     if seconds == 0:
@@ -22,6 +22,6 @@ def expire_of(seconds: int) -> Expire:
 
 
 def expires_s(record: bytes) -> int:
-    """A record's expiration time in seconds since the epoch."""
+    """Return a record's expiration time in seconds since the epoch."""
     (deadline_ms,) = deadline_of(record)
     return deadline_ms // 1000 if deadline_ms else NEVER_S

@@ -1,4 +1,4 @@
-"""Lua scripts beside a store: they run in a process of their own, on a snapshot, and what they write is one ``atomic``.
+"""Runs Lua scripts in worker processes. A script reads a snapshot, and its writes become one ``atomic`` operation.
 
 ``runner.py`` is the way of a call; ``worker.py`` and ``lua/`` are what runs in the other process, ``pool.py`` keeps such
 processes; ``database.py`` and ``view.py`` are what a script sees; ``library/`` are the functions that come with the package.
@@ -30,7 +30,7 @@ def script_call(
     flags: int = 0,
     time_ms: int = 0,
 ) -> Call:
-    """The operation ``script``.
+    """Return the operation ``script``.
 
     Arguments:
         database: number of the database that ``db`` stands for.
@@ -46,14 +46,14 @@ def script_call(
         InvalidArgument: Lua has no value for an argument.
     """
     if isinstance(arguments, str | bytes):
-        raise InvalidArgument("A script's arguments are a mapping or a list, not a text. Nothing was changed.")
+        raise InvalidArgument("A script's arguments must be a mapping or a list, not a string. Nothing was changed.")
     given: Any = {} if arguments is None else dict(arguments) if isinstance(arguments, Mapping) else list(arguments)
     encoded = encode(given)
     return ("script", database, prefix, list(sources), library, function, encoded, tag, flags, time_ms)
 
 
 def script_result(answer: bytes, *, text: bool = True) -> Any:
-    """The result of the operation ``script``.
+    """Return the result of the operation ``script``.
 
     Arguments:
         answer: what the operation has answered.

@@ -91,7 +91,7 @@ class ScriptDatabase(Steppable):
         self.check_interrupt: Callable[[], None] = lambda: None
 
     def answer(self, question: bytes) -> bytes:
-        """The answer to a question of Lua: a value, or ``E`` and why not.
+        """Run a method for Lua. Returns the encoded result, or ``E`` and an error message.
 
         Raises:
             ScriptLimit: the script asks or writes too much; it must not go on.
@@ -113,11 +113,12 @@ class ScriptDatabase(Steppable):
             return b"E" + b"wrong arguments for db:" + bytes(name)
 
     def conditions(self) -> list[tuple[int, Condition]]:
-        """That everything which the script has read is still the same."""
+        """Return conditions that hold while everything that the script has read is unchanged."""
         conditions = self._view.conditions(self._environment, self._number, self._now_ms)
         if len(conditions) > BATCH_OPERATIONS_MAX:
             raise ScriptLimit(
-                f"The script reads more than {BATCH_OPERATIONS_MAX:,} keys and writes. Nothing was changed. Do less at a time."
+                f"A script that writes cannot read more than {BATCH_OPERATIONS_MAX:,} keys. Nothing was changed. "
+                "Split the work."
             )
         return conditions
 
@@ -127,9 +128,9 @@ class ScriptDatabase(Steppable):
         if isinstance(key, int | float) and not isinstance(key, bool):
             key = repr(key).encode()
         if not isinstance(key, bytes):
-            raise InvalidKey(f"a key is a string, not {_lua_name(key)}")
+            raise InvalidKey(f"a key must be a string, not {_lua_name(key)}")
         if not key:
-            raise InvalidKey("a key has at least one byte")
+            raise InvalidKey("a key must have at least one byte")
         return self._prefix + key
 
     def _prefixed(self, prefix: Any) -> bytes:
@@ -145,14 +146,14 @@ class ScriptDatabase(Steppable):
         if isinstance(value, float):
             return _FLOAT, self._flags, repr(value).encode()
         if not isinstance(value, bytes):
-            raise InvalidArgument(f"a value is a string, a number or a boolean, not {_lua_name(value)}")
+            raise InvalidArgument(f"a value must be a string, a number or a boolean, not {_lua_name(value)}")
         return self._string_tag(value, kind), self._flags, value
 
     def _string_tag(self, value: bytes, kind: Any) -> int:
         if kind is not None:
             name = kind.decode(errors="replace") if isinstance(kind, bytes) else str(kind)
             if name not in _STRING_KINDS:
-                raise InvalidArgument(f"a kind of string is one of {', '.join(_STRING_KINDS)}, not {name!r:.40}")
+                raise InvalidArgument(f"kind must be one of {', '.join(_STRING_KINDS)}, not {name!r:.40}")
             return _KINDS[name]
         if self._tag:
             return self._tag
@@ -163,7 +164,7 @@ class ScriptDatabase(Steppable):
         return _TEXT
 
     def _lua(self, record: bytes | None) -> Any:
-        """Return what a record is in Lua."""
+        """Convert a record to a Lua value."""
         if record is None:
             return None
         tag, flags, _, _, _, _ = unpack_header(record)
@@ -186,7 +187,7 @@ class ScriptDatabase(Steppable):
         return READS[name](txn, self._environment, self._now_ms, self._number, *arguments)
 
     def _write(self, name: str, *arguments: Any, is_blind: bool = False) -> Any:
-        """Apply an operation to the view, and keep it if it changed anything.
+        """Apply an operation to the view, and keep it for the commit unless it has no effect.
 
         Arguments:
             is_blind: its result does not depend on what is there.
@@ -211,25 +212,25 @@ class ScriptDatabase(Steppable):
     # ------------------------------------------------------------------------------------------- the methods
 
     def get(self, key: Any) -> Any:
-        """The value under a key, or nil."""
+        """Return the value under a key, or nil."""
         return self._lua(self._read("get", self._key(key)))
 
     def set(self, key: Any, value: Any, expire: Any = None, kind: Any = None) -> bool:
-        """Store a value. true"""
+        """Store a value. Returns true."""
         wanted = expire_of(expire)
         is_blind = wanted != KEEP
         return bool(self._write("set", self._key(key), self._value(value, kind), wanted, "always", is_blind=is_blind))
 
     def add(self, key: Any, value: Any, expire: Any = None, kind: Any = None) -> bool:
-        """Store a value if there is none under the key. Whether it was stored."""
+        """Store a value if the key is missing. Returns whether it was stored."""
         return bool(self._write("set", self._key(key), self._value(value, kind), expire_of(expire), "absent"))
 
     def replace(self, key: Any, value: Any, expire: Any = None, kind: Any = None) -> bool:
-        """Store a value if there is one under the key. Whether it was stored."""
+        """Like :meth:`add`, but only if the key exists."""
         return bool(self._write("set", self._key(key), self._value(value, kind), expire_of(expire), "present"))
 
     def append(self, key: Any, text: Any, expire: Any = None) -> int:
-        """Append to a string, or store it. The new length."""
+        """Append to a string, or create it. Returns the new length."""
         full = self._key(key)
         if not isinstance(text, bytes):
             raise InvalidArgument(f"only a string can be appended, not {_lua_name(text)}")
@@ -239,7 +240,7 @@ class ScriptDatabase(Steppable):
         return int(self._write("append", full, (tag, self._flags, text), _kept_expire(expire)))
 
     def remove(self, key: Any) -> bool:
-        """Delete. Whether the key was there."""
+        """Delete a key. Returns whether it existed."""
         return bool(self._write("delete", self._key(key)))
 
     def seize(self, key: Any) -> Any:
@@ -251,7 +252,7 @@ class ScriptDatabase(Steppable):
         return bool(self._read("exists", self._key(key)))
 
     def length(self, key: Any) -> int | None:
-        """Bytes of the value as it is stored, or nil."""
+        """Return the size of a value in bytes, or nil."""
         length: int | None = self._read("length", self._key(key))
         return length
 
@@ -261,36 +262,36 @@ class ScriptDatabase(Steppable):
         return Tag(unpack_header(record)[0]).name.lower() if record is not None else None
 
     def ttl(self, key: Any) -> float | None:
-        """Seconds until the key expires; -1: never; nil: it is not there."""
+        """Return the seconds until a key expires, -1 if it never does, or nil if it is missing."""
         left_ms = self._read("ttl", self._key(key))
         return None if left_ms is None else -1 if left_ms < 0 else left_ms / 1000
 
     def touch(self, key: Any, expire: Any = None) -> bool:
-        """Give a key another expiry. Whether it was there."""
+        """Set a key's expiry. Returns whether the key exists."""
         return bool(self._write("touch", self._key(key), expire_of(expire)))
 
     def rename(self, key: Any, new_key: Any) -> bool:
-        """Move a value with its expiry to another key. Whether it was there."""
+        """Move a value and its expiry to another key. Returns whether it existed."""
         return bool(self._write("rename", self._key(key), self._key(new_key)))
 
     def increment(self, key: Any, delta: Any = None, default: Any = None, expire: Any = None) -> int:
-        """Add to an integer. The new one. A missing key counts from ``default``, 0; if that is false, it is an error."""
+        """Add to an integer, and return the sum. A missing key counts from ``default``, or is an error if that is false."""
         by, base = integer_of(delta, 1), None if default is False else integer_of(default, 0)
         try:
             return int(self._write("incr", self._key(key), by, base, _kept_expire(expire), self._flags))
         except MissingKey:
-            raise MissingKey("there is nothing to count under the key") from None
+            raise MissingKey("cannot increment a missing key") from None
 
     def increment_double(self, key: Any, delta: Any = None, default: Any = None, expire: Any = None) -> float:
-        """Add to a number. The new one, a float. See :meth:`increment`."""
+        """Like :meth:`increment`, for floats."""
         by, base = float_of(delta, 1.0), None if default is False else float_of(default, 0.0)
         try:
             return float(self._write("incr_float", self._key(key), by, base, _kept_expire(expire), self._flags))
         except MissingKey:
-            raise MissingKey("there is nothing to count under the key") from None
+            raise MissingKey("cannot increment a missing key") from None
 
     def cas(self, key: Any, old: Any, new: Any = None, expire: Any = None) -> bool:
-        """Store ``new`` if the value is ``old``. nil for old: there must be none; nil for new: delete. Whether it was done."""
+        """Store ``new`` if the value is ``old``; nil stands for no record. Returns whether it was stored."""
         full = self._key(key)
         present = self._lua(self._read("get", full))
         if type(present) is not type(old) or present != old:
@@ -302,7 +303,7 @@ class ScriptDatabase(Steppable):
         return True
 
     def get_bulk(self, keys: Any) -> dict[bytes, Any]:
-        """The values under many keys, by key."""
+        """Return the values under many keys, by key."""
         wanted = {self._key(key): key for key in _list("keys", keys)}
         records = self._read("get_many", list(wanted))
         return {
@@ -310,23 +311,23 @@ class ScriptDatabase(Steppable):
         }
 
     def set_bulk(self, values: Any, expire: Any = None, kind: Any = None) -> int:
-        """Store many values, given by key. Their number."""
+        """Store a table of values. Returns how many."""
         items = values.items() if isinstance(values, dict) else enumerate(_list("values", values), 1)
         pairs = sorted((self._key(key), self._value(value, kind)) for key, value in items)
         wanted = expire_of(expire)
         return int(self._write("set_many", pairs, wanted, is_blind=wanted != KEEP)) if pairs else 0
 
     def remove_bulk(self, keys: Any) -> int:
-        """Delete many keys. How many were there."""
+        """Delete many keys. Returns how many existed."""
         wanted = [self._key(key) for key in _list("keys", keys)]
         return int(self._write("delete_many", wanted)) if wanted else 0
 
     def prune(self, prefix: Any) -> int:
-        """Delete all keys with a prefix. Their number."""
+        """Delete all keys with a prefix. Returns how many."""
         return int(self._write("prune", self._prefixed(prefix)))
 
     def clear(self) -> int:
-        """Delete everything that the script can see. The number of keys."""
+        """Delete all keys that the script can see. Returns how many."""
         return self.prune(None)
 
     def count(self, prefix: Any = None) -> int:
@@ -334,7 +335,7 @@ class ScriptDatabase(Steppable):
         return self._run(count_keys(self._number, self._prefixed(prefix)))
 
     def page(self, prefix: Any, start: Any, skip: Any, forward: Any, rows: Any, with_values: Any) -> dict[str, Any]:
-        """One page of a listing: its rows, and whether there are more. For the methods that list, in Lua."""
+        """Return one page of a listing: its rows, and whether there are more. For the methods that list, in Lua."""
         full = self._prefixed(prefix)
         begin = self._key(start) if start else b""
         skipped = AFTER if skip == b"after" else bool(skip)
@@ -345,16 +346,16 @@ class ScriptDatabase(Steppable):
         return {"rows": [key[cut:] for key in found], "more": more}
 
     def size(self) -> int:
-        """Bytes that the whole store's data takes."""
+        """Return the size of the whole store's data in bytes."""
         return self._environment.used_bytes(self._view.base)
 
     def time(self) -> float:
-        """The time by which keys expire, in seconds since the epoch. It stands still while a script runs."""
+        """Return the time by which keys expire, in seconds since the epoch. It stands still while a script runs."""
         return self._now_ms / 1000
 
 
 def methods_of(kind: type) -> dict[str, Callable[..., Any]]:
-    """The methods of a class that Lua may call: all public ones, except those that are for the host."""
+    """Return the methods of a class that Lua may call: all public ones, except those that are for the host."""
     own = {"answer", "conditions", "methods", "builtins", "log_lines"}
     return {name: method for name, method in vars(kind).items() if not name.startswith("_") and name not in own}
 
@@ -363,19 +364,19 @@ ScriptDatabase.methods = methods_of(ScriptDatabase)
 
 
 def _lua_name(value: Any) -> str:
-    """Return what Lua calls a value of this kind."""
+    """Return the name of a value's Lua type."""
     names = {type(None): "nil", bool: "a boolean", int: "a number", float: "a number", bytes: "a string"}
     return names.get(type(value), "a table")
 
 
 def expire_of(seconds: Any) -> Expire:
-    """A script's ``expire``: nil never, "keep", seconds from now, or negative: seconds since the epoch."""
+    """Return a script's ``expire``: nil never, "keep", seconds from now, or negative: seconds since the epoch."""
     if seconds is None:
         return None
     if seconds == b"keep":
         return KEEP
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds):
-        raise InvalidArgument('an expiry is a number of seconds, "keep" or nil')
+        raise InvalidArgument('an expiry must be a number of seconds, "keep" or nil')
     milliseconds = round(abs(seconds) * 1000)
     if milliseconds > DEADLINE_MS_MAX:
         raise InvalidArgument("an expiry is too far away")
@@ -383,7 +384,7 @@ def expire_of(seconds: Any) -> Expire:
 
 
 def _kept_expire(seconds: Any) -> Any:
-    """The same for methods that keep the expiry of what is there."""
+    """Convert an expiry for operations that keep the existing one by default."""
     expire = expire_of(seconds)
     return None if expire is None or expire == KEEP else ("set", expire)
 
@@ -394,7 +395,7 @@ def integer_of(number: Any, default: int) -> int:
     if isinstance(number, float) and number.is_integer():
         number = int(number)
     if isinstance(number, bool) or not isinstance(number, int) or not INT64_MIN <= number <= INT64_MAX:
-        raise InvalidArgument("an integer is wanted to count with")
+        raise InvalidArgument("expected an integer")
     return number
 
 
@@ -402,7 +403,7 @@ def float_of(number: Any, default: float) -> float:
     if number is None:
         return default
     if isinstance(number, bool) or not isinstance(number, int | float) or not math.isfinite(number):
-        raise InvalidArgument("a finite number is wanted to count with")
+        raise InvalidArgument("expected a finite number")
     return float(number)
 
 

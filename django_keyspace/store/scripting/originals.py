@@ -1,4 +1,4 @@
-"""What Lua files written for Kyoto Tycoon and Tokyo Tyrant ask of the store. ``library/original/`` is the other half.
+"""The host's side of ``library/original/``, which runs Lua files written for Kyoto Tycoon and Tokyo Tyrant.
 
 These servers store bytes without a type, so everything is read and written as plain bytes here: see ``plain_values.py``.
 """
@@ -25,14 +25,14 @@ from django_keyspace.store.scripting.view import Condition
 logger = logging.getLogger("django_keyspace.scripts")
 
 MOMENT_S: Final = 10**9
-"""A time from now on this is a moment: scripts hand the moment that they have read to the next write."""
+"""Larger expiries are timestamps, since scripts pass the expiry that they read to their next write."""
 LINES_MAX: Final = 100
 LINE_CHARACTERS_MAX: Final = 1000
 _LEVELS: Final = {b"debug": logging.DEBUG, b"error": logging.ERROR}
 
 
 class OriginalsDatabase(ScriptDatabase):
-    """A script's database with the methods for files of the originals.
+    """Adds the methods that Kyoto Tycoon and Tokyo Tyrant scripts need.
 
     Arguments:
         stash: the volatile records, as this run sees them.
@@ -51,12 +51,12 @@ class OriginalsDatabase(ScriptDatabase):
         self._others: dict[int, OriginalsDatabase] = {}
 
     def log_lines(self) -> None:
-        """Write what the script has to say to the log."""
+        """Log the script's messages."""
         for level, text in self.lines:
             logger.log(level, "%s", text)
 
     def conditions(self) -> list[tuple[int, Condition]]:
-        """That everything which the script has read, in any database, is still the same."""
+        """Return conditions that hold while everything that the script has read is unchanged."""
         found = super().conditions()
         for other in self._others.values():
             found += ScriptDatabase.conditions(other)
@@ -65,14 +65,14 @@ class OriginalsDatabase(ScriptDatabase):
     # ------------------------------------------------------------------------------------------- the server
 
     def about(self) -> dict[str, Any]:
-        """Return what there is to know of the server. An alias with a prefix has one database."""
+        """Describe the server. An alias with a prefix has one database."""
         numbers = (
             [self._number] if self._prefix else [n for n in sorted(self._environment.databases) if n < MODELS_BASE]
         )
         return {"version": __version__, "process": os.getpid(), "number": self._number, "databases": numbers}
 
     def within(self, number: Any, name: bytes, *arguments: Any) -> Any:
-        """The answer to a question about another database."""
+        """Run a method on another database."""
         if name == b"within" or self._prefix:
             raise InvalidArgument(f"there is no database {number}")
         return self.methods[name.decode()](self._database(number), *arguments)
@@ -99,7 +99,7 @@ class OriginalsDatabase(ScriptDatabase):
     # ------------------------------------------------------------------------------------------- records
 
     def _plain(self, record: bytes) -> list[Any]:
-        """A record's bytes, and when it expires."""
+        """Return a record's bytes, and when it expires."""
         (deadline_ms,) = deadline_of(record)
         expires_s = -(-deadline_ms // 1000) if deadline_ms else NEVER_S
         return [plain_bytes(record, self._environment.limits.value_bytes_max), expires_s]
@@ -109,49 +109,49 @@ class OriginalsDatabase(ScriptDatabase):
         return tag, self._flags, data
 
     def record(self, key: Any) -> list[Any] | None:
-        """The bytes under a key and when they expire, or nil."""
+        """Return the bytes under a key and when they expire, or nil."""
         record = self._read("get", self._key(key))
         return None if record is None else self._plain(record)
 
     def take(self, key: Any) -> list[Any] | None:
-        """The same, and delete it."""
+        """Like :meth:`record`, and delete the key."""
         record = self._write("remove", self._key(key))
         return None if record is None else self._plain(record)
 
     def put(self, key: Any, data: bytes, expires_s: Any, presence: bytes) -> bool:
-        """Store bytes: always, or if the key is absent or present. Whether it was done."""
+        """Store bytes always, or only if the key is absent or present. Returns whether they were stored."""
         moment, is_blind = _moment(expires_s), presence == b"always" and expires_s != b"keep"
         return bool(self._write("set", self._key(key), self._typed(data), moment, presence.decode(), is_blind=is_blind))
 
     def count_up(self, key: Any, by: Any, base: Any, expires_s: Any) -> int:
-        """Add to an integer. ``base`` is where a missing one begins; nil: it must be there."""
+        """Add to an integer. A missing key counts from ``base``, or is an error if that is nil."""
         base = None if base is None else integer_of(base, 0)
         return int(self._write("incr", self._key(key), integer_of(by, 0), base, _kept(expires_s), self._flags))
 
     def count_up_float(self, key: Any, by: Any, base: Any, expires_s: Any) -> float:
-        """The same with floats."""
+        """Like :meth:`count_up`, for floats."""
         base = None if base is None else float_of(base, 0.0)
         return float(self._write("incr_float", self._key(key), float_of(by, 0.0), base, _kept(expires_s), self._flags))
 
     def rows(self, prefix: Any, start: Any, skip: Any, forward: Any, rows: Any) -> dict[str, Any]:
-        """One page of ``{key, bytes, expiry}``, and whether there are more."""
+        """Return one page of ``{key, bytes, expiry}``, and whether there are more."""
         full = self._prefixed(prefix)
         skipped = AFTER if skip else False
         found, more = self._read("list", full, self._key(start) if start else b"", skipped, bool(forward), rows, True)
         return {"rows": [[key[len(self._prefix) :], *self._plain(record)] for key, record in found], "more": more}
 
     def match_regex(self, pattern: Any, most: Any) -> list[bytes]:
-        """Keys in which a regular expression is found."""
+        """Return keys in which a regular expression is found."""
         found = self._run(match_regex(self._number, self._prefix, pattern, integer_of(most, -1)))
         return [key[len(self._prefix) :] for key in found]
 
     def match_similar(self, origin: Any, distance: Any, most: Any) -> list[bytes]:
-        """Keys within an edit distance of a word, the nearest first."""
+        """Return keys within an edit distance of a word, the nearest first."""
         steps = match_similar(self._number, self._prefix, origin, integer_of(distance, 1), integer_of(most, -1))
         return [key[len(self._prefix) :] for _, key in self._run(steps)]
 
     def begin(self) -> bool:
-        """Remember this state for :meth:`finish`. Whether there was none remembered."""
+        """Set a savepoint. Returns false if there is one already."""
         if self._savepoint is not None:
             return False
         self._savepoint = len(self.calls)
@@ -159,7 +159,7 @@ class OriginalsDatabase(ScriptDatabase):
         return True
 
     def finish(self, commits: Any) -> bool:
-        """Keep what was written since :meth:`begin`, or undo it. Whether it had begun."""
+        """Keep or undo the writes since the savepoint. Returns false if there is none."""
         if self._savepoint is None:
             return False
         if not commits:
@@ -171,11 +171,11 @@ class OriginalsDatabase(ScriptDatabase):
     # ------------------------------------------------------------------------------------------- volatile records
 
     def stash_get(self, key: bytes) -> bytes | None:
-        """The bytes under a key of the stash, or nil."""
+        """Return the bytes under a key of the stash, or nil."""
         return self.stash.get(key)
 
     def stash_put(self, key: bytes, data: bytes | None) -> bool:
-        """Store bytes in the stash; nil deletes. Whether the key was there."""
+        """Store bytes in the stash; nil deletes. Returns whether the key existed."""
         return self.stash.put(key, data)
 
     def stash_clear(self) -> None:
@@ -183,11 +183,11 @@ class OriginalsDatabase(ScriptDatabase):
         self.stash.clear()
 
     def stash_rows(self, skipped: int) -> list[list[bytes]]:
-        """One page of the stash: keys and bytes."""
+        """Return one page of the stash: keys and bytes."""
         return self.stash.rows(skipped)
 
     def place(self, *key: Any) -> bytes | None:
-        """Return where Tokyo Tyrant's iterator stands. With a key: from there on."""
+        """Return the position of Tokyo Tyrant's iterator, after setting it if a key is given."""
         if key:
             (self.stash.place,) = key
         return self.stash.place
@@ -199,11 +199,11 @@ class OriginalsDatabase(ScriptDatabase):
         return texts.codec(mode.decode(errors="replace"), text)
 
     def digest(self, mode: bytes, text: bytes) -> bytes | int:
-        """The check sum of a text."""
+        """Return the checksum of a text."""
         return texts.digest(mode.decode(errors="replace"), text)
 
     def regex(self, text: bytes, pattern: bytes, other: bytes | None = None) -> bool | bytes:
-        """Return whether an expression is found in a text; or the text with something else in those places."""
+        """Return whether a pattern matches, or with ``other``, the text with all matches replaced."""
         return texts.replaced(text, pattern, other) if other is not None else texts.is_found(text, pattern)
 
 
@@ -211,7 +211,7 @@ OriginalsDatabase.methods = {**ScriptDatabase.methods, **methods_of(OriginalsDat
 
 
 def _moment(expires_s: Any) -> Expire:
-    """The operation's ``expire`` for a script's expiry: nil never, seconds from now, or a moment."""
+    """Return the operation's ``expire`` for a script's expiry: nil never, seconds from now, or a moment."""
     if expires_s is not None and expires_s != b"keep" and not isinstance(expires_s, bytes):
         if expires_s >= NEVER_S:
             return None
@@ -221,5 +221,5 @@ def _moment(expires_s: Any) -> Expire:
 
 
 def _kept(expires_s: Any) -> Any:
-    """The same for operations that keep the expiry of what is there unless they are told otherwise."""
+    """Convert an expiry for operations that keep the existing one by default."""
     return None if expires_s == b"keep" else ("set", _moment(expires_s))

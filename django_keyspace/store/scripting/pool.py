@@ -29,13 +29,13 @@ logger = logging.getLogger("django_keyspace.store")
 WORKERS_MAX: Final = 4
 """Scripts that one process runs at a time; further ones wait for a worker."""
 RUNS_MAX: Final = 1000
-"""A worker is replaced after so many scripts, whatever lupa or Lua may have leaked by then."""
+"""A worker is replaced after this many scripts, in case lupa or Lua leaks memory."""
 MEMORY_BYTES: Final = 64 * 2**20
-"""What a script may use of memory within Lua."""
+"""The memory limit of a script's Lua state."""
 FRAME_BYTES_MAX: Final = 32 * 2**20
 START_TIMEOUT_S: Final = 30.0
 SLICE_S: Final = 0.05
-"""How often somebody who waits for a worker looks whether there is a reason not to."""
+"""How often a waiting caller checks for an interrupt."""
 _LENGTH: Final = struct.Struct("<I")
 _ORDER: Final = struct.Struct("<II")
 _PIPE_BYTES: Final = 65536
@@ -46,11 +46,11 @@ NO_LUA: Final = (
 )
 
 Interrupted = Callable[[], None]
-"""Called now and then while a worker is waited for; raises what is to end the wait."""
+"""Called periodically while waiting for a worker. Raises to end the wait."""
 
 
 class WorkerEnded(ScriptError):
-    """The worker process is gone, or does not keep to its part; stays inside this package."""
+    """The worker exited or broke the protocol. Never raised to users."""
 
     code = "script-worker-ended"
 
@@ -85,7 +85,7 @@ class Worker:
                 start_new_session=True,
             )
         except OSError as error:
-            raise ScriptError(f"The process that runs Lua does not start: {error}. Nothing was changed.") from error
+            raise ScriptError(f"The Lua worker failed to start: {error}. Nothing was changed.") from error
         self.pid = self._process.pid
         self.runs = 0
         self._in, self._out = _descriptor(self._process.stdin), _descriptor(self._process.stdout)
@@ -98,15 +98,15 @@ class Worker:
             frame = self.receive(monotonic() + START_TIMEOUT_S)
         except (WorkerEnded, ScriptTimeout) as error:
             self.kill()
-            raise ScriptError(f"The process that runs Lua does not start: {error} Nothing was changed.") from error
+            raise ScriptError(f"The Lua worker failed to start: {error} Nothing was changed.") from error
         if frame[:1] != b"K":
             self.kill()
-            raise ScriptError(f"The process that runs Lua does not start: {frame[1:]!r:.300}. Nothing was changed.")
+            raise ScriptError(f"The Lua worker failed to start: {frame[1:]!r:.300}. Nothing was changed.")
         if frame != b"K":
             _warn_of_processes()
 
     def order(self, request: bytes, cpu_s: int, deadline_s: float) -> None:
-        """Let the worker begin with a script; its frames follow."""
+        """Start a script in the worker."""
         self.runs += 1
         self.send(_ORDER.pack(MEMORY_BYTES, cpu_s) + request, deadline_s)
 
@@ -124,10 +124,10 @@ class Worker:
             except BlockingIOError:
                 self._wait(self._in, select.POLLOUT, deadline_s, None)
             except OSError as error:
-                raise WorkerEnded("The process that ran the script ended.") from error
+                raise WorkerEnded("The Lua worker exited.") from error
 
     def receive(self, deadline_s: float, interrupted: Interrupted | None = None) -> bytes:
-        """The next frame of the worker.
+        """Return the next frame of the worker.
 
         Arguments:
             deadline_s: when to give up, by the monotonic clock.
@@ -148,7 +148,7 @@ class Worker:
                 (length,) = _LENGTH.unpack_from(self._buffer)
                 if length > FRAME_BYTES_MAX:
                     raise ScriptLimit(
-                        f"The script hands over {length:,} bytes at once; {FRAME_BYTES_MAX:,} are the most. Nothing was "
+                        f"The script passes {length:,} bytes at once, and the limit is {FRAME_BYTES_MAX:,}. Nothing was "
                         "changed."
                     )
                 wanted += length
@@ -159,7 +159,7 @@ class Worker:
             except OSError:
                 data = b""
             if not data:
-                raise WorkerEnded("The process that ran the script ended.")
+                raise WorkerEnded("The Lua worker exited.")
             self._buffer += data
 
     def _wait(self, descriptor: int, event: int, deadline_s: float, interrupted: Interrupted | None) -> None:
@@ -168,7 +168,7 @@ class Worker:
         while True:
             left_s = deadline_s - monotonic()
             if left_s <= 0:
-                raise ScriptTimeout("The script's time was over. Nothing was changed.")
+                raise ScriptTimeout("The script timed out. Nothing was changed.")
             # Rounded up: a wait of no milliseconds would be a busy one.
             if poll.poll(int(min(left_s, SLICE_S if interrupted else left_s) * 1000) + 1):
                 return
@@ -186,7 +186,7 @@ class Worker:
         self._close()
 
     def forget(self) -> None:
-        """In a forked child: let go of the parent's worker, without ending it."""
+        """Drop the parent's worker in a forked child, without killing it."""
         self._process.returncode = 0  # it is not this process's child, so it must not be waited for
         self._close()
 
@@ -214,7 +214,7 @@ class WorkerPool:
         self._starting = 0
 
     def take(self, deadline_s: float) -> Worker:
-        """A worker that has nothing to do; :meth:`give_back` or :meth:`discard` must follow.
+        """Acquire an idle worker. The caller must call :meth:`give_back` or :meth:`discard`.
 
         Arguments:
             deadline_s: how long to wait for one, by the monotonic clock.
@@ -235,8 +235,7 @@ class WorkerPool:
                     break
                 if not self._changed.wait(max(deadline_s - monotonic(), 0)) and monotonic() >= deadline_s:
                     raise ScriptTimeout(
-                        f"All {self._workers_max} workers were busy with other scripts for all of the time that this one "
-                        "had. Nothing was changed."
+                        f"The script timed out while all {self._workers_max} workers were busy. Nothing was changed."
                     )
         worker_or_none: Worker | None = None
         try:
@@ -266,12 +265,12 @@ class WorkerPool:
             self._changed.notify()
 
     def pids(self) -> list[int]:
-        """Process ids of all workers."""
+        """Return process ids of all workers."""
         with self._changed:
             return [worker.pid for worker in self._all]
 
     def shutdown(self) -> None:
-        """End all workers that have nothing to do. The next script starts one again."""
+        """Stop all idle workers. The next script starts a new one."""
         with self._changed:
             idle, self._idle = self._idle, []
             self._all.difference_update(idle)
@@ -289,8 +288,8 @@ class WorkerPool:
 @cache
 def _warn_of_processes() -> None:
     logger.warning(
-        "This system keeps Lua's worker processes neither by a filter of system calls nor by limits from starting processes. "
-        "Scripts cannot do so; code that breaks out of Lua could."
+        "Neither seccomp nor resource limits stop Lua workers from starting processes on this system. "
+        "Scripts cannot start any, but code that escapes from Lua could."
     )
 
 
@@ -300,7 +299,7 @@ def _descriptor(pipe: object) -> int:
 
 
 def _python() -> str:
-    """A Python interpreter of this environment. Where Python is embedded, ``sys.executable`` is something else."""
+    """Return a Python interpreter of this environment. Where Python is embedded, ``sys.executable`` is something else."""
     candidates = [sys.executable or "", os.path.join(sys.exec_prefix, "bin", "python3"), shutil.which("python3") or ""]
     for candidate in candidates:
         if os.path.basename(candidate).lower().startswith("python") and os.access(candidate, os.X_OK):

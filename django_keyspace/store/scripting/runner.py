@@ -39,24 +39,24 @@ from django_keyspace.store.store import Snapshot, Store
 TIME_MS_DEFAULT: Final = 2000
 RESULT_BYTES_MAX: Final = 8 * 2**20
 FREE_ATTEMPTS: Final = 4
-"""How often a script runs without keeping others from writing."""
+"""Attempts that do not block other writers."""
 HELD_ATTEMPTS: Final = 4
-"""And how often while it does: even then records may expire, or be evicted."""
+"""Further attempts that block them. Expiry and eviction can still cause conflicts."""
 _LOST_SNAPSHOTS_MAX: Final = 20
 
 WriteId = tuple[bytes, int, int, bool]
-"""Session, sequence, lowest sequence, and whether it comes again."""
+"""Session, sequence, lowest sequence, and whether this is a retry."""
 WriteMany = Callable[[Sequence[Call]], list[Any]]
 
 
 class Orderer(Protocol):
-    """Who puts the writes of a store in order."""
+    """Commits a script's writes: a store, or a node's log."""
 
     def write_many(self, calls: Sequence[Call]) -> list[Any]:
         """Do operations in one transaction: the result, or the :class:`KeyspaceError`, of each."""
 
     def exclusive(self, wait_s: float) -> contextlib.AbstractContextManager[WriteMany]:
-        """Keep everybody else from writing while a block runs; gives what takes the place of :meth:`write_many`."""
+        """Block other writers within a ``with`` block, which gets a replacement for :meth:`write_many`."""
 
 
 class _SnapshotLost(Exception):
@@ -128,12 +128,12 @@ class ScriptRunner:
                 exclusive.release()
             raise
         raise ScriptConflict(
-            f"Function {script.function} was run {FREE_ATTEMPTS + HELD_ATTEMPTS} times, and each time what it had read was "
-            "changed before its writes could be stored. Nothing was changed. Call it again."
+            f"Function {script.function} conflicted with other writes {FREE_ATTEMPTS + HELD_ATTEMPTS} times. "
+            "Nothing was changed. Call it again."
         )
 
     def _attempt(self, script: _Script, write_many: WriteMany, write_id: WriteId | None) -> bytes | None:
-        """Run the script once and store what it wrote. None if something came between."""
+        """Run the script once, and commit its writes. Returns None after a conflict."""
         result, conditions, database = self._read_and_run(script)
         calls = database.calls
         if not calls and not (write_id and write_id[3]):
@@ -149,7 +149,7 @@ class ScriptRunner:
         return result if write_id is None else answer
 
     def _keep(self, database: OriginalsDatabase) -> None:
-        """Do what a script that has succeeded wants beside its writes."""
+        """Apply the stash changes and log messages of a successful script."""
         self._stash.keep(database.stash)
         database.log_lines()
 
@@ -183,13 +183,13 @@ class ScriptRunner:
                 elif worker is not None:
                     self._workers.discard(worker)
         raise ScriptConflict(
-            f"Function {script.function} could not read in peace: the process is being forked, or its store grows, all the "
-            "time. Nothing was changed. Call it again."
+            f"Function {script.function} kept losing its snapshot, because the process forked or the store grew. "
+            "Nothing was changed. Call it again."
         )
 
 
 class _Script:
-    """One call, taken apart."""
+    """The arguments and the deadline of one call."""
 
     def __init__(self, call: Call, sources: Sequence[Source], hosts: Mapping[str, type[OriginalsDatabase]]) -> None:
         (
@@ -216,17 +216,17 @@ class _Script:
         return self._ends_s or monotonic() + self.time_ms / 1000
 
     def begin(self) -> float:
-        """Return when the script's time is over, from its first run on."""
+        """Start the clock on the first run, and return the deadline."""
         if self._ends_s is None:
             self._ends_s = monotonic() + self.time_ms / 1000
         return self._ends_s
 
     def left_s(self) -> float:
-        """Seconds left."""
+        """Return seconds left."""
         return max(self.wait_until_s() - monotonic(), 0)
 
     def database(self, snapshot: Snapshot, stash: StashView) -> OriginalsDatabase:
-        """The script's ``db`` on a snapshot."""
+        """Return the script's ``db`` on a snapshot."""
         return self._host(
             stash,
             snapshot.txn,
@@ -263,13 +263,13 @@ def _run_once(worker: Worker | None, snapshot: Snapshot, database: OriginalsData
             result = frame[1:]
     except ScriptTimeout:
         raise ScriptTimeout(
-            f"Function {script.function} was stopped: its {script.time_ms:,} ms were over. Nothing was changed. Give it more "
-            "time, or less to do."
+            f"Function {script.function} timed out after {script.time_ms:,} ms. Nothing was changed. Raise the "
+            "time limit, or split the work."
         ) from None
     except WorkerEnded as error:
         raise ScriptLimit(
-            f"The process that ran function {script.function} has ended: it wanted more memory or time than scripts may have. "
-            "Nothing was changed."
+            f"The Lua worker exited: function {script.function} exceeded the memory or processor limit. Nothing "
+            "was changed."
         ) from error
     if len(result) > RESULT_BYTES_MAX:
         raise ScriptLimit(
@@ -280,7 +280,7 @@ def _run_once(worker: Worker | None, snapshot: Snapshot, database: OriginalsData
 
 
 def _failure(script: _Script, content: bytes) -> ScriptError:
-    """The error for what a worker says about a script that failed."""
+    """Convert a worker's failure report to an exception."""
     kind, message, trace = (content.decode(errors="replace").split("\0", 2) + ["", ""])[:3]
     name = f"Function {script.function}" if script.function else "The source"
     if kind == "syntax":

@@ -1,4 +1,4 @@
-"""Files of Lua functions: read, and given short names for messages."""
+"""Reads Lua source files."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FILE_BYTES_MAX: Final = 1_000_000
 
 
 def read_sources(paths: Iterable[Any]) -> list[Source]:
-    """The text of script files.
+    """Return the text of script files.
 
     Arguments:
         paths: files, or folders whose ``*.lua`` files are meant, in the order of their names.

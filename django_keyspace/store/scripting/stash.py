@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 STASH_BYTES_MAX: Final = 64 * 2**20
 _RECORD_BYTES: Final = 200
-"""What a record takes beside its key and its value."""
+"""The overhead of one record."""
 _PAGE_ROWS: Final = 200
 
 
@@ -35,7 +35,7 @@ class Stash:
         self._lock = threading.Lock()
 
     def keep(self, view: StashView) -> None:
-        """Take over what a script has written."""
+        """Apply a script's changes."""
         with self._lock:
             if view.is_cleared:
                 self.records, self.used_bytes = {}, 0
@@ -49,7 +49,7 @@ class Stash:
                 self.place = view.place
 
     def list(self) -> list[tuple[bytes, bytes]]:
-        """The records as they are now."""
+        """Return the records as they are now."""
         with self._lock:
             return list(self.records.items())
 
@@ -81,7 +81,7 @@ class StashView:
         self._place, self.has_moved = key, True
 
     def get(self, key: bytes) -> bytes | None:
-        """The bytes under a key."""
+        """Return the bytes under a key."""
         if key in self.changes or self.is_cleared:
             return self.changes.get(key)
         return self._stash.records.get(key)
@@ -100,7 +100,7 @@ class StashView:
         self.changes, self.is_cleared, self._grown_bytes = {}, True, -self._stash.used_bytes
 
     def rows(self, skipped: int) -> list[list[bytes]]:
-        """One page of ``[key, bytes]``. The page that skips nothing begins anew, with the records of that moment."""
+        """Return a page of ``[key, bytes]``. The first page takes a new snapshot."""
         if not skipped:
             records = {} if self.is_cleared else dict(self._stash.list())
             merged = {**records, **self.changes}
@@ -109,7 +109,7 @@ class StashView:
 
 
 def size_of(key: bytes, data: bytes) -> int:
-    """Returns what a record takes of the stash's memory."""
+    """Return the memory that a record uses."""
     return len(key) + len(data) + _RECORD_BYTES
 
 
@@ -117,5 +117,5 @@ _stashes: Final[WeakKeyDictionary[Store, Stash]] = WeakKeyDictionary()
 
 
 def stash_of(store: Store) -> Stash:
-    """Returns the stash that belongs to a store in this process."""
+    """Return the stash that belongs to a store in this process."""
     return _stashes.setdefault(store, Stash())

@@ -1,4 +1,4 @@
-"""Functions on texts that Lua does not have: codecs, check sums and regular expressions, for files of the originals."""
+"""Codecs, checksums and regular expressions for Kyoto Tycoon and Tokyo Tyrant scripts."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def codec(mode: str, text: bytes) -> bytes:
         InvalidArgument: there is no such mode, or the text was not encoded so.
     """
     if mode not in _CODECS:
-        raise InvalidArgument(f"there is no codec {mode!r:.20}, there are {', '.join(_CODECS)}")
+        raise InvalidArgument(f"there is no codec {mode!r:.20}; choose from {', '.join(_CODECS)}")
     try:
         return _CODECS[mode](text)
     except (ValueError, OSError, EOFError, zlib.error) as error:
@@ -79,28 +79,28 @@ def codec(mode: str, text: bytes) -> bytes:
 
 
 def digest(mode: str, text: bytes) -> bytes | int:
-    """Returns the check sum of a text. Raises :class:`InvalidArgument` for an unknown mode."""
+    """Return the checksum of a text. Raises :class:`InvalidArgument` for an unknown mode."""
     if mode == "crc32":
         return zlib.crc32(text)
     if mode not in ("md5", "md5raw"):
-        raise InvalidArgument(f"there is no check sum {mode!r:.20}, there are md5, md5raw and crc32")
+        raise InvalidArgument(f"there is no checksum {mode!r:.20}; choose from md5, md5raw and crc32")
     found = hashlib.md5(text, usedforsecurity=False)
     return found.digest() if mode == "md5raw" else found.hexdigest().encode()
 
 
 @lru_cache(maxsize=128)
 def _compiled(pattern: bytes) -> Any:
-    """An expression. A star before it means that case does not count."""
+    """Compile a pattern. A leading star makes it case-insensitive."""
     return compile_for_texts(b"(?i:" + pattern[1:] + b")" if pattern.startswith(b"*") else pattern)
 
 
 def is_found(text: bytes, pattern: bytes) -> bool:
-    """Returns whether a regular expression (RE2) is found in a text."""
+    """Return whether a regular expression (RE2) is found in a text."""
     return _compiled(pattern).search(text) is not None
 
 
 def replaced(text: bytes, pattern: bytes, other: bytes) -> bytes:
-    """Returns a text with something else where a regular expression is found.
+    """Replace all matches of a regular expression.
 
     Arguments:
         other: ``&`` stands for what was found, ``\\1`` to ``\\9`` for its groups, and a backslash before any other character

@@ -37,7 +37,7 @@ class ScriptThreads:
         self._waiting = 0
 
     def submit(self, work: Callable[[], R]) -> Future[R]:
-        """Have something done in one of the threads.
+        """Run a function on one of the threads.
 
         Raises:
             Overloaded: too much is waiting already.
@@ -58,6 +58,6 @@ class ScriptThreads:
 
 
 threads: Final = ScriptThreads()
-"""Those of this process."""
+"""The script threads of this process."""
 
 os.register_at_fork(after_in_child=threads.after_fork)

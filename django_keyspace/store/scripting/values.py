@@ -33,7 +33,7 @@ _LENGTH: Final = struct.Struct("<I")
 
 
 def encode(value: Any) -> bytes:
-    """The bytes of a value.
+    """Encode a value.
 
     Arguments:
         value: None, bool, int of 64 bits, float, str, bytes, or a list, tuple or dict of such; keys are str, bytes or int.
@@ -70,9 +70,7 @@ def _put(value: Any, add: Callable[[bytes], None], depth: int) -> None:
         add(b"M" + _LENGTH.pack(len(value)))
         for key, item in value.items():
             if isinstance(key, bool) or not isinstance(key, str | bytes | int):
-                raise InvalidArgument(
-                    f"A key of a table for scripts is a str, bytes or int, not {key!r:.40}. Nothing was changed."
-                )
+                raise InvalidArgument(f"A table key must be a str, bytes or int, not {key!r:.40}. Nothing was changed.")
             _put(key, add, depth + 1)
             _put(item, add, depth + 1)
     else:
@@ -85,13 +83,13 @@ def _put_string(value: str | bytes, add: Callable[[bytes], None]) -> None:
     try:
         data = value.encode() if isinstance(value, str) else value
     except UnicodeEncodeError as error:
-        raise InvalidArgument(f"The text has no UTF-8 form: {error}. Nothing was changed.") from error
+        raise InvalidArgument(f"The text cannot be encoded as UTF-8: {error}. Nothing was changed.") from error
     add(b"S" + _LENGTH.pack(len(data)))
     add(data)
 
 
 def decode(data: bytes, *, text: bool = False) -> Any:
-    """The value of some bytes.
+    """Decode a value.
 
     Arguments:
         data: what :func:`encode` or a worker has made.
@@ -104,9 +102,9 @@ def decode(data: bytes, *, text: bool = False) -> Any:
     try:
         value = reader.take(0)
     except (struct.error, IndexError, TypeError) as error:
-        raise InvalidArgument("The bytes are not a value for or of a script. Nothing was changed.") from error
+        raise InvalidArgument("The encoded script value is malformed. Nothing was changed.") from error
     if reader.at != len(data):
-        raise InvalidArgument("There is something behind the value for a script. Nothing was changed.")
+        raise InvalidArgument("The encoded script value has trailing bytes. Nothing was changed.")
     return value
 
 
@@ -120,7 +118,7 @@ class _Reader:
         self._items = 0
 
     def take(self, depth: int) -> Any:
-        """The value that begins here."""
+        """Return the value that begins here."""
         letter = self._data[self.at]
         self.at += 1
         if letter == 0x53:  # S

@@ -64,7 +64,7 @@ class _Changes:
 
 
 class ViewTransaction:
-    """A transaction of which nothing is ever committed.
+    """A transaction that keeps its writes in memory.
 
     Arguments:
         base: a read transaction of LMDB: the snapshot.
@@ -92,7 +92,7 @@ class ViewTransaction:
     # ------------------------------------------------------------------------------------------- as LMDB's
 
     def get(self, key: bytes, default: Any = None, db: Any = None) -> Any:
-        """The record under a key."""
+        """Return the record under a key."""
         changes = self._changes.get(id(db))
         if changes is not None and key in changes.records:
             record = changes.records[key]
@@ -117,14 +117,14 @@ class ViewTransaction:
         return True
 
     def delete(self, key: bytes, value: bytes = b"", db: Any = None) -> bool:
-        """Delete a record. True if it was there."""
+        """Delete a key. Returns whether it existed."""
         is_there = self.look(key, db) is not None
         if is_there:
             self._note(db, bytes(key), None)
         return is_there
 
     def cursor(self, db: Any = None) -> ViewCursor:
-        """A cursor over a database."""
+        """Return a cursor over a database."""
         return ViewCursor(self, db)
 
     def stat(self, db: Any = None) -> dict[str, int]:
@@ -137,7 +137,7 @@ class ViewTransaction:
         return figures
 
     def look(self, key: bytes, db: Any) -> bytes | None:
-        """As :meth:`get`, without a note that it was read."""
+        """Like :meth:`get`, but do not record the read."""
         changes = self._changes.get(id(db))
         if changes is not None and key in changes.records:
             return changes.records[key]
@@ -179,7 +179,7 @@ class ViewTransaction:
         return (min if forward else max)(filter(None, candidates), default=None)
 
     def note_span(self, low: bytes, high: bytes, db: Any) -> None:
-        """Note that somebody looked for keys from ``low`` to ``high``, both included; an empty ``high`` is the end."""
+        """Record a read of the keys from ``low`` to ``high``, inclusive. An empty ``high`` means no upper bound."""
         spans = self._spans.get(id(db))
         if spans is None or not self.is_watching or id(db) in self._cleared:
             return
@@ -193,7 +193,7 @@ class ViewTransaction:
     # ------------------------------------------------------------------------------------------- what was read
 
     def conditions(self, environment: Environment, database: int, now_ms: int) -> list[tuple[int, Condition]]:
-        """That everything which was read of the snapshot is still the same.
+        """Return conditions that hold while everything that the script has read is unchanged.
 
         Arguments:
             environment: with the handles of the databases.
@@ -226,41 +226,41 @@ class ViewCursor:
         self._key: bytes | None = None
 
     def key(self) -> bytes:
-        """The key that it stands on; empty if there is none."""
+        """Return the current key, or empty bytes."""
         return self._key or b""
 
     def value(self) -> bytes:
-        """The record that it stands on."""
+        """Return the current record."""
         return (self._view.look(self._key, self._db) if self._key is not None else None) or b""
 
     def first(self) -> bool:
-        """Stand on the first key."""
+        """Move to the first key."""
         return self._go_forward(b"", None, inclusive=True)
 
     def set_range(self, key: bytes) -> bool:
-        """Stand on the first key that is not below ``key``."""
+        """Move to the first key that is not below ``key``."""
         return self._go_forward(key, key, inclusive=True)
 
     def next(self) -> bool:
-        """Stand on the next key."""
+        """Move to the next key."""
         return self._go_forward(self._key or b"", self._key, inclusive=False)
 
     def last(self) -> bool:
-        """Stand on the last key."""
+        """Move to the last key."""
         return self._go_back(None)
 
     def prev(self) -> bool:
-        """Stand on the key before; on the last one if it stands nowhere."""
+        """Move to the previous key, or to the last one if the cursor has no position."""
         return self._go_back(self._key)
 
     def iternext(self, keys: bool = True, values: bool = False) -> Iterator[bytes]:
-        """The keys from the one that it stands on to the last."""
+        """Yield the keys from the current one on."""
         while self._key is not None:
             yield self._key
             self.next()
 
     def delete(self) -> bool:
-        """Delete the key that it stands on, and stand on the next one. True if there was one to delete."""
+        """Delete the current key, and move to the next. Returns whether there was one."""
         if self._key is None:
             return False
         deleted = self._view.delete(self._key, db=self._db)
@@ -273,7 +273,7 @@ class ViewCursor:
             self._view.put(key, record, db=self._db)
 
     def close(self) -> None:
-        """Nothing: LMDB's cursors have it."""
+        """No-op, for compatibility with LMDB's cursors."""
 
     def _go_forward(self, low: bytes, key: bytes | None, *, inclusive: bool) -> bool:
         self._key = self._view.neighbour(key, self._db, forward=True, inclusive=inclusive)
@@ -287,7 +287,7 @@ class ViewCursor:
 
 
 def _step(cursor: Any, key: bytes | None, forward: bool, inclusive: bool) -> bytes | None:
-    """The key of the snapshot that is next to ``key``."""
+    """Return the key of the snapshot that is next to ``key``."""
     if forward:
         if key is None or not key:
             found = cursor.first()
@@ -303,7 +303,7 @@ def _step(cursor: Any, key: bytes | None, forward: bool, inclusive: bool) -> byt
 
 
 def _nearest(keys: Sequence[bytes], key: bytes | None, forward: bool, inclusive: bool) -> bytes | None:
-    """The changed key that is next to ``key``."""
+    """Return the changed key that is next to ``key``."""
     if forward:
         at = 0 if key is None else bisect_left(keys, key) if inclusive else bisect_right(keys, key)
     else:
@@ -312,7 +312,7 @@ def _nearest(keys: Sequence[bytes], key: bytes | None, forward: bool, inclusive:
 
 
 def _merged(spans: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-    """The same keys in spans that do not overlap, in order."""
+    """Sort spans, and merge those that overlap."""
     merged: list[tuple[bytes, bytes]] = []
     for low, high in sorted(spans):
         if merged and (not merged[-1][1] or low <= merged[-1][1]):

@@ -20,7 +20,7 @@ from typing import Any, Final, NoReturn
 
 _LENGTH: Final = struct.Struct("<I")
 _ORDER: Final = struct.Struct("<II")
-"""Of an order: how many bytes of memory the script may use, and how many seconds of processor time."""
+"""The header of an order: the memory limit in bytes, and the processor limit in seconds."""
 _MIB: Final = 2**20
 _PRELUDE: Final = ("values.lua", "database.lua", "sandbox.lua")
 """Parts of one chunk, in this order."""
@@ -97,7 +97,7 @@ _SYSTEM_CALLS: Final = {
 
 
 def read_frame() -> bytes:
-    """The next frame from the host. The process ends if there is none."""
+    """Return the next frame from the host. The process ends if there is none."""
     (length,) = _LENGTH.unpack(_read(_LENGTH.size))
     return _read(length)
 
@@ -121,7 +121,7 @@ def write_frame(letter: bytes, data: bytes) -> None:
 
 
 def ask(question: bytes) -> bytes:
-    """Return what Lua calls: a question about the database, and its answer.
+    """Send a database call from Lua to the host, and return the answer.
 
     It must not raise, for Lua would catch a Python object then: whatever goes wrong here ends the process.
     """
@@ -133,7 +133,7 @@ def ask(question: bytes) -> bytes:
 
 
 def refuse_attribute(owner: Any, name: Any, is_setting: bool) -> NoReturn:
-    """Lupa asks this before Lua gets at an attribute of a Python object. Lua has none; this is the second door."""
+    """Deny Lua access to attributes of Python objects. This is a second defence: scripts get no such objects."""
     raise AttributeError("scripts have no Python")
 
 
@@ -162,7 +162,7 @@ class Libraries:
         self.index = b"\n%s\n" % b"\n".join(lines)
 
     def fetch(self, path: bytes) -> bytes:
-        """The bytecode of a file, empty if there is none. What Lua calls: must not raise."""
+        """Return a file's bytecode, or empty bytes. Lua calls this, so it must not raise."""
         return self._sources.get(path, b"") if isinstance(path, bytes) else b""
 
 
@@ -311,7 +311,7 @@ def _can_fork() -> bool:
 
 
 def _limit_cpu(cpu_s: int) -> None:
-    """Let the system end this process when a script has used so much processor time, should the host be gone by then."""
+    """Limit the next script's processor time, in case the host dies and cannot kill this process."""
     import resource
 
     usage = resource.getrusage(resource.RUSAGE_SELF)
@@ -336,7 +336,7 @@ def serve(read: Callable[[], bytes], handle: Callable[[bytes], tuple[bytes, byte
 
 
 def compiled(source: bytes, runtime_class: Any, name: bytes = b"(django-keyspace)") -> bytes:
-    """Lua's bytecode of our own source. A script's own is always text: bytecode that was forged can do anything."""
+    """Compile the package's own Lua. Users' scripts are always loaded as text, since forged bytecode is unsafe."""
     code: bytes = runtime_class(encoding=None).execute(
         b"local source, name = ... return string.dump(assert(load(source, '=' .. name, 't')))", source, name
     )
