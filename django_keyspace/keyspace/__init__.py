@@ -15,7 +15,7 @@ from django_keyspace.keyspace.base_client import (
     DIRTY,
     SAFE,
     WRITE,
-    Conversation,
+    BaseClient,
     command,
     integer,
     text,
@@ -42,7 +42,7 @@ KEYSPACE_FAILED: Final = int(Status.FAILED)
 _TEXT: Final = int(Tag.TEXT)
 
 
-class Client(Conversation):
+class Client(BaseClient):
     """A client with the methods of Scalien Keyspace's.
 
     Arguments:
@@ -125,7 +125,7 @@ class Client(Conversation):
         """
         if type(node) is not int or not 0 <= node < len(self._master):
             return KEYSPACE_API_ERROR
-        return KEYSPACE_SUCCESS if self._master.is_there(node) else KEYSPACE_NOCONNECTION
+        return KEYSPACE_SUCCESS if self._master.is_reachable(node) else KEYSPACE_NOCONNECTION
 
     def distribute_dirty(self, dd: bool = True) -> int:
         """Let dirty reads go to all nodes in turn, or (False, the default) to the leader if there is one. Returns 0."""

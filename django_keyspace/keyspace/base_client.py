@@ -22,7 +22,7 @@ from django_keyspace.status_codes import Status, Statuses, status_of_error, stat
 
 P = ParamSpec("P")
 R = TypeVar("R")
-C = TypeVar("C", bound="Conversation")
+C = TypeVar("C", bound="BaseClient")
 
 WRITE: Final = "writes"
 SAFE: Final = "safe reads"
@@ -84,22 +84,22 @@ def command(
     return decorate
 
 
-def zero(client: Conversation, payload: bytes) -> int:
+def zero(client: BaseClient, payload: bytes) -> int:
     return _OK
 
 
-def text(client: Conversation, payload: bytes) -> Text:
+def text(client: BaseClient, payload: bytes) -> Text:
     return client._text(payload)
 
 
-def integer(client: Conversation, payload: bytes) -> int:
+def integer(client: BaseClient, payload: bytes) -> int:
     return int(payload)
 
 
 _SHOWN: Final[dict[Any, str]] = {zero: "int | None", text: "str | bytes | None", integer: "int | None"}
 
 
-class Conversation:
+class BaseClient:
     """Runs commands and batches, and records their results.
 
     Arguments:
@@ -299,3 +299,7 @@ class Conversation:
     def _misused(self, sentence: str) -> int:
         self._fail(InvalidArgument(sentence))
         return _API_ERROR
+
+
+Conversation = BaseClient
+"""The name in 0.1.0."""

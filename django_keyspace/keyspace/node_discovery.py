@@ -23,7 +23,7 @@ from django_keyspace.store import Store, StoreOptions
 GLOBAL_TIMEOUT_MS_DEFAULT: Final = 120_000
 MASTER_TIMEOUT_MS_DEFAULT: Final = 21_000
 _OF_NODES: Final = frozenset({"databases", "value_bytes_max", "secret", "tls"})
-_MEETING_MS_MAX: Final = 2_000
+_CONNECT_MS_MAX: Final = 2_000
 """The timeout for one address, when there are others to try."""
 _PAUSE_S: Final = 0.1
 _ADDRESS: Final = re.compile(r"[A-Za-z0-9_.-]+:\d{1,5}")
@@ -102,7 +102,7 @@ class Master:
         """Return the index of the address that serves; 0 for a folder. Raises KeyspaceError if none does."""
         if self._folder is not None:
             return 0
-        place, node = self._meet()
+        place, node = self._connect()
         if node.cluster is None:
             return place
         # A node may believe in a leader that is gone: the one that answers a safe read leads.
@@ -121,15 +121,15 @@ class Master:
         known = cluster.name_of(endpoint) if cluster is not None else None
         if known is not None:
             return known
-        timeout_ms = min(self.global_timeout_ms, _MEETING_MS_MAX)
+        timeout_ms = min(self.global_timeout_ms, _CONNECT_MS_MAX)
         return meet_node(endpoint, timeout_ms=timeout_ms, security=self._security).node
 
-    def is_there(self, index: int) -> bool:
+    def is_reachable(self, index: int) -> bool:
         """Ask the node at one of the addresses now, and return whether it answers."""
         if self._folder is not None:
             return True
         try:
-            timeout_ms = min(self.global_timeout_ms, _MEETING_MS_MAX)
+            timeout_ms = min(self.global_timeout_ms, _CONNECT_MS_MAX)
             meet_node(self._endpoints[index], timeout_ms=timeout_ms, security=self._security)
         except TransportError:
             return False
@@ -148,7 +148,7 @@ class Master:
         endpoints = self._endpoints
         if len(endpoints) > 1:
             if self._chosen is None:
-                self._chosen, node = self._meet()
+                self._chosen, node = self._connect()
                 if node.cluster is not None:
                     self._chosen = None
             if self._chosen is not None:
@@ -161,7 +161,7 @@ class Master:
             security=self._security,
         )
 
-    def _meet(self) -> tuple[int, NodeHello]:
+    def _connect(self) -> tuple[int, NodeHello]:
         """Look for a node until the master timeout, or the global one, is over."""
         indexes = range(len(self._endpoints)) if self._chosen is None else (self._chosen,)
         limit_ms = min(self.master_timeout_ms, self.global_timeout_ms)
@@ -172,7 +172,7 @@ class Master:
                 try:
                     return index, meet_node(
                         self._endpoints[index],
-                        timeout_ms=left_ms if len(indexes) == 1 else min(left_ms, _MEETING_MS_MAX),
+                        timeout_ms=left_ms if len(indexes) == 1 else min(left_ms, _CONNECT_MS_MAX),
                         security=self._security,
                     )
                 except TransportError as error:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from django_keyspace.exceptions import InvalidArgument, InvalidKey, NumberOverflow
-from django_keyspace.kyoto.errors import in_kt_words
+from django_keyspace.kyoto.errors import as_kt_error
 from django_keyspace.operations import (
     DEADLINE_MS_MAX,
     INT64_MAX,
@@ -102,7 +102,7 @@ def check_database(database: Any, databases: int) -> int:
         InvalidArgument: there is no such database. (Also kt's ProtocolError.)
     """
     if type(database) is not int or not 0 <= database < databases:
-        raise in_kt_words(
+        raise as_kt_error(
             InvalidArgument(
                 f"There is no database {database!r:.40}: they are numbered from 0 to {databases - 1}. Nothing was changed."
             )
@@ -187,7 +187,7 @@ def integer(name: str, number: Any) -> int:
                 raise OverflowError
             return found
     except OverflowError:
-        raise in_kt_words(
+        raise as_kt_error(
             NumberOverflow(f"{name} is beyond the signed 64-bit range: {number!r:.40}. Nothing was changed.")
         ) from None
     except ValueError:
@@ -211,5 +211,5 @@ def real(name: str, number: Any) -> float:
     if found is None or found != found:
         raise InvalidArgument(f"{name} must be a number, not {number!r:.40}. Nothing was changed.")
     if found - found != 0:
-        raise in_kt_words(NumberOverflow(f"{name} is not finite: {number!r:.40}. Nothing was changed."))
+        raise as_kt_error(NumberOverflow(f"{name} is not finite: {number!r:.40}. Nothing was changed."))
     return found

@@ -18,8 +18,8 @@ from django_keyspace.kyoto.arguments import (
     encode_keys,
     encode_prefix,
 )
-from django_keyspace.kyoto.errors import in_kt_words
-from django_keyspace.kyoto.locations import find_place
+from django_keyspace.kyoto.errors import as_kt_error
+from django_keyspace.kyoto.locations import resolve_target
 from django_keyspace.kyoto.serializers import TEXTUAL_TAGS, Secret, make_serializer, not_text, stored_form
 from django_keyspace.operations import KEEP, Call, Expire, Value
 from django_keyspace.operations.range_scans import RangeScan
@@ -38,7 +38,7 @@ class Client(Steppable):
     """The common part of both clients.
 
     Arguments:
-        host: a node's host, a URL or a folder; see ``places.find_place``.
+        host: a node's host, a URL or a folder; see ``locations.resolve_target``.
         port: the node's port.
         serializer: one of the ``KT_`` constants.
         decode_keys: whether keys are answered as text; otherwise as bytes.
@@ -63,18 +63,18 @@ class Client(Steppable):
         options: dict[str, Any],
     ) -> None:
         options = {name: value for name, value in options.items() if name != "connection_pool"}
-        self._place = find_place(host, port, timeout, options)
-        self._engine = self._place.engine
+        self._target = resolve_target(host, port, timeout, options)
+        self._engine = self._target.engine
         self._read, self._write = self._engine.read, self._engine.write
-        self._databases = self._place.databases
-        self._serializer = make_serializer(serializer, self._place.value_bytes_max, pickle_secret)
+        self._databases = self._target.databases
+        self._serializer = make_serializer(serializer, self._target.value_bytes_max, pickle_secret)
         self._encode, self._decode = self._serializer.encode, self._serializer.decode
         self._decode_keys = bool(decode_keys)
         self._default_db = 0 if default_db is None else check_database(default_db, self._databases)
         self._is_open = False
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._place.name} db={self._default_db} {self._serializer.name}>"
+        return f"<{type(self).__name__} {self._target.name} db={self._default_db} {self._serializer.name}>"
 
     # ------------------------------------------------------------------------------------------- connections
 
@@ -92,7 +92,7 @@ class Client(Steppable):
         """
         if self._is_open:
             return False
-        self._ask("exists", self._default_db, b"\0")
+        self._run_read("exists", self._default_db, b"\0")
         self._is_open = True
         return True
 
@@ -108,14 +108,14 @@ class Client(Steppable):
             allow_reuse: accepted, and changes nothing.
         """
         self._is_open = False
-        if not self._place.is_local:
+        if not self._target.is_local:
             self._engine.close()
         return None
 
     def close_all(self) -> int:
         """Close this process's idle connections to the node. Returns their number."""
         self._is_open = False
-        closed = None if self._place.is_local else self._engine.close()
+        closed = None if self._target.is_local else self._engine.close()
         return closed if isinstance(closed, int) else 0
 
     def close_idle(self, cutoff: float = 60) -> int:
@@ -124,24 +124,24 @@ class Client(Steppable):
 
     def synchronize(self) -> bool:
         """Return True. The option ``durability`` decides when writes reach the disk."""
-        self._ask("exists", self._default_db, b"\0")
+        self._run_read("exists", self._default_db, b"\0")
         return True
 
     # ------------------------------------------------------------------------------------------- operations
 
-    def _ask(self, *call: Any) -> Any:
+    def _run_read(self, *call: Any) -> Any:
         """Run a read, and translate errors to kt's classes."""
         try:
             return self._read(*call)
         except KeyspaceError as error:
-            raise in_kt_words(error) from error.__cause__
+            raise as_kt_error(error) from error.__cause__
 
-    def _tell(self, *call: Any) -> Any:
+    def _run_write(self, *call: Any) -> Any:
         """Run a write, and translate errors to kt's classes."""
         try:
             return self._write(*call)
         except KeyspaceError as error:
-            raise in_kt_words(error) from error.__cause__
+            raise as_kt_error(error) from error.__cause__
 
     def _execute(self, call: Call) -> Any:
         return self._engine.execute(*call)
@@ -151,7 +151,7 @@ class Client(Steppable):
         try:
             return self._run(steps)
         except KeyspaceError as error:
-            raise in_kt_words(error) from error.__cause__
+            raise as_kt_error(error) from error.__cause__
 
     def _database(self, db: int | None) -> int:
         """Return the number of a call's database."""
@@ -188,10 +188,10 @@ class Client(Steppable):
 
     def _get_record(self, database: int, key: Any) -> bytes | None:
         try:
-            record: bytes | None = self._ask("get", database, encode_key(key))
+            record: bytes | None = self._run_read("get", database, encode_key(key))
         except EmptyKey:
             return None
-        return record
+        return None if record is None or record[0] == Tag.PLACEHOLDER else record
 
     def _get(self, database: int, key: Any) -> Any:
         record = self._get_record(database, key)
@@ -199,14 +199,14 @@ class Client(Steppable):
 
     def _exists(self, database: int, key: Any) -> bool:
         try:
-            found: bool = self._ask("exists", database, encode_key(key))
+            found: bool = self._run_read("exists", database, encode_key(key))
         except EmptyKey:
             return False
         return found
 
     def _remove(self, database: int, key: Any) -> bool:
         try:
-            removed: bool = self._tell("delete", database, encode_key(key))
+            removed: bool = self._run_write("delete", database, encode_key(key))
         except EmptyKey:
             return False
         return removed
@@ -216,14 +216,14 @@ class Client(Steppable):
         return None if record is None else self._stored(record)
 
     def _set(self, database: int, key: Any, value: Value, expire: Expire, presence: str = "always") -> bool:
-        stored: bool = self._tell("set", database, encode_key(key), value, expire, presence)
+        stored: bool = self._run_write("set", database, encode_key(key), value, expire, presence)
         return stored
 
     def _seize(self, database: int, key: Any, decode: bool = True) -> Any:
         """Delete a record and return its value. An unreadable record is kept."""
         while (record := self._get_record(database, key)) is not None:
             value = self._decode(record) if decode else self._stored(record)
-            if self._tell("cas", database, unchanged(encode_key(key), record), None, None)[0]:
+            if self._run_write("cas", database, unchanged(encode_key(key), record), None, None)[0]:
                 return value
         return None
 
@@ -246,7 +246,7 @@ class Client(Steppable):
     def _joined(self, record: bytes, addition: Value, width: int | None = None) -> Value:
         tag, payload = stored_form(record, self._serializer.limit_bytes)
         if tag not in TEXTUAL_TAGS or addition[0] not in TEXTUAL_TAGS:
-            raise in_kt_words(
+            raise as_kt_error(
                 WrongType("Only text and bytes can be appended to, not serialized values. Nothing was changed.")
             )
         payload = payload + addition[2]
@@ -258,11 +258,8 @@ class Client(Steppable):
         return (_BYTES if tag == addition[0] == _BYTES else _TEXT), addition[1], payload
 
     def _length(self, database: int, key: Any) -> int | None:
-        try:
-            length: int | None = self._ask("length", database, encode_key(key))
-        except EmptyKey:
-            return None
-        return length
+        stored = self._get_bytes(database, key)  # not the operation length, which counts compressed bytes
+        return None if stored is None else len(stored)
 
     # ------------------------------------------------------------------------------------------- many records
 
@@ -298,15 +295,15 @@ class Client(Steppable):
         )
         pairs = list(zip(encode_keys(list(data)), values, strict=True))
         for some in chunks(pairs):
-            self._tell("set_many", database, some, expire)
+            self._run_write("set_many", database, some, expire)
         return len(pairs)
 
     def _remove_bulk(self, database: int, keys: Iterable[Any]) -> int:
         full = encode_keys([key for key in keys if key not in ("", b"")])
-        return sum(self._tell("delete_many", database, some) for some in chunks(full))
+        return sum(self._run_write("delete_many", database, some) for some in chunks(full))
 
     def _clear(self, database: int) -> bool:
-        self._tell("clear", database, True)
+        self._run_write("clear", database, True)
         return True
 
     def _count(self, database: int, prefix: bytes = b"") -> int:
@@ -326,7 +323,7 @@ class Client(Steppable):
         """Return pages of a listing: keys, or (key, record)."""
         scan = RangeScan(database, prefix, start, forward=forward, limit=limit, with_values=with_values)
         for call in scan:
-            yield scan.take(self._ask(*call))
+            yield scan.take(self._run_read(*call))
 
     def _match_prefix(self, database: int, prefix: Any, max_keys: Any) -> list[Any]:
         limit = check_limit("max_keys", max_keys)
@@ -368,4 +365,4 @@ def _pattern(name: str, text: Any) -> bytes:
             return text
     except UnicodeEncodeError:
         pass
-    raise in_kt_words(InvalidArgument(f"{name} must be text, not {text!r:.80}. Nothing was changed."))
+    raise as_kt_error(InvalidArgument(f"{name} must be text, not {text!r:.80}. Nothing was changed."))

@@ -86,7 +86,7 @@ for _cls in list(ERRORS_BY_CODE.values()):
     _combined(_cls, ScriptError)
 
 
-def in_kt_words(error: KeyspaceError, family: type[KyotoTycoonError] | None = None) -> KeyspaceError:
+def as_kt_error(error: KeyspaceError, family: type[KyotoTycoonError] | None = None) -> KeyspaceError:
     """Return an error that kt's callers can catch by their own names, too.
 
     Arguments:

@@ -11,7 +11,7 @@ from django_keyspace.client.embedded import EmbeddedEngine, Engine, open_for_rec
 from django_keyspace.client.remote import remote_engine
 from django_keyspace.client.session_protocol import TIMEOUT_MS_DEFAULT
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
-from django_keyspace.kyoto.errors import in_kt_words
+from django_keyspace.kyoto.errors import as_kt_error
 from django_keyspace.locations import EMBEDDED_SCHEME, folder_path
 from django_keyspace.operations import MODELS_BASE, VALUE_BYTES_MAX_DEFAULT
 from django_keyspace.protocol.addresses import is_remote, parse_location
@@ -24,7 +24,7 @@ _NODE_OPTIONS: Final = frozenset({"secret", "tls"})
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Target:
     """The location of a client's data.
 
     Attributes:
@@ -54,7 +54,7 @@ def timeout_ms_of(timeout: Any) -> int:
         return TIMEOUT_MS_DEFAULT
     is_number = isinstance(timeout, int | float) and not isinstance(timeout, bool) and math.isfinite(timeout)
     if not is_number or not 0.001 <= timeout <= 24 * 3600:
-        raise in_kt_words(
+        raise as_kt_error(
             ConfigurationError(f"timeout must be seconds, from 0.001 to 86400, or None for 5 s; not {timeout!r:.40}.")
         )
     rounded: int = round(timeout * 1000)
@@ -67,7 +67,7 @@ def _is_folder(host: Any) -> bool:
     )
 
 
-def find_place(host: Any, port: Any, timeout: Any, options: dict[str, Any]) -> Place:
+def resolve_target(host: Any, port: Any, timeout: Any, options: dict[str, Any]) -> Target:
     """Resolve a client's arguments, without opening or connecting.
 
     Arguments:
@@ -86,21 +86,21 @@ def find_place(host: Any, port: Any, timeout: Any, options: dict[str, Any]) -> P
             return _folder(os.fspath(host), timeout_ms, options)
         return _node(host, port, timeout_ms, options)
     except KeyspaceError as error:
-        raise in_kt_words(error) from None
+        raise as_kt_error(error) from None
 
 
-def _folder(host: str, timeout_ms: int, options: dict[str, Any]) -> Place:
+def _folder(host: str, timeout_ms: int, options: dict[str, Any]) -> Target:
     path = host.removeprefix(EMBEDDED_SCHEME)
     if not path:
         raise ConfigurationError(f"host {host!r} names no folder.")
     store = open_for_records(folder_path(path), options)
     opened = store.options
-    return Place(
+    return Target(
         EmbeddedEngine(store, timeout_ms), opened.databases, opened.value_bytes_max, is_local=True, name=store.path
     )
 
 
-def _node(host: Any, port: Any, timeout_ms: int, options: dict[str, Any]) -> Place:
+def _node(host: Any, port: Any, timeout_ms: int, options: dict[str, Any]) -> Target:
     if options.keys() - _NODE_OPTIONS:
         raise ConfigurationError(
             f"{', '.join(sorted(options.keys() - _NODE_OPTIONS))}: store options apply only when host is a "
@@ -117,4 +117,4 @@ def _node(host: Any, port: Any, timeout_ms: int, options: dict[str, Any]) -> Pla
     security = make_security(uses_tls=parse_location(location).uses_tls, **options) if options else None
     engine = remote_engine(location, timeout_ms=timeout_ms, security=security)
     name = ", ".join(map(str, engine.endpoints))
-    return Place(engine, MODELS_BASE, VALUE_BYTES_MAX_DEFAULT, is_local=False, name=name)
+    return Target(engine, MODELS_BASE, VALUE_BYTES_MAX_DEFAULT, is_local=False, name=name)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import KeyTooLong, NotANumber
 from django_keyspace.kyoto.arguments import check_positive, encode_key
-from django_keyspace.kyoto.errors import in_kt_words
+from django_keyspace.kyoto.errors import as_kt_error
 from django_keyspace.kyoto.serializers import stored_form
 from django_keyspace.operations import KEY_BYTES_MAX, Call
 from django_keyspace.operations.range_scans import RangeScan
@@ -53,7 +53,7 @@ class Queue:
     def _do(self, conditions: Sequence[Sequence[Any]], calls: Sequence[Call]) -> bool:
         """Apply calls atomically if the conditions hold. Returns True if they did."""
         located = [(self._database, condition) for condition in conditions]
-        return bool(self._client._tell("atomic", located, list(calls))[0])
+        return bool(self._client._run_write("atomic", located, list(calls))[0])
 
     # ------------------------------------------------------------------------------------------- adding
 
@@ -72,7 +72,7 @@ class Queue:
         """Append items. Returns the last sequence number."""
         encoded = self._client._serializer.encode_many(items)
         while True:
-            record = self._client._ask("get", self._database, self._key)
+            record = self._client._run_read("get", self._database, self._key)
             last, condition = self._counter(record)
             pairs = [(self._prefix + b"%012d" % number, value) for number, value in enumerate(encoded, last + 1)]
             new = last + len(pairs)
@@ -86,7 +86,7 @@ class Queue:
             return 0, ("absent", self._key)
         payload = stored_form(record, self._client._serializer.limit_bytes)[1]
         if unpack_header(record)[0] != _INTEGER:
-            raise in_kt_words(NotANumber(f"Key {self._key!r:.80} does not hold a queue. Nothing was changed."))
+            raise as_kt_error(NotANumber(f"Key {self._key!r:.80} does not hold a queue. Nothing was changed."))
         return int(payload), ("value", self._key, _INTEGER, payload)
 
     # ------------------------------------------------------------------------------------------- taking
@@ -164,7 +164,9 @@ class Queue:
         removed = 0
         scan = RangeScan(self._database, self._prefix, forward=forward, with_values=True, page_rows=_SEARCH_ROWS)
         for call in scan:
-            matches = (row for row in scan.take(self._client._ask(*call)) if self._client._same_value(row[1], data))
+            matches = (
+                row for row in scan.take(self._client._run_read(*call)) if self._client._same_value(row[1], data)
+            )
             while rows := list(islice(matches, None if limit is None else limit - removed)):
                 # If another consumer has taken one of them, delete the others one by one.
                 removed += len(rows) if self._delete(rows) else sum(self._delete([row]) for row in rows)
@@ -175,9 +177,9 @@ class Queue:
     def clear(self) -> int:
         """Delete all items, and restart the numbering. Returns how many items there were."""
         while True:
-            record = self._client._ask("get", self._database, self._key)
+            record = self._client._run_read("get", self._database, self._key)
             _, condition = self._counter(record)
-            answers = self._client._tell(
+            answers = self._client._run_write(
                 "atomic",
                 [(self._database, condition)],
                 [("prune", self._database, self._prefix), ("delete", self._database, self._key)],

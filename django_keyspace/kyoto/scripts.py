@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from django_keyspace.exceptions import CannotSerialize, InvalidArgument, KeyspaceError, WrongType
-from django_keyspace.kyoto.errors import ScriptError, in_kt_words
+from django_keyspace.kyoto.errors import ScriptError, as_kt_error
 from django_keyspace.kyoto.serializers import KT_JSON, KT_MSGPACK, KT_PICKLE, Serializer
 from django_keyspace.store.kyoto.records import lua_text
 
@@ -101,7 +101,7 @@ def run_kyoto(
             raise _not_an_answer(f"is a {type(answer).__name__}, and not a table")
         results = {key.decode(errors="surrogateescape"): lua_text(value) for key, value in _named(answer).items()}
     except KeyspaceError as error:
-        raise in_kt_words(error) from error.__cause__
+        raise as_kt_error(error) from error.__cause__
     if not decode_values:
         return dict(results)
     load = bytes.decode if serializer.name == KT_PICKLE else serializer.loaded
@@ -120,7 +120,7 @@ def run_tokyo(client: Client, database: int, name: str, key: Any, value: bytes) 
             raise _not_an_answer("is nothing")
         return lua_text(answer)
     except KeyspaceError as error:
-        raise in_kt_words(error, ScriptError) from error.__cause__
+        raise as_kt_error(error, ScriptError) from error.__cause__
 
 
 def as_integer(answer: bytes) -> int | None:
@@ -128,4 +128,4 @@ def as_integer(answer: bytes) -> int | None:
     try:
         return int(answer) if answer else None
     except ValueError:
-        raise in_kt_words(_not_an_answer(f"is {answer!r:.40}, and not an integer"), ScriptError) from None
+        raise as_kt_error(_not_an_answer(f"is {answer!r:.40}, and not an integer"), ScriptError) from None

@@ -28,7 +28,7 @@ from django_keyspace.backend.plain_pickles import is_plain, load_plain
 from django_keyspace.checksum import crc32
 from django_keyspace.conf import Config
 from django_keyspace.exceptions import CannotSerialize, DamagedStore, WrongType
-from django_keyspace.kyoto.errors import ImproperlyConfigured, in_kt_words
+from django_keyspace.kyoto.errors import ImproperlyConfigured, as_kt_error
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
 from django_keyspace.store.options import StoreOptions
 from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, inflate, payload_of, unpack_header
@@ -68,13 +68,13 @@ def stored_form(record: bytes, limit_bytes: int) -> tuple[int, bytes]:
         if flags & (_COMPRESSED | _SIGNED) == _COMPRESSED:
             payload = inflate(payload, limit_bytes)
     except DamagedStore as error:
-        raise in_kt_words(error) from None
+        raise as_kt_error(error) from None
     return tag, payload
 
 
 def not_text(what: str, error: UnicodeDecodeError) -> WrongType:
     """Return the error for bytes that have to be text and are not."""
-    made = in_kt_words(
+    made = as_kt_error(
         WrongType(
             f"The {what} is not UTF-8: {error.reason} at byte {error.start}. Read it with KT_NONE and "
             "decode_keys=False."
@@ -164,7 +164,7 @@ class Serializer:
         except UnicodeDecodeError as error:
             raise not_text("value", error) from None
         except Exception as error:
-            raise in_kt_words(
+            raise as_kt_error(
                 WrongType(
                     f"The serializer {self.name!r} cannot read this value: {error or type(error).__name__}. Use get_bytes "
                     "to read it."
@@ -187,7 +187,7 @@ class Serializer:
                 raise not_text("value", error) from None
         if tag in (self.tag, _BYTES, Tag.RAW):
             return self.loaded(payload)
-        raise in_kt_words(_foreign(tag, self.name))
+        raise as_kt_error(_foreign(tag, self.name))
 
 
 _NATIVE: Final[dict[int, Callable[[bytes], Any]]] = {
@@ -364,7 +364,7 @@ class PickleSerializer(Serializer):
         try:
             return self._codec.decode(record)
         except Unreadable as error:
-            raise in_kt_words(WrongType(f"The value cannot be loaded: {error}. Use get_bytes to read it.")) from None
+            raise as_kt_error(WrongType(f"The value cannot be loaded: {error}. Use get_bytes to read it.")) from None
 
 
 def _keys_of(secret: Secret) -> Callable[[], tuple[bytes, ...]] | None:

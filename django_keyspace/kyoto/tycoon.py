@@ -18,7 +18,7 @@ from django_keyspace.kyoto.arguments import (
 )
 from django_keyspace.kyoto.base_client import Client
 from django_keyspace.kyoto.cursor import Cursor
-from django_keyspace.kyoto.errors import in_kt_words
+from django_keyspace.kyoto.errors import as_kt_error
 from django_keyspace.kyoto.locations import HOST_DEFAULT, PORT_DEFAULT
 from django_keyspace.kyoto.scripts import Lua, run_kyoto
 from django_keyspace.kyoto.serializers import KT_BINARY, Secret
@@ -175,19 +175,22 @@ class KyotoTycoon(Client):
         database, full, expire = self._database(db), encode_key(key), expire_of_call(expire_time)
         value = None if new_val is None else self._value(new_val, encode_value)
         if old_val is None:
-            return bool(self._tell("cas", database, ("absent", full), value, expire)[0])
+            return bool(self._run_write("cas", database, ("absent", full), value, expire)[0])
         tag, _, payload = self._value(old_val, encode_value)
-        if tag != _PICKLE:
-            return bool(self._tell("cas", database, ("value", full, None, payload), value, expire)[0])
-        return self._cas_pickle(database, full, old_val, value, expire)
+        if tag == _PICKLE:
+            return self._cas_pickle(database, full, old_val, value, expire)
+        swapped, record = self._run_write("cas", database, ("value", full, None, payload), value, expire)
+        while not swapped and record is not None and self._stored(record) == payload:  # a cache has compressed it
+            swapped, record = self._run_write("cas", database, unchanged(full, record), value, expire)
+        return bool(swapped)
 
     def _cas_pickle(self, database: int, key: bytes, old_val: Any, value: Value | None, expire: Expire) -> bool:
         """Equal objects may have different pickles: compare them here, and swap by the revision that was compared."""
         while True:
-            record = self._ask("get", database, key)
+            record = self._run_read("get", database, key)
             if record is None or unpack_header(record)[0] != _PICKLE or self._decode(record) != old_val:
                 return False
-            if self._tell("cas", database, unchanged(key, record), value, expire)[0]:
+            if self._run_write("cas", database, unchanged(key, record), value, expire)[0]:
                 return True
 
     def incr(
@@ -216,13 +219,13 @@ class KyotoTycoon(Client):
 
     def touch(self, key: Any, expire_time: int | None = None, db: int | None = None) -> bool:
         """Set a key's expiry; None or 0 removes it. Returns whether the key exists."""
-        found: bool = self._tell("touch", self._database(db), encode_key(key), expire_of_set(expire_time))
+        found: bool = self._run_write("touch", self._database(db), encode_key(key), expire_of_set(expire_time))
         return found
 
     def ttl(self, key: Any, db: int | None = None) -> float | None:
         """Return the seconds until a key expires, -1 if it never does, or None if it is missing."""
         try:
-            left_ms: int | None = self._ask("ttl", self._database(db), encode_key(key))
+            left_ms: int | None = self._run_read("ttl", self._database(db), encode_key(key))
         except EmptyKey:
             return None
         return left_ms if left_ms in (None, -1) else left_ms / 1000
@@ -408,7 +411,7 @@ class KyotoTycoon(Client):
             command: None: a node runs no programs.
         """
         if command is not None:
-            raise in_kt_words(NotSupported("synchronize does not support command, because a node runs no programs."))
+            raise as_kt_error(NotSupported("synchronize does not support command, because a node runs no programs."))
         self._database(db)
         return super().synchronize()
 
@@ -418,7 +421,7 @@ class KyotoTycoon(Client):
 
     def ulog_list(self) -> NoReturn:
         """Raises ``ProtocolError``: there are no update logs, as on an original server that was started without them."""
-        raise in_kt_words(NotSupported("Update logs are not supported."))
+        raise as_kt_error(NotSupported("Update logs are not supported."))
 
     def ulog_remove(self, max_dt: object = None) -> NoReturn:
         """Raises ``ProtocolError``: see :meth:`ulog_list`."""
@@ -456,21 +459,21 @@ class KyotoTycoon(Client):
     def status(self, db: int | None = None) -> dict[str, bytes]:
         """Return a database's statistics as a dict of bytes."""
         database = self._database(db)
-        return kyoto_report.status(self._ask("status"), database, self._count(database))
+        return kyoto_report.status(self._run_read("status"), database, self._count(database))
 
     def report(self) -> dict[str, bytes]:
         """Return the whole store's statistics as a dict of bytes."""
-        return kyoto_report.report(self._ask("status"))
+        return kyoto_report.report(self._run_read("status"))
 
     @property
     def size(self) -> int:
         """The size of all databases together, in bytes."""
-        return int(self._ask("status")["used_bytes"])
+        return int(self._run_read("status")["used_bytes"])
 
     @property
     def path(self) -> str:
         """The path of the store's folder."""
-        return str(self._ask("status")["path"])
+        return str(self._run_read("status")["path"])
 
 
 def _tuples(items: Iterable[Any], elements: int, wanted: str) -> list[tuple[Any, ...]]:

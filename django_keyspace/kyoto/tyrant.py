@@ -212,7 +212,7 @@ class TokyoTyrant(Client):
 
     def _counted(self, name: str, key: Any, number: Any, default: Any) -> Any:
         try:
-            total = self._tell(name, self._default_db, encode_key(key), number, default, None, 0)
+            total = self._run_write(name, self._default_db, encode_key(key), number, default, None, 0)
         except (NotANumber, NumberOverflow):
             self._error = REFUSED
             return None
@@ -482,9 +482,9 @@ class TokyoTyrant(Client):
 
     def status(self) -> dict[str, Any]:
         """Return the database's statistics as a dict."""
-        return kyoto_report.tyrant_status(self._ask("status"), self._default_db, self._count(self._default_db))
+        return kyoto_report.tyrant_status(self._run_read("status"), self._default_db, self._count(self._default_db))
 
     @property
     def size(self) -> int:
         """The size of all databases together, in bytes."""
-        return int(self._ask("status")["used_bytes"])
+        return int(self._run_read("status")["used_bytes"])

@@ -144,7 +144,7 @@ def test_foreign_pickles_are_never_loaded(serializer: str, tycoon: Make) -> None
     foreign = pickle.dumps(Exploding())
     db = tycoon(serializer=serializer)
     for flags in (0, int(Flag.SIGNED)):
-        db._tell("set", 0, b"k", (int(Tag.PICKLE), flags, foreign), None, "always")
+        db._run_write("set", 0, b"k", (int(Tag.PICKLE), flags, foreign), None, "always")
         with pytest.raises(KeyspaceError):
             db.get("k")
     db.set_bytes("b", foreign)
@@ -170,11 +170,11 @@ def test_errors_are_kts_and_ours(tycoon: Make) -> None:
 
 @pytest.mark.parametrize("cls", ERRORS_BY_CODE.values(), ids=lambda cls: cls.__name__)
 def test_every_error_has_its_words(cls: type[KeyspaceError]) -> None:
-    made = errors.in_kt_words(cls("what happened"))
+    made = errors.as_kt_error(cls("what happened"))
     assert isinstance(made, KyotoTycoonError) and isinstance(made, cls) and str(made) == "what happened"
-    assert errors.in_kt_words(made) is made
+    assert errors.as_kt_error(made) is made
     assert type(pickle.loads(pickle.dumps(made))) is type(made)
-    as_script = errors.in_kt_words(cls("what happened"), ScriptError)
+    as_script = errors.as_kt_error(cls("what happened"), ScriptError)
     assert isinstance(as_script, ScriptError) and isinstance(as_script, cls)
 
 
@@ -182,7 +182,7 @@ def test_errors_that_nobody_has_named_yet() -> None:
     class Later(exceptions.TransportError):
         pass
 
-    assert isinstance(errors.in_kt_words(Later("x")), ServerConnectionError)
+    assert isinstance(errors.as_kt_error(Later("x")), ServerConnectionError)
 
 
 @pytest.mark.parametrize("cls", [KyotoTycoon, TokyoTyrant])

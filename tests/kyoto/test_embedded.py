@@ -158,7 +158,7 @@ def test_a_server_that_dies_is_started_again(cls: Any, server: Make, caplog: pyt
 
     await_condition(answers, what="no answer came")
     assert embedded.client is client and embedded.pid == second != first
-    assert "started again" in caplog.text
+    assert "being restarted" in caplog.text
     assert embedded.stop() is True and not is_alive(second)
 
 
@@ -173,7 +173,7 @@ def test_a_run_right_after_a_stop_has_one_process(server: Make, caplog: pytest.L
     assert len(monitors()) == 1
     embedded.stop()
     assert pids[0] != pids[1] and not any(map(is_alive, pids))
-    assert not monitors() and "started again" not in caplog.text
+    assert not monitors() and "being restarted" not in caplog.text
 
 
 def test_a_server_that_always_dies_stays_down(server: Make, caplog: pytest.LogCaptureFixture) -> None:

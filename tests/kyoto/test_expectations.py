@@ -68,7 +68,7 @@ def test_expired_key(row: Row, tycoon: Callable[..., Any], tyrant: Callable[...,
     names = Names(row.options, {"db": tycoon, "tt": tyrant})
     client = names["db"]
     expire = (1, 0, b"v")
-    client._tell("set", 0, b"k", expire, 1, "always")
+    client._run_write("set", 0, b"k", expire, 1, "always")
     await_condition(lambda: client.get("k") is None)
     check(row, names)
 

@@ -238,12 +238,12 @@ class ClientAgainstModel(RuleBasedStateMachine):
 
     @rule(database=databases, key=keys, ms=st.sampled_from([0, 5_000, 50_000]))
     def hang_a_deadline_on_a_name(self, database: int, key: str, ms: int) -> None:
-        self.db._tell("set_expiry", database, key.encode(), ms)
+        self.db._run_write("set_expiry", database, key.encode(), ms)
         self.model.hang((database, key), ms)
 
     @rule(database=databases, key=keys)
     def take_it_off(self, database: int, key: str) -> None:
-        self.db._tell("remove_expiry", database, key.encode())
+        self.db._run_write("remove_expiry", database, key.encode())
         self.model.unhang((database, key))
 
     # ------------------------------------------------------------------------------------------- what is seen

@@ -272,7 +272,7 @@ def test_too_many_clients_are_refused() -> None:
 
 def test_a_node_with_a_secret_warns_and_ends_with_clients_connected() -> None:
     with running_node(kyoto="127.0.0.1:0", secret="a secret of sixteen letters") as node:
-        assert "need no secret" in node.errors()
+        assert "not protected by the secret" in node.errors()
         with socket.create_connection(place(node), timeout=20) as client:
             client.sendall(keys_frame(b"\xba"))
             assert client.recv(5) == b"\xba" + bytes(4)

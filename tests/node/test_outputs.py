@@ -43,7 +43,7 @@ def test_answers_that_are_not_taken_have_a_common_limit(monkeypatch: pytest.Monk
     limit.wait(stuck)  # type: ignore[arg-type]
     limit.wait(slow)  # type: ignore[arg-type]
     limit.require_room(10)
-    with pytest.raises(Overloaded, match="have not taken yet"):
+    with pytest.raises(Overloaded, match="have not read"):
         limit.require_room(11)
     now_s, slow.held_bytes = STALLED_S, 30
     limit.require_room(60)

@@ -13,7 +13,9 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.kyoto import KyotoTycoon
 from django_keyspace.node.config import NodeConfig
+from django_keyspace.store.record import Tag
 from django_keyspace.testing import RunningNode, running_node
 
 redis = pytest.importorskip("redis")
@@ -200,6 +202,19 @@ def test_values_are_those_of_djangos_cache(redis_node: RunningNode, client: Any)
     assert client.get(":1:long") == b"x" * 100_000
     assert client.get(":1:half") == b"2.5"
     assert client.incr(":1:number") == 6 and cache.get("number") == 6
+    cache.close()
+
+
+def test_other_apis_do_not_see_the_internals_of_the_cache(redis_node: RunningNode, client: Any) -> None:
+    cache = KeyspaceCache(redis_node.location, {"OPTIONS": {"compressor": "zlib"}})
+    cache.load_script("function size(key) return db:length(key) end function read(key) return db:get(key) end")
+    cache.set("long", "x" * 5_000)
+    with KyotoTycoon(redis_node.location) as kyoto:
+        assert client.memory_usage(":1:long") < 1_000
+        assert client.strlen(":1:long") == kyoto.length(":1:long") == cache.script("size", ["long"]) == 5_000
+        assert not kyoto.cas(":1:long", "x", "y") and kyoto.cas(":1:long", "x" * 5_000, "y")
+        kyoto._run_write("set", 0, b":1:busy", (int(Tag.PLACEHOLDER), 0, b"token"), None, "always")
+        assert [client.get(":1:busy"), kyoto.get(":1:busy"), cache.script("read", ["busy"])] == [None] * 3
     cache.close()
 
 

@@ -59,7 +59,7 @@ METHODS = [
 def test_methods(run: Run, expression: str, wanted: Any) -> None:
     result = run(f"function f() return {expression} end")
     if "pcall" in expression:
-        assert result[0] is False and "nothing to count" in result[1]
+        assert result[0] is False and "cannot increment" in result[1]
     else:
         assert result == wanted
 

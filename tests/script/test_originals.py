@@ -255,7 +255,7 @@ def test_what_does_not_exist_is_refused_by_name(tokyo: Run, kyoto: Run) -> None:
     ("call", "message"),
     [
         ("_misc('search', {})", "no search here"),
-        ("_hash('sha', 'a')", "no check sum"),
+        ("_hash('sha', 'a')", "no checksum"),
         ("_bit('nand', 1, 1)", "no operator"),
         ("_pack('x', {1})", "no conversion"),
         ("_put('a', {})", "a string or a number"),

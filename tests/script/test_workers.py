@@ -139,7 +139,7 @@ def test_a_worker_that_does_not_start_is_an_error(store: Store, monkeypatch: pyt
     runner = ScriptRunner(store, workers=pool.WorkerPool())
     for command in ("/bin/false", "/no/such/python"):
         monkeypatch.setattr(pool, "_python", lambda command=command: command)
-        with pytest.raises(ScriptError, match="does not start"):
+        with pytest.raises(ScriptError, match="failed to start"):
             runner.run(call("function f() end"))
 
 

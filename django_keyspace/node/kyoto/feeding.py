@@ -59,11 +59,6 @@ class Feeder:
         self._wanted: Any = next(parser)
         self.is_over = False
 
-    @property
-    def pending_bytes(self) -> int:
-        """Bytes that wait for the rest of what they belong to."""
-        return len(self._buffer)
-
     def feed(self, data: bytes) -> list[Request]:
         """Take bytes. Returns the requests that are complete."""
         found: list[Request] = []

@@ -52,7 +52,7 @@ class NodeLinks(Protocol):
         """Return the members that frames can be sent to."""
 
 
-class Served(Protocol):
+class AdminServer(Protocol):
     """The parts of the server that admin requests use."""
 
     config: NodeConfig
@@ -68,7 +68,7 @@ class Control:
     """Dispatches admin requests.
 
     Arguments:
-        served: the node's server.
+        server: the node's server.
 
     Attributes:
         links: the links to the other nodes; None for a node that runs alone.
@@ -78,8 +78,8 @@ class Control:
         handlers: who answers the other requests of ``operations.CONTROLS``, by name.
     """
 
-    def __init__(self, served: Served) -> None:
-        self._served = served
+    def __init__(self, server: AdminServer) -> None:
+        self._server = server
         self.links: NodeLinks | None = None
         self.beside: StalenessPublisher | None = None
         self.handlers: dict[str, Handler] = {}
@@ -89,7 +89,7 @@ class Control:
     @property
     def runtime(self) -> LogDriver | None:
         """The node's part in a cluster; None if it runs alone."""
-        log = self._served.log
+        log = self._server.log
         return log if isinstance(log, LogDriver) else None
 
     def answer(self, call: Call, take: Done) -> None:
@@ -109,7 +109,7 @@ class Control:
                 done(self.status())
             elif call[0] == "node_store":
                 if self.beside is None:
-                    raise NotSupported(f"Node {self._served.config.node_id} does not expose the location of its store.")
+                    raise NotSupported(f"Node {self._server.config.node_id} does not expose the location of its store.")
                 done(self.beside.answer())
             elif call[0] == "node_digest":
                 self._cluster().digest(done)
@@ -118,14 +118,14 @@ class Control:
             elif call[0] in self.handlers:
                 self.handlers[call[0]](call, done)
             else:
-                raise NotSupported(f"Node {self._served.config.node_id} does not support {call[0]}.")
+                raise NotSupported(f"Node {self._server.config.node_id} does not support {call[0]}.")
         except KeyspaceError as error:
             done(error)
 
     def _cluster(self) -> LogDriver:
         if self.runtime is None:
             raise NotSupported(
-                f"Node {self._served.config.node_id} runs alone, so it has no members and no leadership to transfer. "
+                f"Node {self._server.config.node_id} runs alone, so it has no members and no leadership to transfer. "
                 "To form a cluster, see docs/cluster.md."
             )
         return self.runtime
@@ -134,22 +134,22 @@ class Control:
 
     def status(self) -> dict[str, Any]:
         """Return the node at this moment, as plain data. See :meth:`LogDriver.describe` for what a node of a cluster adds."""
-        served = self._served
-        config, requests = served.config, served.metrics.requests
+        server = self._server
+        config, requests = server.config, server.metrics.requests
         writes = sum(number for name, number in requests.items() if name in WRITES)
         asked = sum(number for name, number in requests.items() if name in CONTROLS)
         found: dict[str, Any] = {
             "node": config.node_id,
             "role": ALONE,
             "cluster": None,
-            "address": served.address,
+            "address": server.address,
             "release": __version__,
             "protocol": PROTOCOL_VERSION,
             "entry_version": ENTRY_VERSION,
             "process": os.getpid(),
-            "uptime_ms": round(served.metrics.uptime_s * 1000),
-            "is_draining": served.draining,
-            "connections": len(served.connections),
+            "uptime_ms": round(server.metrics.uptime_s * 1000),
+            "is_draining": server.draining,
+            "connections": len(server.connections),
             "requests": {"reads": sum(requests.values()) - writes - asked, "writes": writes},
             "disk_free_bytes": free_disk_bytes(config.data),
             "store": self._store_figures(),
@@ -172,7 +172,7 @@ class Control:
     def _store_figures(self) -> dict[str, Any] | None:
         """Return the store's statistics, or None while it is being replaced."""
         try:
-            figures = self._served.store.read("status")
+            figures = self._server.store.read("status")
         except KeyspaceError:
             return None
         return {name: figures[name] for name in STORE_FIGURES if name in figures}

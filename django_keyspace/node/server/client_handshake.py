@@ -78,7 +78,7 @@ class ClientHandshake:
         own = self._service.hello
         if hello.nonce is None or len(hello.nonce) != NONCE_BYTES:
             raise AuthenticationFailed(
-                f"Node {own.node} requires a secret, and this client has none. Set the option secret, or pass "
+                f"Node {own.node} accepts clients with its secret only, and this one has none. Set the option secret, or pass "
                 "--secret-file to the command."
             )
         facts = hello.nonce, new_nonce(), own.node, own.cluster

@@ -21,7 +21,7 @@ SPARE_CONNECTIONS: Final = 64
 """Extra room for connections that have not yet identified themselves as clients or nodes."""
 
 
-class Operators(Protocol):
+class AdminHandler(Protocol):
     """Handles admin requests: see ``admin.py``."""
 
     def answer(self, call: Call, take: Done) -> None:
@@ -84,7 +84,7 @@ class Service(Protocol):
     forwarder: Forwarder | None
 
     @property
-    def control(self) -> Operators:
+    def control(self) -> AdminHandler:
         """The handler of admin requests."""
 
     def members(self) -> dict[str, Any]:

@@ -27,7 +27,7 @@ from django_keyspace.node.server.leader_forwarding import Forwarder
 from django_keyspace.node.server.metrics import Metrics
 from django_keyspace.node.server.output_memory import OutputBudget
 from django_keyspace.node.server.scripts import ScriptService
-from django_keyspace.node.server.tls_door import TlsListener
+from django_keyspace.node.server.tls_listener import TlsListener
 from django_keyspace.node.server.unauthenticated import UnauthenticatedConnections
 from django_keyspace.node.tls import ServerTls
 from django_keyspace.operations import Limits

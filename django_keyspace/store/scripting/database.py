@@ -165,13 +165,15 @@ class ScriptDatabase(Steppable):
 
     def _lua(self, record: bytes | None) -> Any:
         """Convert a record to a Lua value."""
-        if record is None:
+        if record is None or record[0] == Tag.PLACEHOLDER:
             return None
-        tag, flags, _, _, _, _ = unpack_header(record)
-        payload = payload_of(record)
+        return _NATIVE.get(record[0], bytes)(self._payload(record))
+
+    def _payload(self, record: bytes) -> bytes:
+        flags, payload = unpack_header(record)[1], payload_of(record)
         if flags & Flag.COMPRESSED and not flags & Flag.SIGNED:
-            payload = inflate(payload, self._environment.limits.value_bytes_max)
-        return _NATIVE[tag](payload) if tag in _NATIVE else payload
+            return inflate(payload, self._environment.limits.value_bytes_max)
+        return payload
 
     def _execute(self, call: Call) -> Any:
         self.check_interrupt()
@@ -253,8 +255,8 @@ class ScriptDatabase(Steppable):
 
     def length(self, key: Any) -> int | None:
         """Return the size of a value in bytes, or nil."""
-        length: int | None = self._read("length", self._key(key))
-        return length
+        record = self._read("get", self._key(key))
+        return None if record is None else len(self._payload(record))
 
     def kind(self, key: Any) -> str | None:
         """Return what the value is stored as: "text", "integer" ..., or nil."""

@@ -24,7 +24,7 @@ HANDSHAKE_TIMEOUT_S: Final = 10.0
 NO_FILES_PAUSE_S: Final = 0.5
 
 
-class Listening(Protocol):
+class TlsServer(Protocol):
     """The parts of the server that a TLS listener uses."""
 
     connections_max: int
@@ -59,7 +59,7 @@ class TlsListener:
 
     def __init__(
         self,
-        server: Listening,
+        server: TlsServer,
         listening: socket.socket,
         context: ssl.SSLContext,
         factory: Callable[[], asyncio.BaseProtocol],
