@@ -75,7 +75,7 @@ def test_what_fails_changes_nothing(do: Callable[..., Any], text: str, error: ty
 @pytest.mark.covers("script")
 def test_the_operation_is_checked(do: Callable[..., Any]) -> None:
     good = script_call(0, "f", sources=source("function f() end"))
-    for position, bad in ((1, 99), (3, [("", "")]), (4, "redis"), (6, b"?"), (9, 60_001)):
+    for position, bad in ((1, 99), (3, [("", "")]), (4, "unknown"), (6, b"?"), (9, 60_001)):
         with pytest.raises(InvalidArgument):
             do(*good[:position], bad, *good[position + 1 :])
 

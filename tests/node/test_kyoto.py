@@ -174,7 +174,7 @@ def test_a_cursor_belongs_to_its_connection(node: RunningNode) -> None:
     ("name", "body", "status", "words"),
     [
         ("nothing", "", 501, "There is no /rpc/nothing"),
-        ("tune_replication", "", 501, "no tune_replication"),
+        ("tune_replication", "", 501, "not support tune_replication"),
         ("get", "key\tk\nWAIT\tx\n", 501, "signals"),
         ("get", "", 400, "argument key is missing"),
         ("get", "DB\t9\nkey\tk\n", 400, "numbered from 0 to 1"),

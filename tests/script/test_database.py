@@ -146,7 +146,7 @@ def test_large_pages_are_cut_by_their_bytes_and_go_on(run: Run) -> None:
 
 
 def test_an_error_of_a_method_names_the_line(run: Run) -> None:
-    with pytest.raises(ScriptFailed, match=r"test\.lua:2: a key has at least one byte"):
+    with pytest.raises(ScriptFailed, match=r"test\.lua:2: a key must have at least one byte"):
         run("function f()\n  local x = db:get('')\n  return x\nend")
 
 

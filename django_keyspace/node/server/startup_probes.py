@@ -15,7 +15,7 @@ from typing import Any, Final
 from django_keyspace import __version__
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.server.http import HttpServer, Pages, http_socket
-from django_keyspace.node.server.metrics import GAUGES, process_figures
+from django_keyspace.node.server.metrics import gauges_text, process_figures
 
 STARTING: Final = "The node is starting."
 DRAIN_S: Final = 0.5
@@ -71,12 +71,7 @@ class StartingPages:
         return self.reason() or STARTING
 
     def _metrics(self) -> str:
-        figures = {"ready": 0, **process_figures()}
-        lines = []
-        for name, value in figures.items():
-            full = f"keyspace_{name}"
-            lines += [f"# HELP {full} {GAUGES[name]}", f"# TYPE {full} gauge", f"{full} {value}"]
-        return "\n".join(lines) + "\n"
+        return gauges_text({"ready": 0, **process_figures()})
 
     def _status(self) -> dict[str, Any]:
         return {
