@@ -178,7 +178,7 @@ def test_a_node_waits_while_the_folder_cannot_be_read(fleet: Fleet) -> None:
     fleet.shared.faults = Faults(eio_read=1.0)
     second = fleet["n2"]
     second.start()
-    fleet.until(lambda: "waiting for another one" in second.runtime.waits_for)
+    fleet.until(lambda: "waiting for another node" in second.runtime.waits_for)
     fleet.run(5_000)
     assert second.is_up and not second.runtime.can_read
     fleet.shared.faults = Faults()
