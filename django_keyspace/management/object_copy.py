@@ -131,10 +131,11 @@ class ModelCopy:
     def _compare_definitions(self) -> bytes | None:
         """Return the source's schema record, or None if its entries were built by other definitions than the target's."""
         schema, key = self.source.get(SCHEMA + self.prefix), SCHEMA + self.prefix + _LAYOUT
-        theirs, ours = self.source.get(key), self.target.get(key)
-        if ours and (theirs is None or payload_of(theirs) != payload_of(ours)):
+        records = self.source.get(key), self.target.get(key)
+        theirs, ours = (msgpack.unpackb(payload_of(record)) if record else None for record in records)
+        if ours and theirs != ours:
             self.target.execute("delete", self.target.number, key)  # it no longer describes all objects
-            if theirs:
+            if theirs and any(theirs.get(part) != ours.get(part) for part in ("key", "definitions")):
                 return None
         for kind, other in ((INDEX, UNIQUE), (UNIQUE, INDEX)):  # the schema does not say which indexes are unique
             for name in msgpack.unpackb(payload_of(schema))["indexes"] if schema else ():

@@ -17,7 +17,7 @@ from django_keyspace import kv
 from django_keyspace.kv import registry
 from django_keyspace.management import object_copy
 from django_keyspace.testing import RunningNode, running_cluster, running_node
-from django_keyspace.testing.cluster import _free_ports
+from django_keyspace.testing.cluster import _free_ports, await_found
 from tests.operators.conftest import Place, alias_at, run
 
 pytestmark = pytest.mark.node
@@ -30,8 +30,8 @@ def forget_models() -> Iterator[None]:
         registry.forget(model)
 
 
-def member_model(using: str = "default") -> Any:
-    meta = type("Meta", (), {"app_label": "moves", "using": using, "indexes": ["plan"], "unique": ["email"]})
+def member_model(using: str = "default", index: object = "plan") -> Any:
+    meta = type("Meta", (), {"app_label": "moves", "using": using, "indexes": [index], "unique": ["email"]})
     fields = {"email": models.CharField(max_length=40), "plan": models.CharField(max_length=9, default="free")}
     return type(kv.Model)("Member", (kv.Model,), {"__module__": __name__, "Meta": meta, **fields})
 
@@ -248,3 +248,16 @@ def test_a_source_that_changes_or_lacks_an_index(settings: Any, tmp_path: Path, 
     for alias in ("default", "new"):
         succeed("keyspace_reindex", "moves", "--using", alias)
         succeed("keyspace_check_models", "moves", "--using", alias)
+
+
+def test_a_backup_from_before_an_index_was_added(settings: Any, tmp_path: Path) -> None:
+    settings.CACHES = {"default": alias_at(tmp_path / "store")}
+    member_model(index=("email", "plan")).objects.create(email="a")
+    succeed("keyspace_backup", "--to", tmp_path / "backup")
+    members = member_model().objects
+    members.update(plan="paid")
+    succeed("keyspace_reindex", "moves")
+    assert "keyspace_reindex" in succeed("keyspace_restore", tmp_path / "backup", "--alias", "default", "--yes")
+    assert await_found(lambda: members.filter(plan="free").count() or None) == 1  # readers cache the schema briefly
+    succeed("keyspace_reindex", "moves")
+    succeed("keyspace_check_models", "moves")
