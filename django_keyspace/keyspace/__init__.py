@@ -1,6 +1,6 @@
 """Scalien Keyspace's Python API: change ``import keyspace`` to ``from django_keyspace import keyspace``.
 
-Everything that the ancestor's documentation lists, with its names, arguments and return values, on a node or on a folder.
+Everything that the original's documentation lists, with its names, arguments and return values, on a node or on a folder.
 What was broken there is mended; ``docs/keyspace-api.md`` lists the cases. Works without Django's settings.
 """
 
@@ -50,7 +50,7 @@ class Client(BaseClient):
             path of one folder: then the store is in this process.
         database: number of the database.
         decode: keys and values come back as ``str``; False: as ``bytes``. Both may be given, always.
-        raise_errors: raise an error of ``django_keyspace.exceptions`` where the ancestor's methods return None.
+        raise_errors: raise an error of ``django_keyspace.exceptions`` where the original's methods return None.
         **options: how the folder's store is opened: ``durability``, ``max_bytes``, ``map_bytes``, ``databases``,
             ``value_bytes_max``. Without any, it is as something else in this process has opened it, and otherwise with
             ``durability="commit"``. The last two also for nodes: what to check arguments against before they are sent.

@@ -1,6 +1,6 @@
 """The base class of the Keyspace client: batches, paging, results and statuses.
 
-``django_keyspace/keyspace/__init__.py`` has the commands themselves. Source: the ancestor's Python API documentation.
+``django_keyspace/keyspace/__init__.py`` has the commands themselves. Source: the original's Python API documentation.
 """
 
 from __future__ import annotations

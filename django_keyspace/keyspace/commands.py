@@ -1,7 +1,7 @@
 """Converts the arguments, results and errors of Keyspace commands.
 
-The ancestor knows byte strings only. A ``str`` is kept as text and ``bytes`` as bytes, so that caches and Kyoto's clients
-read the same values; what these have written is read as its text. Source: the ancestor's Python API documentation.
+The original knows byte strings only. A ``str`` is kept as text and ``bytes`` as bytes, so that caches and Kyoto's clients
+read the same values; what these have written is read as its text. Source: the original's Python API documentation.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ class Result:
         of_batch: whether each row has a status of its own.
 
     Attributes:
-        error: the error with its sentence, None if there was none. (The ancestor has only the codes.)
+        error: the exception, or None. (The original has only the codes.)
 
     A result stands on its first row. It is made anew by each call, and keeps its rows until :meth:`close`.
     """

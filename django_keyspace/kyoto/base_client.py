@@ -41,7 +41,7 @@ class Client(Steppable):
         host: a node's host, a URL or a folder; see ``locations.resolve_target``.
         port: the node's port.
         serializer: one of the ``KT_`` constants.
-        decode_keys: whether keys are answered as text; otherwise as bytes.
+        decode_keys: whether keys are returned as text; otherwise as bytes.
         timeout: seconds per call; None for 5.
         default_db: the database of calls that do not name one.
         pickle_secret: what KT_PICKLE signs with; None for Django's SECRET_KEY.
@@ -105,7 +105,7 @@ class Client(Steppable):
         The store of a folder stays open: it belongs to the process, and other clients and caches use it too.
 
         Arguments:
-            allow_reuse: accepted, and changes nothing.
+            allow_reuse: ignored.
         """
         self._is_open = False
         if not self._target.is_local:

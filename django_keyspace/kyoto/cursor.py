@@ -1,8 +1,4 @@
-"""The cursor of a KyotoTycoon client.
-
-It holds nothing open: it knows its key and the way it goes, and each call reads from the store as it is then. From a row that was
-deleted, by this cursor or by others, it goes on to the next one on its way.
-"""
+"""The cursor of a KyotoTycoon client. ``store/kyoto/cursor.py`` implements its moves."""
 
 from __future__ import annotations
 

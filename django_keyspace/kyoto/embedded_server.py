@@ -233,7 +233,7 @@ class _Server(Generic[_Client]):
             node.close()
             if self._port is not None or is_free(self._host, port):
                 raise
-            port = free_port(self._host)  # somebody was faster at the random one
+            port = free_port(self._host)  # another process took the port
             node = self._make_node(port)
             node.start()
         except BaseException:
@@ -294,7 +294,7 @@ class _Server(Generic[_Client]):
 
 def _data_folder(databases: Sequence[str]) -> str | None:
     """Return the folder of a server with these databases, None for one in memory."""
-    # The ancestors write options behind the name: casket.kct#bnum=1000
+    # The originals write options behind the name: casket.kct#bnum=1000
     paths = sorted({name.partition("#")[0] for name in databases} - set(MEMORY))
     if not databases or not all(databases):
         raise ImproperlyConfigured("database must be '*' or '%' for one in memory, or a folder.")
@@ -323,7 +323,7 @@ class EmbeddedServer(_Server[KyotoTycoon]):
         port: port to listen on; None: a random one from 16,000 to 32,000, kept for later runs.
         database: ``"*"`` or ``"%"``: in a temporary folder that goes when the server stops. Otherwise the data folder. A list
             means several databases in one place. They are used by number.
-        server_args: flags of the node; of the ancestor's flags, ``-scr FILE`` is taken and those about processes and logs
+        server_args: flags of the node; of the original's flags, ``-scr FILE`` is taken and those about processes and logs
             are left out.
         serializer: of the client.
         pickle_secret: of the client, for ``KT_PICKLE``.

@@ -2,7 +2,7 @@
 
 The key itself holds the number of the item that came last; an item is a record under ``key TAB number``, with twelve
 digits, so that the order of the keys is the order of the items. Each call changes the queue in one atomic block, whose
-condition is what the call has seen; if somebody else was faster, it looks again.
+condition is what the call has seen; after a conflict, it retries.
 """
 
 from __future__ import annotations

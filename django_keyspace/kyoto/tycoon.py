@@ -42,7 +42,7 @@ class KyotoTycoon(Client):
             slash): an embedded store.
         port: the node's port.
         serializer: ``KT_BINARY``, ``KT_JSON``, ``KT_MSGPACK``, ``KT_NONE`` or ``KT_PICKLE``.
-        decode_keys: whether keys are answered as text; otherwise as bytes.
+        decode_keys: whether keys are returned as text; otherwise as bytes.
         timeout: how long a call may take in all, in seconds; None for 5.
         default_db: the database of calls that do not name one.
         pickle_secret: what ``KT_PICKLE`` signs with: text or bytes, or a list of them of which the first signs and all are
@@ -92,7 +92,7 @@ class KyotoTycoon(Client):
 
         Arguments:
             expire_time: whole seconds from now; negative: seconds since the epoch; None or 0: never.
-            no_reply: answer None. The write is done before that all the same.
+            no_reply: return None. The call still waits for the write.
         """
         self._set(self._database(db), key, self._encode(value), expire_of_set(expire_time))
         return None if no_reply else 1
@@ -407,7 +407,7 @@ class KyotoTycoon(Client):
         """Return True. The option ``durability`` decides when writes reach the disk.
 
         Arguments:
-            hard: accepted, and changes nothing.
+            hard: ignored.
             command: None: a node runs no programs.
         """
         if command is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import socket
 import subprocess
@@ -183,6 +184,19 @@ def test_pcall_does_not_hide_an_unsupported_command(client: Any) -> None:
     with pytest.raises(redis.ResponseError, match="Unknown Redis command"):
         client.eval("redis.call('SET', 'a', 1) return redis.pcall('HGET', 'a', 'b') and 'found'", 0)
     assert client.dbsize() == 0
+
+
+def test_transactions_and_scripts_evict_in_a_full_store() -> None:
+    with (
+        running_node(redis="127.0.0.1:0", max_bytes=2**21) as node,
+        redis.Redis.from_url(node.facts["redis"]) as client,
+    ):
+        for number in range(100):
+            a, b, c, value = f"a{number}", f"b{number}", f"c{number}", os.urandom(20_000)
+            assert client.pipeline().set(a, value).expire(a, 900).execute() == [True, True]
+            assert client.pipeline().set(b, value).expire(b, 900, nx=True).execute() == [True, True]
+            assert client.eval("return redis.call('SETNX', KEYS[1], ARGV[1])", 1, c, value) == 1
+        assert 0 < client.dbsize() < 150
 
 
 def test_a_client_above_the_limit_changes_nothing() -> None:

@@ -63,7 +63,7 @@ class RequestReader:
     Attributes:
         is_restricted: True before authentication. Requests must then be small, and :meth:`feed` returns one at a time,
             since each may lift the restriction.
-        error: what is wrong with the stream, once something is. What came before it counts.
+        error: the first protocol error, or None. The requests before it are valid.
     """
 
     __slots__ = (

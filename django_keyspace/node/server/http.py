@@ -99,7 +99,7 @@ class HttpServer:
         except asyncio.LimitOverrunError:
             writer.write(_answer(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, _TEXT, "The request is too large.\n"))
         except (TimeoutError, OSError, EOFError):
-            pass  # whoever asked has gone, or never finished
+            pass  # the client disconnected, or never finished its request
         except Exception:
             logger.exception("Unexpected error in a status page")
             writer.write(

@@ -1,10 +1,7 @@
 """Forwards operations from a follower to the leader, for clients whose protocol has no redirects.
 
-The node is then a client of the leader, with one connection for all of its own clients, so that what one of them has sent
-stays in order. Nothing is sent twice: whoever asked is told when the outcome of a write is not known.
-
-A node learns who leads from that leader's own messages: ``follow`` in ``node/raft/replication.py``. Votes decide it
-(``node/raft/elections.py``), and clients are told in ``node/replication/member_addresses.py``.
+All clients share one connection, which keeps their writes in order. Nothing is retried: if the connection fails during a
+write, the client gets :class:`UnknownOutcome`.
 """
 
 from __future__ import annotations
@@ -79,7 +76,7 @@ class LeaderLink(asyncio.Protocol):
     Arguments:
         address: where it is.
         name: this node's name.
-        secret: what both know, or None.
+        secret: the shared secret, or None.
 
     Attributes:
         is_over: whether it takes no more operations.

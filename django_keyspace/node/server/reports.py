@@ -1,7 +1,6 @@
 """Reports on a node's clients, slow calls and keys.
 
-Slow calls are noted all the time. Clients and keys are watched only while somebody asks: then each message of each connection
-is looked at for as long as the question says, and nothing of it runs at other times.
+Slow calls are always recorded. Clients and keys are observed only while a report runs, and cost nothing otherwise.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Runs Lua scripts on a node, and clears large databases, on threads beside the event loop.
 
-Both read the node's store directly; what they write goes through the log, as everybody's writes do.
+Both read the node's store directly, and write through the log.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ class ScriptService:
 
     def _begin_with(self, call: Call, done: Done, view: View | KeyspaceError) -> None:
         if isinstance(view, KeyspaceError):
-            # Not at once: who asks has not counted the script as being under way yet.
+            # Deferred, since the caller has not counted the script as in flight yet.
             self._loop.call_soon(done, [view])
             return
         try:
@@ -146,7 +146,7 @@ class ScriptService:
         return answer if isinstance(answer, Exception) else answer + (deleted or 0)
 
     def _hand_over(self, done: Done, future: Future[Any]) -> None:
-        with contextlib.suppress(RuntimeError, CancelledError):  # the node has stopped: nobody waits any more
+        with contextlib.suppress(RuntimeError, CancelledError):  # the node has stopped
             self._loop.call_soon_threadsafe(done, [future.result()])
 
 

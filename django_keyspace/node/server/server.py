@@ -46,7 +46,7 @@ class Server:
     """Serves a store to clients.
 
     Arguments:
-        config: what the node was told.
+        config: the node's configuration.
         store: for reads.
         log: for writes and for the question whether reads are current.
         limits: sizes that requests are checked against.

@@ -1,7 +1,6 @@
 """Accepts TLS connections, and counts them as unauthenticated during the handshake.
 
-The servers of event loops tell nobody of a connection before its TLS handshake is over. Whoever stopped in the middle of one
-would hold a file of the node that no limit knows of.
+asyncio's servers report a connection only after its TLS handshake, so stalled handshakes would escape the connection limit.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ class TlsListener:
     Arguments:
         server: whose connections they are.
         listening: the socket, which listens already.
-        context: what the server shows, and wants to see.
+        context: the server's TLS settings.
         factory: makes what serves a connection after its handshake.
     """
 
@@ -84,7 +83,7 @@ class TlsListener:
             while True:
                 try:
                     connection, _ = await loop.sock_accept(self._listening)
-                except OSError as error:  # whoever it was has gone, or this process has no file left
+                except OSError as error:  # the client disconnected, or no file descriptor is left
                     sentence = f"A connection could not be accepted: {error.strerror or error}."
                     self._log.say(logging.WARNING, ("accept",), sentence)
                     await asyncio.sleep(NO_FILES_PAUSE_S)
@@ -105,7 +104,7 @@ class TlsListener:
                 )
             else:
                 connection.close()
-        except OSError as error:  # it failed, took too long, or somebody else has got this one's place
+        except OSError as error:  # the handshake failed, timed out, or was dropped to make room
             logger.debug("A TLS handshake failed: %s", error)
             connection.close()
         finally:

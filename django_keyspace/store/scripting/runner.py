@@ -1,9 +1,8 @@
 """Runs a script, from the call to the commit.
 
-A script runs without any lock, on a snapshot. What it wrote is then proposed as one ``atomic``, on the condition that what it
-read is still the same; if not, it runs again on a new snapshot. A few times of that, and it runs while nobody else may
-write. So a script that never ends, or never succeeds, holds up nobody; one that was overtaken again and again is done in
-the end; and in any case what is applied, logged and replicated is what it wrote, never the script.
+A script runs on a snapshot, without a lock. Its writes are proposed as one ``atomic``, on the condition that its reads are
+unchanged. After a conflict it runs again, and after several it runs while other writers wait. Only its writes are logged
+and replicated.
 """
 
 from __future__ import annotations

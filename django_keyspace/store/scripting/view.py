@@ -1,8 +1,7 @@
 """A script's view of the store: one snapshot, and the script's own writes on top of it.
 
-:class:`ViewTransaction` looks like an LMDB transaction to ``apply.py`` and ``queries.py``: their functions run on it as they
-are, so that an operation means the same to a script as to everybody else. What they write stays here. What they read of the
-snapshot is noted, and becomes the conditions under which the writes may be done: that nobody has changed it.
+:class:`ViewTransaction` imitates an LMDB transaction, so the functions of ``apply.py`` and ``queries.py`` run on it unchanged.
+It keeps their writes in memory, and records their reads as the conditions of the commit.
 """
 
 from __future__ import annotations
