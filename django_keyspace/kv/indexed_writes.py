@@ -96,12 +96,13 @@ class Writer:
         """
         state = yield from self.storage.schema.for_writing()
         writes = [write for key, old in found if (write := self._plan(state, key, old))]
-        if len(writes) > 1 and len(list(_blocks(writes, size))) > 1:
-            writes = yield from self._refreshed(state, writes, only_new=True)
+        blocks = list(_blocks(writes, size))
+        if len(blocks) > 1 and any(write.payload for write in writes):
+            blocks = list(_blocks((yield from self._refreshed(state, writes, only_new=True)), size))
         else:
-            self._assign_owners(writes, {})
+            self._assign_owners(state, writes, {})
         number = 0
-        for block in _blocks(writes, size):
+        for block in blocks:
             number += yield from self._write(state, block)
         return number
 
@@ -113,25 +114,24 @@ class Writer:
         if data is None:
             return None
         timeout = UNSET if self.timeout_of is None else self.timeout_of(key)
-        before, after = {}, {}
-        may_skip = data is not DELETE and current is stored and timeout is UNSET
-        for index in storage.meta.indexes.values():
-            if current is not None and stored is not None:
-                if may_skip and index.name in state.ready and index.values_of(data) == index.values_of(current):
-                    continue
-                for version in (current,) if current is stored else (current, stored):
-                    try:
-                        if entry := index.entry(version, key):
-                            before[entry] = index
-                    except (KeyError, InvalidArgument, ModelChanged):
-                        pass  # written by another definition, so it has no such entry
-            if data is not DELETE and (entry := index.entry(data, key)):
-                after[entry] = index
+        indexes: Iterable[Index] = storage.meta.indexes.values()
+        before = {}
+        if current is not None and stored is not None:
+            if data is not DELETE and current is stored and timeout is UNSET:
+                indexes = [
+                    index
+                    for index in indexes
+                    if index.values_of(data) != index.values_of(stored) or index.name not in state.ready
+                ]
+            before = _old_entries(indexes, stored, key)
+            if current is not stored:
+                before |= _old_entries(indexes, current, key)
         if data is DELETE:
-            return Write(key, old, None, None, before, after, {})
+            return Write(key, old, None, None, before, {}, {})
+        after = {entry: index for index in indexes if (entry := index.entry(data, key))}
         return Write(key, old, storage.pack(data), storage.expire_of(timeout, old), before, after, {})
 
-    def _assign_owners(self, writes: list[Write], owners: dict[bytes, bytes | None]) -> None:
+    def _assign_owners(self, state: State, writes: list[Write], owners: dict[bytes, bytes | None]) -> None:
         """Follow the unique entries through the writes: an object may take a value that an earlier one gave up.
 
         Arguments:
@@ -139,7 +139,9 @@ class Writer:
         Raises:
             DuplicateValue: another object has a value.
         """
-        if not any(index.unique for index in self.storage.meta.indexes.values()):
+        unique = {name for name, index in self.storage.meta.indexes.items() if index.unique}
+        # Fast path: in a complete index, an object that is deleted owns its entry.
+        if not unique or (unique <= state.ready and state.is_verified and not any(write.payload for write in writes)):
             return
         for write in writes:
             for entry, index in (write.before | write.after).items():
@@ -165,7 +167,7 @@ class Writer:
         entries = [entry for write in fresh for entry, index in (write.before | write.after).items() if index.unique]
         found = yield from self.storage.read_keys(entries)
         self._assign_owners(
-            fresh, {key: other and payload_of(other) for key, other in zip(entries, found, strict=True)}
+            state, fresh, {key: other and payload_of(other) for key, other in zip(entries, found, strict=True)}
         )
         return fresh
 
@@ -194,13 +196,14 @@ class Writer:
         gone: list[bytes] = []
         pairs: dict[Expire, list[tuple[bytes, Value]]] = {}
         for write in writes:
-            key, before, after = write.key, write.before.keys() - write.after, set(write.after)
+            key, before, after = write.key, write.before, write.after
             for entry, owner in write.owners.items():
                 expected.setdefault(entry, owner)
                 if owner not in (None, key):
-                    before.discard(entry)
-                    after.discard(entry)
-            gone += before
+                    before, after = before.copy(), after.copy()
+                    before.pop(entry, None)
+                    after.pop(entry, None)
+            gone += before.keys() - after if after else before
             if write.payload is None:
                 gone.append(prefix + key)
             else:
@@ -226,6 +229,17 @@ class Writer:
                 revision, deadline_ms = unpack_header(sample)[3:5]
                 record = pack_header(RECORD_TAG, 0, crc32(write.payload), revision, deadline_ms, 0) + write.payload
             self.on_stored(write, record)
+
+
+def _old_entries(indexes: Iterable[Index], data: Data, key: bytes) -> dict[bytes, Index]:
+    entries = {}
+    for index in indexes:
+        try:
+            if entry := index.entry(data, key):
+                entries[entry] = index
+        except (KeyError, InvalidArgument, ModelChanged):
+            pass  # written by another definition of the model, so it has no such entry
+    return entries
 
 
 def _blocks(writes: list[Write], size: int) -> Iterator[list[Write]]:

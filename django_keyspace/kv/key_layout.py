@@ -31,7 +31,7 @@ from typing import Any, Final
 
 from django_keyspace.exceptions import InvalidArgument, KeyTooLong
 from django_keyspace.kv.fields import Plan
-from django_keyspace.kv.ordered_encoding import ordered
+from django_keyspace.kv.ordered_encoding import ENCODERS, ordered
 from django_keyspace.operations import KEY_BYTES_MAX
 
 _HASH_BYTES: Final = 32
@@ -78,15 +78,19 @@ class Index:
         Raises:
             InvalidValue: a value has no place in an order.
         """
-        parts = [self.prefix]
+        entry = self.prefix
         for plan in self.plans:
             value = values[plan.name]
-            if value is None and self.unique:
+            # Fast path: integers, text and booleans need no conversion and always have an order.
+            if type(value) is plan.plain is not float:
+                entry += ENCODERS[plan.kind](value)
+            elif value is None and self.unique:
                 return None
-            parts.append(ordered_of(plan, value))
+            else:
+                entry += ordered_of(plan, value)
         if not self.unique:
-            parts.append(key_bytes)
-        return short_entry(b"".join(parts))
+            entry += key_bytes
+        return entry if len(entry) <= KEY_BYTES_MAX else short_entry(entry)
 
 
 def short_entry(entry: bytes) -> bytes:
@@ -103,7 +107,7 @@ def ordered_of(plan: Plan, value: Any) -> bytes:
         InvalidValue: it has no place in an order.
     """
     try:
-        return ordered(value if type(value) is plan.plain else plan.column(value))
+        return ordered(plan.column(value))
     except InvalidArgument as error:
         raise plan.refusal(value, f"as part of a key or an index it must have an order: {error}") from error
 

@@ -88,7 +88,7 @@ def _of_int(value: int) -> bytes:
     if value >= 0:
         size = (value.bit_length() + 7) // 8
         if size <= _INLINE_BYTES_MAX:
-            return bytes([_INTEGER + size]) + value.to_bytes(size, "big")
+            return ((_INTEGER + size) << 8 * size | value).to_bytes(size + 1, "big")
         return bytes([_INTEGER + _INLINE_BYTES_MAX + 1]) + _length_of(value, size) + value.to_bytes(size, "big")
     positive = -value
     size = (positive.bit_length() + 7) // 8
@@ -181,7 +181,7 @@ def _of_uuid(value: UUID) -> bytes:
     return _UUID + value.bytes
 
 
-_ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
+ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     type(None): _of_none,
     bool: _of_bool,
     int: _of_int,
@@ -210,11 +210,11 @@ def ordered(value: Any) -> bytes:
     Raises:
         InvalidArgument: there is no order for it (a list, NaN, a time of day with a time zone).
     """
-    encode = _ENCODERS.get(type(value))
+    encode = ENCODERS.get(type(value))
     if encode is None:
         for base in type(value).__mro__:
-            if base in _ENCODERS:
-                return _ENCODERS[base](value)
+            if base in ENCODERS:
+                return ENCODERS[base](value)
         raise _refuse(value, f"there is no order for a {type(value).__name__}")
     return encode(value)
 
