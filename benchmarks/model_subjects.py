@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from benchmarks.django_setup import sqlite
+from benchmarks.model_queries import make_players
 from benchmarks.peers import distribution_version
 from benchmarks.servers import Workspace
 
@@ -66,6 +67,7 @@ class DjangoLike:
     def __init__(self, model: Any, alias: str) -> None:
         self.model, self.alias = model, alias
         self.objects = model._default_manager.all() if alias == "" else model._default_manager.using(alias)
+        self.players = make_players(model.__base__, alias or model._meta.using)
 
     def create(self, row: Row) -> Any:
         return self.objects.create(**row)

@@ -20,7 +20,7 @@ if __name__ == "__main__":
     # The folder above, not this one, has the packages: benchmarks, and the project where it is not installed.
     sys.path[0] = str(Path(__file__).resolve().parent.parent)
 
-from benchmarks import command, django_setup, model_subjects, report, rounds
+from benchmarks import command, django_setup, model_queries, model_subjects, report, rounds
 from benchmarks.budgets import Budget
 from benchmarks.data import Plan, chunks
 from benchmarks.measures import Measure, Operation, WrongAnswer
@@ -39,6 +39,7 @@ MEASURES: tuple[Measure, ...] = (
     Measure("filter", "10 objects by an index", "models"),
     Measure("save", "an object again, moved in both of its indexes", "models"),
     Measure("bulk_create", "10,000 objects in one call", "bulk_models"),
+    *(Measure(name, title, "models") for name, (title, _) in model_queries.QUERIES.items()),
 )
 MEASURES_BY_NAME = {measure.name: measure for measure in MEASURES}
 DURABILITIES = (("embedded", "django-orm"), ("embedded-commit", "django-orm-full"))
@@ -47,7 +48,11 @@ DURABILITIES = (("embedded", "django-orm"), ("embedded-commit", "django-orm-full
 BUDGETS: tuple[Budget, ...] = tuple(
     Budget(ours, measure, must, None, to_backend=theirs)
     for ours, theirs in DURABILITIES
-    for measure, must in (("get", 0.2), ("filter", 1.0), ("bulk_create", 2.0))
+    for measure, must in (
+        ("get", 0.2),
+        ("filter", 1.0),
+        *((name, 2.0) for name in ("bulk_create", "top_ten", "two_fields", "max", "either")),
+    )
 )
 
 
@@ -58,11 +63,12 @@ class Calls:
         self._measure, self._plan, self._subjects, self._bulk = measure, plan, subjects, bulk
         self._stored = stored_articles(stored)
         self._operations: dict[str, Operation] = {}
+        self._answers: list[object] = []
 
     def prepare(self, turn: Turn) -> None:
         """Make the operation, and see that it does what it says."""
         subject = self._subjects[turn.name]
-        make = getattr(self, f"_{self._measure}")
+        make = self._query if self._measure in model_queries.QUERIES else getattr(self, f"_{self._measure}")
         self._operations[turn.name] = make(subject)
 
     def batch(self, turn: Turn) -> list[float]:
@@ -72,6 +78,19 @@ class Calls:
     def close(self) -> None:
         """Nothing is kept."""
         self._operations.clear()
+
+    def _query(self, subject: Any) -> Operation:
+        number, (_, query) = len(self._stored) // 2, model_queries.QUERIES[self._measure]
+        players = subject.players
+        if not players.exists():
+            model_queries.fill(players, number)
+        self._answers.append(query(players, number))
+        _expect(self._answers[-1], self._answers[0])
+
+        def refill(*_: object) -> None:
+            model_queries.fill(players, number, model_queries.CHANGED)
+
+        return Operation(query, [(players, number)], before=refill if self._measure == "delete" else None)
 
     def _create(self, subject: Subject) -> Operation:
         numbers = itertools.count()
@@ -177,7 +196,8 @@ def run(workspace: Workspace, options: argparse.Namespace) -> report.Report:
         work = Calls(name, options.plan, subjects, options.stored, options.bulk)
         # Each turn of bulk_create stores and deletes twenty thousand objects.
         count = min(options.plan.rounds, 7) if name == "bulk_create" else options.plan.rounds
-        rows = rounds.run(work, [Turn(each, each, None) for each in subjects], count, report.progress)
+        names = [each for each in subjects if each != "peewee" or name not in model_queries.QUERIES]
+        rows = rounds.run(work, [Turn(each, each, None) for each in names], count, report.progress)
         report.add_measure(found, measure, rows, {})
     return found
 

@@ -103,7 +103,7 @@ class Walk:
                 if (trusts and revision_of(value) == revision_of(record))
                 or index.entry(storage.current_data(record), key) == entry
             ]
-        return found if storage.schema.is_settled else (yield from storage.filled(found))
+        return (yield from storage.filled(found)) if storage.schema.known.unfilled else found
 
     def _look_up(self, wanted: tuple[bytes, ...]) -> Steps[list[Found] | None]:
         keys = wanted[self._position : self._position + PAGE_ROWS_MAX]
@@ -227,7 +227,9 @@ class Cursor:
     def _choose(self, plans: list[Plan]) -> Steps[Plan]:
         rivals = [plan for plan in plans if plan.is_narrowed]
         if rivals not in ([], plans[:1]):
-            for most in _PROBES:
+            # Without a slice, all of a plan is read, so that further counting pays.
+            reads_all = self._high is None and all(plan.rest.children for plan in rivals) and plans[0] is rivals[0]
+            for most in (*_PROBES, 16 * _PROBES[-1]) if reads_all else _PROBES:
                 if small := (yield from self._smallest(rivals, most)):
                     return small
         return plans[0]

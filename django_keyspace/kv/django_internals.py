@@ -15,7 +15,7 @@ from django.db.models.base import ModelBase
 from django.db.models.fields.json import KeyTextTransform, KeyTransform
 from django.db.models.functions.datetime import TruncBase
 from django.db.models.sql.query import Query
-from django.db.models.utils import AltersData as AltersData
+from django.db.models.utils import AltersData
 from django.dispatch import Signal
 from django.utils.encoding import force_str
 from django.utils.hashable import make_hashable
@@ -28,10 +28,11 @@ from django_keyspace.operations.steps import Steps
 if TYPE_CHECKING:
     Field = models.Field[Any, Any]
     # Type checkers must not treat these as the ORM's classes: django-stubs would look for tables.
-    Metaclass = type
-    DjangoQuerySet = Any
+    _DjangoMetaclass = type
+    _DjangoModel = AltersData
+    _DjangoQuerySet = Any
 else:
-    Metaclass, DjangoQuerySet = ModelBase, models.QuerySet
+    _DjangoMetaclass, _DjangoModel, _DjangoQuerySet = ModelBase, models.Model, models.QuerySet
 
 EXCLUDES_LISTED_NONE: Final = django.VERSION >= (6, 1)
 """Whether ``exclude(field__in=[None, ...])`` leaves out the objects with None."""
@@ -153,11 +154,22 @@ def _read_values(queryset: Any) -> Steps[list[Any]]:
 class _Refused:
     """Hides an inherited attribute that would need SQL."""
 
-    def __init__(self, name: str) -> None:
-        self.name = name
+    def __init__(self, name: str, hidden: type = object) -> None:
+        self.name, self.hidden = name, hidden
 
-    def __get__(self, instance: object, owner: type) -> NoReturn:
+    def __get__(self, instance: object, owner: type) -> object:
+        later = super(self.hidden, owner if instance is None else instance)  # type: ignore[arg-type]
+        if hasattr(later, self.name):  # a site's mixin may have the name
+            return getattr(later, self.name)
+        if instance is None:  # tools read every name in dir(cls)
+            return self
         raise NotSupported(f"Key-value models do not support {self.name}: they have no SQL, relations or transactions.")
+
+
+def _refuse_inherited(cls: type, base: type) -> None:
+    for name in vars(base).keys() - vars(cls).keys():
+        if not name.startswith("__"):
+            setattr(cls, name, _Refused(name, base))
 
 
 class _SubqueryValues(list[Any]):
@@ -167,7 +179,7 @@ class _SubqueryValues(list[Any]):
         raise QueryError("In a query of the ORM, a key-value query set can only follow __in.")
 
 
-class QuerySetBase(DjangoQuerySet):  # type: ignore[misc]
+class QuerySetBase(_DjangoQuerySet):  # type: ignore[misc]
     """Passes for Django's ``QuerySet``, and refuses every inherited name, including those of future versions."""
 
     _prefetch_related_lookups = ()
@@ -186,9 +198,7 @@ class QuerySetBase(DjangoQuerySet):  # type: ignore[misc]
         return self.filter(condition) if isinstance(condition, models.Q) else self.filter(**condition)
 
 
-for _name in vars(models.QuerySet).keys() - vars(QuerySetBase).keys():
-    if not _name.startswith("__"):
-        setattr(QuerySetBase, _name, _Refused(_name))
+_refuse_inherited(QuerySetBase, models.QuerySet)
 
 
 class QueryBase:
@@ -228,8 +238,23 @@ class OptionsBase:
         raise ConfigurationError(f"{self}: {type(manager).__name__} needs a table. Use kv.Manager or kv.QuerySet.")
 
 
-class ModelHooks(AltersData):
-    """The private methods that Django's fields, forms and serializers call on an object."""
+class Metaclass(_DjangoMetaclass):
+    """Django's metaclass without its constructor, which would register a table."""
+
+    def __new__(mcs, *args: Any, **kwargs: Any) -> Any:
+        return type.__new__(mcs, *args, **kwargs)
+
+
+class ModelHooks(_DjangoModel, metaclass=Metaclass):
+    """Passes for Django's ``Model``, and refuses all inherited names but those that Django's tools call.
+
+    Fields may have the refused names, such as ``check``.
+    """
+
+    __reduce__ = object.__reduce__
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__.update(state)
 
     def _is_pk_set(self: Any) -> bool:
         return all(getattr(self, field.attname) is not None for field in self._meta.key_fields)
@@ -248,6 +273,9 @@ class ModelHooks(AltersData):
 
     def _save_table(self: Any, *args: object, **kwargs: object) -> NoReturn:
         raise NotSupported(f"{self._meta.label} is a key-value model. Load its objects with keyspace_load_models.")
+
+
+_refuse_inherited(ModelHooks, models.Model)
 
 
 def mark_unique(field: Any) -> None:

@@ -296,8 +296,8 @@ class Sample(NamedTuple):
     is_whole: bool
 
 
-def survey(storage: Storage, indexes: frozenset[str]) -> Steps[Sample]:
-    """Check some thousand objects and their entries in the given indexes, without writing."""
+def survey(storage: Storage, indexes: frozenset[str], rows_max: int = SAMPLE_ROWS) -> Steps[Sample]:
+    """Check the first pages of objects and their entries in the given indexes, without writing."""
     meta, kinds, is_whole = storage.meta, set(), True
     # Entries of the other sort remain from a change of ``unique``.
     former = {prefix[1:] for prefix in (yield from former_prefixes(storage))}
@@ -305,7 +305,7 @@ def survey(storage: Storage, indexes: frozenset[str]) -> Steps[Sample]:
     for name in (None, *indexes):
         last: bytes | None = b""
         rows = 0
-        while last is not None and rows < SAMPLE_ROWS and (name is None or name in indexes):
+        while last is not None and rows < rows_max and (name is None or name in indexes):
             if name is None:
                 page = yield from inspect_records(storage, last, indexes)
             else:
@@ -314,7 +314,7 @@ def survey(storage: Storage, indexes: frozenset[str]) -> Steps[Sample]:
             kinds |= {drift.kind for drift in page.found}
             indexes -= {drift.index_name for drift in page.found}
         is_whole &= last is None
-    return Sample(indexes, kinds, is_whole and UNREADABLE not in kinds)
+    return Sample(frozenset(), kinds, False) if UNREADABLE in kinds else Sample(indexes, kinds, is_whole)
 
 
 def is_empty(storage: Storage) -> Steps[bool]:

@@ -60,7 +60,7 @@ class Schema:
 
     Attributes:
         complete: the state in which nothing needs repair.
-        is_settled: records can be read by key without looking at the state.
+        known: the state that was read last; before that, the one that promises nothing.
     """
 
     def __init__(self, storage: Storage) -> None:
@@ -79,7 +79,7 @@ class Schema:
         self._seen: tuple[Records, State] | None = None
         self._writable: State | None = None
         self._trusted_until_s = 0.0
-        self.is_settled = False
+        self.known = State(frozenset(), self._storage.meta.volatile_names, has_key=False)
 
     def for_reading(self) -> Steps[State]:
         """Return the state for a query. Raises ModelChanged if the objects have another key."""
@@ -116,7 +116,7 @@ class Schema:
         if seen is None or seen[0] != records or not any(records):
             seen = self._seen = records, (yield from self._assess(records))
         self._trusted_until_s = time.monotonic() + _TRUSTED_S
-        self.is_settled = seen[1].has_key and not seen[1].unfilled
+        self.known = seen[1]
         return seen
 
     def _assess(self, records: Records) -> Steps[State]:
@@ -134,7 +134,8 @@ class Schema:
         unfilled = frozenset(name for name in meta.volatile_names if not layout["filled"].get(name))
         if layout["key"] in (self._key, None):
             return State(ready, unfilled, layout["key"] is not None, layout["verified"])
-        sample = yield from index_repair.survey(self._storage, frozenset())  # a renamed field gives the same keys
+        # A renamed field or a new version may give the same keys.
+        sample = yield from index_repair.survey(self._storage, frozenset(), rows_max=1)
         return State(
             ready, unfilled, index_repair.MISPLACED not in sample.kinds, layout["verified"] and sample.is_whole
         )

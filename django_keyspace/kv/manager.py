@@ -30,6 +30,11 @@ if TYPE_CHECKING:
     class _Base(QuerySet[T]):
         """Gives type checkers the methods that managers forward to a query set."""
 
+        def _derived(self, /, *args: Any, **kwargs: Any) -> QuerySet[T]: ...
+
+        all = none = filter = exclude = order_by = reverse = distinct = _derived  # type: ignore[assignment]
+        using = annotate = alias = only = defer = _derived  # type: ignore[assignment]
+
 else:
     _Base = models.Manager
 
@@ -142,7 +147,7 @@ class Manager(_FromQuerySet[T]):
         if found is not None:
             storage, key_bytes = found
             record = storage._do("get", storage.database, storage.record_key(key_bytes))
-            if record is not None:
+            if record is not None and not (storage.schema.known.unfilled and storage.unfilled(record)):
                 obj: T = storage.instance(record)
                 return obj
         return self.get_queryset().get(*trees, **keywords)
@@ -153,7 +158,7 @@ class Manager(_FromQuerySet[T]):
         if found is not None:
             storage, key_bytes = found
             record = await storage._ado("get", storage.database, storage.record_key(key_bytes))
-            if record is not None:
+            if record is not None and not (storage.schema.known.unfilled and storage.unfilled(record)):
                 obj: T = storage.instance(record)
                 return obj
         return await self.get_queryset().aget(*trees, **keywords)
@@ -167,7 +172,7 @@ class Manager(_FromQuerySet[T]):
         if len(meta.key_names) != 1 or (name != "pk" and name != meta.key_names[0]):
             return None
         storage = storage_of(self.model, self._db)
-        if not storage.schema.is_settled or meta.key_plans[0].kind is Decimal:  # storing a decimal would round it
+        if not storage.schema.known.has_key or meta.key_plans[0].kind is Decimal:  # storing a decimal would round it
             return None
         try:
             return storage, storage.meta.make_key(value)

@@ -253,7 +253,9 @@ class Options(OptionsBase):
         self._lay_out(self.prefix)
         self._find_problems(self.key_plans)
         for plan in self.plans.values():
-            if plan.kind in (Json, float, datetime.datetime, datetime.timedelta) or plan in self.key_plans:
+            if plan.kind in (Json, float, datetime.datetime, datetime.timedelta) or (
+                plan in self.key_plans and plan.kind is str
+            ):
                 plan.field.validators.append(partial(self._validate_storable, plan))
 
     def _validate_storable(self, plan: Plan, value: object) -> None:

@@ -17,10 +17,7 @@ from django_keyspace.kv.meta_options import Options
 
 
 class ModelBase(Metaclass):
-    """Makes the classes: takes fields and managers in, works ``Meta`` out, registers what is not abstract.
-
-    It inherits Django's metaclass, by which the admin recognizes models, but skips its constructor.
-    """
+    """Makes the classes: takes fields and managers in, works ``Meta`` out, registers what is not abstract."""
 
     def __new__(mcs, name: str, bases: tuple[type, ...], attributes: dict[str, Any], **kwargs: Any) -> Any:
         """Make a model's class.
@@ -30,7 +27,7 @@ class ModelBase(Metaclass):
         """
         parents: list[Any] = [base for base in bases if isinstance(base, ModelBase)]
         if not parents:
-            return type.__new__(mcs, name, bases, attributes, **kwargs)
+            return super().__new__(mcs, name, bases, attributes, **kwargs)
         for parent in parents:
             if "_meta" in vars(parent) and not parent._meta.abstract:
                 raise ConfigurationError(
@@ -39,7 +36,7 @@ class ModelBase(Metaclass):
                 )
         contributors = {key: value for key, value in attributes.items() if _contributes(value)}
         plain = {key: value for key, value in attributes.items() if key not in contributors and key != "Meta"}
-        cls: Any = type.__new__(mcs, name, bases, plain, **kwargs)
+        cls: Any = super().__new__(mcs, name, bases, plain, **kwargs)
         meta = attributes.get("Meta") or _inherited_meta(parents)
         is_abstract = bool(meta and vars(meta).get("abstract", False))
         has_label = is_abstract or (meta is not None and hasattr(meta, "app_label"))
@@ -102,7 +99,7 @@ def _add_fields(cls: Any, parents: list[Any], contributors: Mapping[str, Any]) -
     inherited = {name: copy.deepcopy(value) for name, value in cls._contributors.items()}
     cls._contributors.update(contributors)
     for name, value in {**inherited, **contributors}.items():
-        if isinstance(value, models.Field) and (name in dir(root) or name.startswith("_") or "__" in name):
+        if isinstance(value, models.Field) and (name in vars(root) or name.startswith("_") or "__" in name):
             raise ConfigurationError(
                 f"{cls.__name__}.{name} cannot be a field: {_why_reserved(name)}. Choose another name."
             )

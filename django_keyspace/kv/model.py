@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
-from collections.abc import Callable, Collection, Iterable, Mapping
+import inspect
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, ClassVar, Self
 
 from django.core.exceptions import NON_FIELD_ERRORS, MultipleObjectsReturned, ObjectDoesNotExist, ValidationError
@@ -67,6 +68,24 @@ class Model(ModelHooks, metaclass=ModelBase):
             if not isinstance(getattr(type(self), name, None), property):
                 raise TypeError(str(unknown_field(meta.label, name, meta.field_names)))
             setattr(self, name, value)
+
+    @classmethod
+    def from_db(cls, db: str, field_names: Sequence[str], values: Sequence[Any], **kwargs: Any) -> Self:
+        """Make the object of a record, as in Django. An overridden ``__init__`` runs if it takes ``*args``."""
+        obj = cls.__new__(cls)
+        obj._state = ModelState()
+        if inspect.unwrap(cls.__init__).__code__.co_flags & inspect.CO_VARARGS:
+            cls.__init__(obj, *values)
+        else:
+            vars(obj).update(zip(field_names, values, strict=True))
+        obj._state.adding, obj._state.db = False, db
+        return obj
+
+    @classmethod
+    def _customizes_loading(cls) -> bool:
+        return (
+            cls.__init__ is not Model.__init__ or inspect.getattr_static(cls, "from_db") is not vars(Model)["from_db"]
+        )
 
     # ------------------------------------------------------------------------------------------- where it is
 
@@ -169,7 +188,7 @@ class Model(ModelHooks, metaclass=ModelBase):
         Raises:
             DoesNotExist: it was deleted, or has expired.
         """
-        yield from self._refresh_from_db(using, fields)
+        yield from self.__reload(using, fields)
         return self
 
     refresh, arefresh = twins(_refresh)
@@ -178,6 +197,14 @@ class Model(ModelHooks, metaclass=ModelBase):
         self, using: str | None = None, fields: Collection[str] | None = None, from_queryset: Any = None
     ) -> Steps[None]:
         """Like :meth:`refresh`, with Django's arguments. The object must be in ``from_queryset``, if that is given."""
+        if from_queryset is None:
+            yield CALL, self, "refresh", {"fields": fields, "using": using}
+        else:
+            yield from self.__reload(using, fields, from_queryset)
+
+    refresh_from_db, arefresh_from_db = twins(_refresh_from_db)
+
+    def __reload(self, using: str | None, fields: Collection[str] | None, from_queryset: Any = None) -> Steps[None]:
         meta, storage, state = self._meta, self._own_storage(using), self._state
         plans = [meta.plan_of(name) for name in (meta.field_names if fields is None else fields)]
         if not plans:
@@ -192,8 +219,6 @@ class Model(ModelHooks, metaclass=ModelBase):
         others = meta.plans.keys() - {plan.name for plan in plans} - self.get_deferred_fields()
         if not others or (state.record and storage.agree(state.record, fresh._state.record, others)):
             self._state = fresh._state
-
-    refresh_from_db, arefresh_from_db = twins(_refresh_from_db)
 
     def _incr(self, field: str, delta: Any = 1) -> Steps[Any]:
         """Add to a number field in the store. No addition is lost, however old the object in memory is.

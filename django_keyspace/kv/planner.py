@@ -194,10 +194,24 @@ def make_plans(meta: Options, where: Term, order: Order, ready: Collection[str])
             if all(branches):
                 rest = Group(tuple(other for other in required if other is not child))
                 sort = needed or total_order(meta, where, ())
-                union = Plan(records, None, (), True, (), rest, (), sort, tuple(filter(None, branches)))
+                union = Plan(records, None, (), True, (), rest, (), sort, _merged(filter(None, branches)))
                 # A scan would test each object against each branch.
                 ranked.append((_DIRECT_UNIQUE if len(branches) > _FEW_KEYS else 0, union))
     return [plan for _, plan in sorted(ranked, key=lambda candidate: -candidate[0])]
+
+
+def _merged(branches: Iterable[Plan]) -> tuple[Plan, ...]:
+    """Merge the branches that only look up keys in one source, which saves a call for each."""
+    lookups: dict[bytes, list[Plan]] = {}
+    others = []
+    for plan in branches:
+        if plan.keys is None or plan.rest.children:
+            others.append(plan)
+        else:
+            lookups.setdefault(plan.source.prefix, []).append(plan)
+    for same in lookups.values():
+        others.append(same[0]._replace(keys=tuple({key for plan in same for key in plan.keys or ()}), used=()))
+    return tuple(others)
 
 
 def _fixed_fields(required: list[Term]) -> set[str]:

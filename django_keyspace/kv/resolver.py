@@ -109,8 +109,6 @@ class Resolver:
             sort = Sort(self.term(item))
         else:
             raise QueryError(f"order_by() takes names of fields and expressions, not {item!r:.80}.")
-        if isinstance(sort.term, Column) and sort.term.kind is Json:
-            raise QueryError(f"{self.model._meta.label}.{sort.term} has no order. Order by one of its keys.")
         if isinstance(sort.term, Column) and not self._plan(sort.term).field.null:
             return Sort(sort.term, sort.descends)
         return sort

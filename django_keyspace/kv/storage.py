@@ -62,6 +62,7 @@ class Storage(Steppable):
         self.schema = Schema(self)
         self._do, self._ado = runtime.safe_engine.execute, runtime.safe_engine.aexecute
         self._value_bytes_max = runtime.config.store.value_bytes_max
+        self._calls_from_db = model._customizes_loading()
         self._names = frozenset(self.meta.plans)
         self._loaders = [(plan.name, plan.attname, plan.plain, plan.loaded) for plan in self.meta.plans.values()]
 
@@ -153,6 +154,14 @@ class Storage(Steppable):
     def instance(self, record: bytes, deferred: Collection[str] = ()) -> Any:
         """Return the object of a record. Deferred fields are read when they are used."""
         data = self.current_data(record)
+        if self._calls_from_db:
+            obj = self.model.from_db(
+                self.alias, self.meta.field_names, [load(data[name]) for name, *_, load in self._loaders]
+            )
+            obj._state.record = record
+            for name in deferred:
+                vars(obj).pop(name, None)
+            return obj
         obj = self.model.__new__(self.model)
         values = obj.__dict__
         for name, attname, plain, load in self._loaders:
@@ -540,6 +549,8 @@ class Storage(Steppable):
         names = self.meta.key_names if index is None else index.field_names
         values = ", ".join(f"{name}={data[name]!r:.80}" for name in names)
         remedy = "Choose another value." if index else "Get that object and change it, or use save(force=True)."
+        if index and index.name not in self.schema.known.ready:
+            remedy += " If no object has this one, run manage.py keyspace_reindex: the index is incomplete."
         return DuplicateValue(f"A {self.meta.label} with {values} already exists. {remedy}", names, index is None)
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import enum
+import json
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from decimal import Decimal
@@ -197,7 +198,7 @@ class Sort(NamedTuple):
         elif self.term.kind in (Json, object) and type(value) in NUMBERS:
             key = ordered(Decimal(value))
         else:
-            key = ordered(repr(value) if isinstance(value, dict | list) else value)
+            key = ordered(json.dumps(value) if isinstance(value, dict | list) else value)
         return inverted(key) if self.descends else key
 
     def __str__(self) -> str:

@@ -19,7 +19,8 @@ def content_security_policy(get_response: View) -> View:
 
     def middleware(request: HttpRequest) -> HttpResponse:
         response = get_response(request)
-        response.headers.setdefault("Content-Security-Policy", POLICY)
+        if not request.path.startswith("/admin/"):  # the admin has scripts and styles of its own
+            response.headers.setdefault("Content-Security-Policy", POLICY)
         return response
 
     return middleware

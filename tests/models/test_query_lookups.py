@@ -177,8 +177,6 @@ def test_unknown_names_raise_what_django_raises() -> None:
         Person.objects.order_by("nobody")
     with pytest.raises(FieldError):
         Person.objects.filter(name__like="a")
-    with pytest.raises(FieldError, match="has no order"):
-        Person.objects.order_by("tags")
     with pytest.raises(FieldError, match="names of fields"):
         Person.objects.order_by(3)
     with pytest.raises(FieldError, match="Q objects"):

@@ -1,0 +1,27 @@
+"""The visitors' bookmarks in Django's admin."""
+
+from __future__ import annotations
+
+from django.contrib import admin
+from django.http import HttpRequest
+
+from django_keyspace import kv
+from reader.models import Bookmark
+
+
+@admin.register(Bookmark)
+class BookmarkAdmin(kv.ModelAdmin):
+    """Written as for a model with a table."""
+
+    list_display = ["module", "shelf", "stars", "saved_at"]
+    list_editable = ["stars"]
+    list_filter = ["shelf", "stars"]
+    search_fields = ["module", "note"]
+    date_hierarchy = "saved_at"
+    show_facets = admin.ShowFacets.ALWAYS
+    actions = ["mark_read"]
+
+    @admin.action(description="Mark as read", permissions=["change"])
+    def mark_read(self, request: HttpRequest, queryset: kv.QuerySet[Bookmark]) -> None:
+        """Move bookmarks to the last shelf."""
+        self.message_user(request, f"Marked {queryset.update(shelf=Bookmark.Shelf.DONE)} as read.")

@@ -1,0 +1,89 @@
+"""A member of staff works with bookmarks in the example site's admin, in a real browser."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from selenium import webdriver
+from selenium.common import WebDriverException
+from selenium.webdriver.support.ui import Select, WebDriverWait
+
+from tests.example.conftest import PROJECT
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("chromedriver"), reason="needs chromedriver")]
+
+SERVE = """
+from django.contrib.auth.models import User
+from django.core.management import call_command
+from reader.models import Bookmark
+call_command("migrate", verbosity=0)
+User.objects.create_superuser("ada", password="only for this test")
+for name in ("json", "csv", "enum"):
+    Bookmark.objects.create(visitor="v", module=name)
+call_command("demo", port=0)
+"""
+
+
+@pytest.fixture
+def address(tmp_path: Path) -> Iterator[str]:
+    command = [sys.executable, PROJECT / "manage.py", "shell", "--settings=docsite.with_admin", "-c", SERVE]
+    environment = os.environ | {"DEMO_CACHE": str(tmp_path / "cache")}
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            yield next(line.split()[2] for line in server.stdout if line.startswith("Serving at "))
+        finally:
+            server.terminate()
+
+
+@pytest.fixture
+def chrome(tmp_path: Path) -> Iterator[webdriver.Chrome]:
+    options = webdriver.ChromeOptions()
+    for flag in ("headless", "no-sandbox", "disable-dev-shm-usage", "no-proxy-server", "window-size=1280,800"):
+        options.add_argument(f"--{flag}")
+    options.add_argument("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
+    options.add_argument(f"--user-data-dir={tmp_path / 'profile'}")
+    with webdriver.Chrome(options, webdriver.ChromeService(shutil.which("chromedriver"))) as driver:
+        yield driver
+
+
+def test_search_action_conflict_and_history(address: str, chrome: webdriver.Chrome) -> None:
+    def named(name: str):
+        return chrome.find_element("name", name)
+
+    def sees(text: str) -> None:
+        script = "return document.readyState == 'complete' ? document.body.innerText : ''"
+        wait = WebDriverWait(chrome, 60, 0.05, [WebDriverException])
+        wait.until(lambda _: text in chrome.execute_script(script), text)
+
+    bookmarks = f"{address}admin/reader/bookmark/"
+    chrome.get(bookmarks)
+    named("username").send_keys("ada")
+    named("password").send_keys("only for this test\n")
+    sees("To read (3)")
+    named("q").send_keys("JSO\n")
+    sees("1 result")
+    chrome.find_element("id", "action-toggle").click()
+    Select(named("action")).select_by_value("mark_read")
+    named("index").click()
+    sees("Marked 1 as read.")
+
+    chrome.get(f"{bookmarks}1/change/")
+    first_tab = chrome.current_window_handle
+    chrome.switch_to.new_window()
+    chrome.get(f"{bookmarks}1/change/")
+    named("note").send_keys("saved first")
+    named("_save").click()
+    sees("was changed successfully")
+    chrome.switch_to.window(first_tab)
+    named("_save").click()
+    sees("changed by somebody else")
+    chrome.get(f"{bookmarks}1/history/")
+    sees("Changed Note.")
+    chrome.get(f"{bookmarks}1/change/")
+    assert named("note").get_attribute("value") == "saved first"

@@ -1,0 +1,1 @@
+collect_ignore_glob = ["*.py"]  # these modules need the settings beside them
