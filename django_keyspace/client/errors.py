@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -34,12 +33,10 @@ def time_is_over(endpoint: Endpoint, timeout_ms: int, error: KeyspaceError | Non
 
 
 def no_connection(endpoint: Endpoint, reason: object) -> NoConnection:
-    """Return the error for a node that is not there. Only a node of this host gets the command that starts one."""
+    """Return the error for an unreachable node. It suggests no new folder: the node may be a stopped member with data."""
     start = "Start it"
-    if endpoint.path:
-        start += f" with python manage.py keyspace_node --data {shlex.quote(endpoint.path.rpartition('/')[0] or '/')} --id n1"
-    elif is_loopback(endpoint.host):
-        start += f" with python manage.py keyspace_node --listen {endpoint} --data keyspace-node --id n1"
+    if endpoint.path or is_loopback(endpoint.host):
+        start += " with python manage.py keyspace_node and its usual flags (keyspace_cluster for a development cluster)"
     return NoConnection(f"No node answers at {endpoint} ({reason}). {start}, or correct LOCATION.")
 
 

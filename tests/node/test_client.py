@@ -78,9 +78,7 @@ needs_proc = pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="coun
 def test_node_that_is_not_there(do: Call, nowhere: Endpoint) -> None:
     engine = RemoteEngine([nowhere], timeout_ms=600_000)  # a call that used it up would hang
     for call in (("get", 0, b"k"), ("delete", 0, b"k")):
-        with pytest.raises(
-            NoConnection, match=r"No node answers at 127\.0\.0\.1:\d+ .*manage\.py keyspace_node --listen"
-        ):
+        with pytest.raises(NoConnection, match=r"No node answers at 127\.0\.0\.1:\d+ .*manage\.py keyspace_node"):
             do(engine, *call)
 
 
@@ -92,8 +90,8 @@ def test_unix_socket_and_name_that_are_not_there(do: Call, tmp_path: Path) -> No
 
 
 def test_only_a_node_of_this_host_gets_the_command_that_starts_one() -> None:
-    assert "keyspace_node --listen 127.0.0.1:7080" in str(no_connection(Endpoint("127.0.0.1", 7080), "refused"))
-    assert "keyspace_node --data /data" in str(no_connection(Endpoint(path="/data/node.sock"), "refused"))
+    assert "keyspace_cluster" in str(no_connection(Endpoint("127.0.0.1", 7080), "refused"))
+    assert "keyspace_node" in str(no_connection(Endpoint(path="/data/node.sock"), "refused"))
     assert "keyspace_node" not in str(no_connection(Endpoint("10.0.0.1", 7080), "refused"))
 
 
