@@ -15,7 +15,7 @@ from django_keyspace.keyspace.base_client import (
     DIRTY,
     SAFE,
     WRITE,
-    BaseClient,
+    Conversation,
     command,
     integer,
     text,
@@ -42,7 +42,7 @@ KEYSPACE_FAILED: Final = int(Status.FAILED)
 _TEXT: Final = int(Tag.TEXT)
 
 
-class Client(BaseClient):
+class Client(Conversation):
     """A client with the methods of Scalien Keyspace's.
 
     Arguments:

@@ -301,5 +301,5 @@ class BaseClient:
         return _API_ERROR
 
 
-Conversation = BaseClient
-"""The name in 0.1.0."""
+class Conversation(BaseClient):
+    """The released name of :class:`BaseClient`, which stays among the bases of ``Client``."""
