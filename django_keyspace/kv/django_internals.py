@@ -158,7 +158,7 @@ class _Refused:
         self.name, self.hidden = name, hidden
 
     def __get__(self, instance: object, owner: type) -> object:
-        later = super(self.hidden, owner if instance is None else instance)  # type: ignore[arg-type]
+        later = super(self.hidden, owner if instance is None else instance)
         if hasattr(later, self.name):  # a site's mixin may have the name
             return getattr(later, self.name)
         if instance is None:  # tools read every name in dir(cls)

@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
         def _derived(self, /, *args: Any, **kwargs: Any) -> QuerySet[T]: ...
 
-        all = none = filter = exclude = order_by = reverse = distinct = _derived  # type: ignore[assignment]
-        using = annotate = alias = only = defer = _derived  # type: ignore[assignment]
+        all = none = filter = exclude = order_by = reverse = distinct = _derived
+        using = annotate = alias = only = defer = _derived
 
 else:
     _Base = models.Manager

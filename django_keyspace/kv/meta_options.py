@@ -55,7 +55,7 @@ VERSION_NAME: Final = "@version"
 """The member of a stored map that has the version, unless that is 1. No field can have the name."""
 
 Names = tuple[str, ...]
-_DJANGO_FORMS: Final = {"indexes": models.Index, "constraints": models.UniqueConstraint}
+_DJANGO_FORMS: Final = (("indexes", models.Index), ("constraints", models.UniqueConstraint))
 
 
 def _names(option: str, label: str, value: Any) -> list[Names]:
@@ -64,7 +64,7 @@ def _names(option: str, label: str, value: Any) -> list[Names]:
         value = [value]
     groups = []
     for group in value if isinstance(value, list | tuple) else [value]:
-        if group.__class__ == _DJANGO_FORMS.get(option):
+        if (option, type(group)) in _DJANGO_FORMS:
             _, expressions, given = group.deconstruct()
             if not expressions and given.keys() <= {"fields", "name"}:
                 group = [name.removeprefix("-") for name in group.fields]

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from django.core.cache import InvalidCacheBackendError, caches
 from django.core.management.base import CommandError
 
-from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.aliases import keyspace_cache
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.ordered_encoding import read_ordered_all
 from django_keyspace.kv.registry import select
@@ -36,13 +35,9 @@ def check_alias(using: str) -> None:
         CommandError: there is no such alias, or another cache has it.
     """
     try:
-        cache = caches[using]
-    except InvalidCacheBackendError as error:
-        raise CommandError(f"There is no alias {using!r} in CACHES. Nothing was changed.") from error
-    if not isinstance(cache, KeyspaceCache):
-        raise CommandError(
-            f"The alias {using!r} is a {type(cache).__name__}, not a cache of django_keyspace. Nothing was changed."
-        )
+        keyspace_cache(using)
+    except KeyspaceError as error:
+        raise CommandError(str(error)) from error
 
 
 def key_text(storage: Storage, key_bytes: bytes) -> str:

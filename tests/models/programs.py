@@ -1,6 +1,7 @@
 """Generates statements for a model ``M`` as source text, so that a failure shows what to type.
 
-The values avoid what docs/models.md lists as differing from SQLite: case in ``contains``, and inexact decimals.
+The values avoid what docs/models.md lists as differing from SQLite: case in ``contains``, and inexact decimals. They also keep
+wildcards out of expressions after ``iexact``, which the ORM does not escape on SQLite.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ RULES: dict[str, list[str]] = {
     ],
     "lookup": ["n__<cmp>=<int>", "m__<cmp>=<int>", "s__<cmp>=<word>", "on=<bool>", "pk__<cmp>=<id>"] * 3 + [
         "n__<cmp>=1.5", "n__<cmp>='2'", "m__<cmp>=<number>", "t__<cmp>=<text>", "t__<like>=<word>", "s__<like>=<word>",
-        "s__<like>=F('t')", "n__<like>=<int>", "t__regex='^a.'", "<field>__isnull=<bool>", "code=<code>", "t=<word?>",
+        "s__<like>=Left('t', 1)", "n__<like>=<int>", "t__regex='^a.'", "<field>__isnull=<bool>", "code=<code>", "t=<word?>",
         "code__in=[<code>, 'k1']", "m__in=[<int?>, <int>]", "n__in=[F('m'), 1]", "pk__in=[]", "m__range=(<int>, <int>)",
         "price__<cmp>=<money>", "price__<cmp>=F('n')", "day__<cmp>=<day>", "at__<cmp>=<moment>", "at__date__<cmp>=<day>",
         "at__year__<cmp>=2024", "day__year=2023", "at__<part>__<cmp>=3", "at__hour__gt=<int>", "at__lt=Now()",

@@ -32,7 +32,15 @@ class LowerField(models.CharField):
         return value and value.lower()
 
 
-def define(name: str, base: Any) -> Any:
+class SelectsFirst(models.QuerySet):
+    """SQLite may run a subquery in the middle of an update, where it sees changed rows. Standard SQL does not."""
+
+    def update(self, **changes: Any) -> int:
+        self._result_cache = None
+        return models.QuerySet(self.model).filter(pk__in=list(self.values_list("pk", flat=True))).update(**changes)
+
+
+def define(name: str, base: Any, **more: Any) -> Any:
     meta = {"app_label": "against", "indexes": [models.Index(fields=["s", "m"], name="s_m")]}
     fields = {
         "n": models.IntegerField(db_index=True),
@@ -48,10 +56,10 @@ def define(name: str, base: Any) -> Any:
         "mail": LowerField(max_length=9, db_index=True),
         "state": models.TextField(db_default="new"),
     }
-    return type(base)(name, (base,), {"__module__": __name__, "Meta": type("Meta", (), meta), **fields})
+    return type(base)(name, (base,), {"__module__": __name__, "Meta": type("Meta", (), meta), **fields, **more})
 
 
-Table, Ours = define("Table", models.Model), define("Ours", kv.Model)
+Table, Ours = define("Table", models.Model, objects=SelectsFirst.as_manager()), define("Ours", kv.Model)
 NAMES = vars(lookups) | vars(models) | vars(functions) | vars(datetime)
 NAMES |= {"Decimal": Decimal, "KT": KT, "copy": copy.copy, "Table": Table}
 
