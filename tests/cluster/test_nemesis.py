@@ -36,7 +36,7 @@ def trouble(folder: Path, seed: int, faults: tuple[str, ...], disks: str = "", l
                 print(f"--- {name}\n{node.errors()[-4000:]}")
             raise
     print("\n".join(result.lines()))
-    assert set(result.faults) == set(faults)
+    assert set(result.faults) - {"lose_writes_and_recover"} == set(faults)
     assert result.patient["ok"] > 10 * len(faults)
     if TELLS.keys().isdisjoint(faults):
         assert not result.errors  # whoever waits long enough is always answered

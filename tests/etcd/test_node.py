@@ -24,8 +24,9 @@ from django_keyspace.node_process import NodeDidNotStart, RunningNode, free_port
 from django_keyspace.testing import running_cluster
 from django_keyspace.testing.cluster import ask_node, await_found
 from tests.certificates import Certificates
+from tests.earlier_releases import release_source
 from tests.etcd.servers import RealEtcd
-from tests.node.replicas import put
+from tests.node.replicas import incr, put
 
 LOG = "etcd://10.0.0.1:2379,10.0.0.2:2379/shop"
 Make = Callable[..., RunningNode]
@@ -242,6 +243,26 @@ def test_data_moves_from_a_bundled_cluster_and_back(make: Make, tmp_path: Path) 
         run("keyspace_backup", "--location", fleet, "--to", backup)
         run("keyspace_restore", backup, "--location", bundled, "--yes")
         assert cluster.ask("n1", "exists", 0, b"b")
+
+
+@pytest.mark.node
+@pytest.mark.slow
+@pytest.mark.parametrize("founder", [0, 1], ids=["old founds", "new founds"])
+def test_a_node_of_the_previous_release_shares_the_log(make: Make, tmp_path: Path, founder: int) -> None:
+    old, new = nodes = [make("old"), make("new")]
+    old.root = release_source("c885a83", tmp_path / "release")
+    leader, follower = start(nodes[founder]), start(nodes[1 - founder])
+    assert ask(old, "node_status")["release"] == "0.1.0" != ask(new, "node_status")["release"]
+    for count in range(1, 5):
+        assert await_found(lambda node=leader: ask(node, "node_status")["role"] == "leader" or None)
+        assert ask(leader, *put(b"large", bytes([count]) * 1_500_000)) and ask(leader, *incr()) == count
+        assert await_found(lambda: _equal(old, new))
+        leader.stop()
+        if count == 3:
+            old.root = new.root  # upgraded in place at its next start
+        assert await_found(lambda node=follower: ask(node, "node_status")["role"] == "leader" or None)
+        leader, follower = follower, start(leader)
+    assert await_found(lambda: _equal(old, new)) and ask(old, "node_status")["release"] != "0.1.0"
 
 
 def _equal(*nodes: RunningNode) -> bool | None:

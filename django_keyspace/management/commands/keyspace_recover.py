@@ -41,7 +41,7 @@ class Command(BaseCommand):
         parser.add_argument("--to", metavar="DIR", help="The data folder to create. It must not exist, or be empty.")
         parser.add_argument("--id", metavar="NAME", help="The node's name in the new cluster (default: as before).")
         parser.add_argument(
-            "--advertise", metavar="HOST:PORT", help="The node's new address (default: taken from its flags at start)."
+            "--advertise", metavar="HOST:PORT", help="The node's new address (default: as given when the node starts)."
         )
         parser.add_argument("--look", action="store_true", help="Only show what the folder contains.")
         parser.add_argument("--json", action="store_true", help="Print the result as JSON.")

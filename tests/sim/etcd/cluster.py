@@ -78,7 +78,7 @@ class EtcdCluster(SimCluster):
         """A node becomes a member by starting."""
 
     def make_watch(self) -> EtcdWatch:
-        return RestoreWatch(self) if "restore" in self.plan.profile.faults else EtcdWatch(self)
+        return RestoreWatch(self) if self.plan.profile.faults.keys() & {"save", "restore"} else EtcdWatch(self)
 
     def make_operator(self) -> Any:
         return NoOperator()
