@@ -262,10 +262,11 @@ class Folder:
                 return None if self.trusted_checkpoint() else self._unclean()
             with LmdbFile(self.file(DATA_FILE)) as file:
                 file.check_length()
+                file.check_roots()
         except DamagedStore as error:
             return error
         except lmdb.CorruptedError as error:
-            return self._damaged(str(error))
+            return None if is_present(self.path) else self._damaged(str(error))  # a writer may have come meanwhile
         except (StorageError, OSError):
             pass  # no damage: opening the store explains these
         return None

@@ -131,6 +131,12 @@ class LmdbFile:
         if free != missing:  # what neither is free nor in use is no harm: only the trees can tell
             self.check_all()
 
+    def check_roots(self) -> None:
+        """Check the path to the first leaf of each database. Raises ``lmdb.CorruptedError``."""
+        for page in self._leaves(self._main_root):
+            for root in self._databases(page):
+                next(self._leaves(root), None)
+
     def check_all(self) -> None:
         """Check every page that is in use, which reads all of the file. Raises ``lmdb.CorruptedError``."""
         for page in self._leaves(self._free_root):
@@ -148,9 +154,8 @@ class LmdbFile:
             lmdb.CorruptedError: a page is missing or damaged.
         """
         for page in self._leaves(self._main_root):
-            keys = [page[at + _NODE.size :][:key_bytes] for at, _, _, _, key_bytes in self._nodes(page)]
             values = [page[at : at + size] for _, at, size in self._values(page)]
-            yield from zip(keys, values, strict=True)
+            yield from zip(self._keys(page), values, strict=True)
 
     # ------------------------------------------------------------------------------------------------ pages
 
@@ -185,8 +190,18 @@ class LmdbFile:
             if kind == _LEAF:
                 yield page
             else:
-                children = [low | high << 16 | flags << 32 for _, low, high, flags, _ in self._nodes(page)]
-                waiting += reversed(children)
+                waiting += reversed(self._children(page))
+
+    def _children(self, page: bytes) -> list[int]:
+        return [low | high << 16 | flags << 32 for _, low, high, flags, _ in self._nodes(page)]
+
+    def _keys(self, page: bytes) -> list[bytes]:
+        return [page[at + _NODE.size : at + _NODE.size + key_bytes] for at, _, _, _, key_bytes in self._nodes(page)]
+
+    def _value(self, page: bytes, flags: int, position: int, size: int) -> bytes:
+        if flags & _IN_OVERFLOW:
+            return self._read(self._overflow(page, position, size) * self.page_bytes + self._layout.header.size, size)
+        return self._part(page, position, size)
 
     def _nodes(self, page: bytes) -> Iterator[tuple[int, int, int, int, int]]:
         """Position and header of each node of a branch or leaf page."""
@@ -240,9 +255,5 @@ class LmdbFile:
         """The page numbers in the free list. Each of its values is their count, and then the numbers."""
         for page in self._leaves(self._free_root):
             for flags, position, size in self._values(page):
-                if flags & _IN_OVERFLOW:
-                    number = self._overflow(page, position, size)
-                    value = self._read(number * self.page_bytes + self._layout.header.size, size)
-                else:
-                    value = self._part(page, position, size)
+                value = self._value(page, flags, position, size)
                 yield from struct.unpack(f"={size // _NUMBER.size}Q", value)[1:]

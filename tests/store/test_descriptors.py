@@ -13,13 +13,14 @@ import os, sys
 from pathlib import Path
 from django_keyspace.store import open_store, shutdown_all
 from tests.store.helpers import got, put, small_options
-folder, how = sys.argv[1:]
+folder, how, end = sys.argv[1:]
 store = open_store(folder, small_options(durability="interval"))
 if how != "reads":
-    put(store, b"before")
+    put(store, b"before", kept=True)
+    put(store, b"before", kept=True)
 got(store, b"before")
 store._maintenance.stop()
-os.closerange(3, 4096)
+os.closerange(3, int(end))
 logs = []
 for number in range(40):
     logs.append(open(f"{folder}.{number}", "w+b", buffering=0))
@@ -37,10 +38,11 @@ print("done", flush=True)
 """
 
 
+@pytest.mark.parametrize("end", ["200", "4096"])
 @pytest.mark.parametrize("how", ["writes", "ends", "reads"])
-def test_a_daemon_that_closes_all_descriptors(tmp_path: Path, how: str) -> None:
+def test_a_daemon_that_closes_all_descriptors(tmp_path: Path, how: str, end: str) -> None:
     done = subprocess.run(
-        [sys.executable, "-c", DAEMON, str(tmp_path / "store"), how],
+        [sys.executable, "-c", DAEMON, str(tmp_path / "store"), how, end],
         capture_output=True,
         text=True,
         timeout=60,

@@ -58,9 +58,9 @@ class AtLine:
         return self._trace
 
 
-@pytest.fixture
-def store(tmp_path: Path) -> Iterator[Store]:
-    store = Store(str(tmp_path / "store"), small_options(lock_wait_ms=300))
+@pytest.fixture(params=["none", pytest.param("interval", marks=pytest.mark.slow)])
+def store(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Store]:
+    store = Store(str(tmp_path / "store"), small_options(lock_wait_ms=300, durability=request.param))
     store._maintenance.start = lambda: None
     put(store, b"old", b"value")
     yield store

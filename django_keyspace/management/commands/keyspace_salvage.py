@@ -1,0 +1,66 @@
+"""``manage.py keyspace_salvage``: copies the readable records of a refused or damaged folder into a new one."""
+
+from __future__ import annotations
+
+import json
+import os
+from argparse import ArgumentParser
+from collections.abc import Iterator
+from dataclasses import asdict
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError
+
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.tables import counted
+from django_keyspace.node.data_folder import STORE_FOLDER
+from django_keyspace.store.salvage import Report, salvage
+
+
+class Command(BaseCommand):
+    """Salvages a store."""
+
+    help = (
+        "Copy the readable non-evictable records of a store that no longer opens into a new folder, and report what was saved. "
+        "The old folder is not changed."
+    )
+    requires_system_checks = []
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        """Add the command's flags."""
+        parser.add_argument(
+            "folder", metavar="FOLDER", help="The LOCATION of an alias, or the --data of a single node."
+        )
+        parser.add_argument("--to", metavar="NEW_FOLDER", required=True, help="It must not exist, or be empty.")
+        parser.add_argument("--json", action="store_true", help="Print the report as JSON.")
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        """Salvage, and print the report."""
+        source, target = os.path.expanduser(options["folder"]), os.path.expanduser(options["to"])
+        if os.path.isdir(os.path.join(source, STORE_FOLDER)):
+            source = os.path.join(source, STORE_FOLDER)
+        try:
+            report = salvage(source, target)
+        except KeyspaceError as error:
+            raise CommandError(str(error)) from error
+        if options["json"]:
+            self.stdout.write(json.dumps({"folder": target, **asdict(report)}, indent=2))
+        elif options["verbosity"]:
+            self.stdout.write("\n".join(_sentences(report, source, target)))
+
+
+def _sentences(report: Report, source: str, target: str) -> Iterator[str]:
+    yield f"Saved {counted(report.records, 'record')} and {counted(report.model_records, 'model record')} in {target}."
+    if report.evictable:
+        yield f"Left out {counted(report.evictable, 'evictable record')}."
+    if report.unreadable:
+        yield f"Could not read about {counted(report.unreadable, 'record')}, evictable ones included."
+    if report.unlinked:
+        yield f"Found {counted(report.unlinked, 'record')} only by searching the file. Deleted records may be among them."
+    if report.exact:
+        yield "No damage was found: this is a state that the store really had."
+    else:
+        yield "Records may be missing or outdated, and atomic blocks incomplete. Check the data before you rely on it."
+    yield f"To use it, move {source} aside and put {target} in its place."
+    if report.model_records and not report.exact:
+        yield "Then repair the indexes: python manage.py keyspace_check_models --fix"
