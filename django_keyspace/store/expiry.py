@@ -14,7 +14,7 @@ entry that stands too early to the bucket of the record's deadline.
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.store import expiry_by_name
 from django_keyspace.store.record import unpack_header, with_deadline
@@ -34,6 +34,21 @@ ENTRY_BYTES: Final = _ENTRY.size
 def bucket_of(deadline_ms: int) -> int:
     """The bucket of a deadline, from 1; 0 stands for no deadline."""
     return min((deadline_ms >> BUCKET_SHIFT) + 1, 2**32 - 1) if deadline_ms else 0
+
+
+def may_have_expired(cursor: Any, database: int, now_ms: int) -> bool:
+    """Return False if the index, which the cursor reads, proves that no record of a database is past its own deadline."""
+    bucket = 0
+    for _ in range(32):  # a long backlog of other databases is not worth walking
+        if not cursor.set_range(_ENTRY.pack(bucket, database)):
+            return False
+        bucket, found = _ENTRY.unpack_from(cursor.key())
+        if bucket > bucket_of(now_ms):
+            return False
+        if found == database:
+            break
+        bucket += found > database
+    return True
 
 
 def index_deadline(context: WriteContext, database: int, key: bytes, deadline_ms: int) -> int:
