@@ -22,6 +22,7 @@ COMMANDS: Final = (
     "keyspace_backup",
     "keyspace_restore",
     "keyspace_copy",
+    "keyspace_salvage",
     "keyspace_get",
     "keyspace_set",
     "keyspace_delete",

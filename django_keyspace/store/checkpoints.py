@@ -83,10 +83,16 @@ class Checkpoints:
         self._budget_bytes = min(max(limit_bytes >> 4, _BUDGET_BYTES_MIN), BUDGET_BYTES_MAX)
         if stamped + 1 != txn.id() or written_bytes - checkpoint_bytes >= self._budget_bytes:
             return None
-        reader: lmdb.Transaction = self._environment.begin()
-        if self._environment.readers.backdate(reader, checkpoint):
-            self._pinned = written_bytes, checkpoint, checkpoint_bytes
-        return reader
+        reader: lmdb.Transaction | None = None
+        try:
+            reader = self._environment.lmdb.begin()
+            if self._environment.readers.backdate(reader, checkpoint):
+                self._pinned = written_bytes, checkpoint, checkpoint_bytes
+            return reader
+        except BaseException:  # a traceback that is kept must not keep the pin
+            if reader is not None:
+                reader.abort()
+            raise
 
     def cover(self, txn: lmdb.Transaction, size_bytes: int, records: int, is_urgent: bool) -> bool:
         """Make a transaction safe to commit without marking the state file dirty.
@@ -169,7 +175,7 @@ class Checkpoints:
         environment = self._environment
         try:
             previous = read_checkpoint(self._path)
-            captured = self._capture()
+            captured = run_apart(self._capture)
             environment.sync()
             if captured is None or self._folder.has_failed_sync() or self._folder.identity() != environment.identity:
                 return False

@@ -79,6 +79,7 @@ class WritableStore(OpenableStore):
     def _recover(self, error: lmdb.Error, lock: WriterLock | None = None) -> None:
         if isinstance(error, UnsyncedFile) and lock is not None:
             self._set_flag_held(lock, META_CLEAN, self.folder.mark_clean)
+            self.folder.mark_keeps_records()  # so that commits which only make room are covered, too
         else:
             super()._recover(error, lock)
 
@@ -142,7 +143,7 @@ class WritableStore(OpenableStore):
                 if self.gate.is_shut and outer is None:
                     active.pop(ident, None)
                     self.gate.enter("write")
-                results = self._transact(environment, calls) if environment is self._environment else None
+                results = self._attempt(environment, lock, calls, outer)
                 active.pop(ident, None)
                 if outer is not None:
                     active[ident] = outer
@@ -155,19 +156,25 @@ class WritableStore(OpenableStore):
                     return results
             except LockClosed:
                 continue
-            except BaseException as error:
+            except BaseException:
                 self._clean_up(lock, outer)
-                if not isinstance(error, lmdb.Error):
-                    lock.release()
-                    raise
-                try:
-                    if not lock.overtaken:  # otherwise a reentrant write has aborted this one, and it starts over
-                        self._recover(error, lock)
-                finally:
-                    lock.release()
+                lock.release()
+                raise
         raise StorageError(
             f"The store {self.path} could not be written in {ATTEMPTS_MAX} attempts. See the log for why."
         )
+
+    def _attempt(
+        self, environment: Environment, lock: WriterLock, calls: Sequence[Call], outer: str | None
+    ) -> list[Any] | None:
+        """Run one transaction under the writer lock. Return None if it has to be retried."""
+        try:
+            return self._transact(environment, calls) if environment is self._environment else None
+        except lmdb.Error as error:
+            self._clean_up(lock, outer)
+            if not lock.overtaken:  # otherwise a reentrant write has aborted this one
+                self._recover(error, lock)
+            return None
 
     def _clean_up(self, lock: WriterLock, outer: str | None) -> None:
         """After an exception in a write: leave no transaction and no announcement."""
@@ -241,9 +248,12 @@ class WritableStore(OpenableStore):
             else:
                 txn.commit()  # writes nothing; an abort would wait for the end of a copy
             lock.begin.cache_clear()
-        finally:
             if pin is not None:
                 pin.abort()
+        except BaseException:
+            if pin is not None:
+                pin.abort()
+            raise
         if flags & META_CLEAN:
             self._follow_up(environment.checkpoints)
         if results is None:
@@ -369,16 +379,13 @@ class WritableStore(OpenableStore):
             try:
                 lock.resume(self._lock_wait_s)
                 self.gate.enter("write")
-                results = self._transact(environment, calls) if environment is self._environment else None
+                results = self._attempt(environment, lock, calls, outer)
                 self.gate.leave(outer)
                 if results is not None:
                     return results
-            except BaseException as error:
+            except BaseException:
                 self._clean_up(lock, outer)
-                if not isinstance(error, lmdb.Error):
-                    raise
-                if not lock.overtaken:
-                    self._recover(error, lock)
+                raise
         raise StorageError(
             f"The store {self.path} could not be written in {ATTEMPTS_MAX} attempts. See the log for why."
         )

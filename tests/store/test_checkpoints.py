@@ -180,6 +180,13 @@ def test_the_writes_of_a_killed_process_get_a_checkpoint(store: Store, by: str) 
     assert got(store, b"last") == b"v"
 
 
+def test_the_first_kept_record_may_be_a_large_one(tmp_path: Path) -> None:
+    store = make(tmp_path, max_bytes=MIB)
+    put(store, b"k", bytes(50_000), kept=True)
+    assert store.folder.refresh().clean is None
+    store.shutdown()
+
+
 def test_checkpoints_keep_the_file_small(store: Store) -> None:
     for number in range(1000):
         put(store, b"k%d" % (number % 50), bytes(3000))

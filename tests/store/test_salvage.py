@@ -99,7 +99,8 @@ def test_records_are_found_without_the_pages_that_lead_to_them(store: Store, par
 
 def test_a_damaged_value_is_left_out_and_counted(store: Store) -> None:
     store.shutdown()
-    spoil(store, Path(store.folder.file(DATA_FILE)).read_bytes().index(KEPT[b"k0500"]), 4)
+    data = Path(store.folder.file(DATA_FILE))
+    data.write_bytes(data.read_bytes().replace(b"500 500 ", b"500 501 "))
     report, found = salvaged(store)
     assert KEPT.keys() - found.keys() == {b"k0500"} and report["unreadable"] == 1 and not report["exact"]
 
