@@ -201,7 +201,8 @@ async def test_a_used_up_quota_and_the_way_back(small: Kind) -> None:
     assert 5 < number < 100
     assert isinstance(await ask(client.transact, [], [Put(b"small", b"")], []), EtcdFull)
     assert isinstance(await ask(client.grant, 10), EtcdFull)
-    assert len(await read(client, b"0", b"z")) == number, "reads go on"
+    # etcd may apply the write that crosses its quota, although it reports the error.
+    assert len(await read(client, b"0", b"z")) in (number, number + 1), "reads go on"
     done = await ask(client.transact, [], [Delete(b"0", b"z")], [])
     assert done.succeeded
     assert await ask(client.compact, done.revision) is None

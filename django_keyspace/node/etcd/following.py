@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -24,8 +23,6 @@ from django_keyspace.node.etcd.interfaces import (
 from django_keyspace.node.etcd.keys import Keys, LoggedEntry, read_entry, read_head, value_of
 from django_keyspace.node.io.interfaces import Scheduler
 from django_keyspace.node.raft import COMMANDS, Entry
-
-logger = logging.getLogger("django_keyspace.node")
 
 RETRY_MS: Final = 200
 WAIT_MS: Final = 20

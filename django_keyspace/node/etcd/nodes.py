@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from typing import Final, Protocol
 
@@ -27,8 +26,6 @@ from django_keyspace.node.etcd.leadership import leader_in
 from django_keyspace.node.identity import name_of
 from django_keyspace.node.io.clock import NodeClock
 from django_keyspace.node.io.interfaces import Scheduler
-
-logger = logging.getLogger("django_keyspace.node")
 
 RETRY_MS: Final = 200
 LEASE_S: Final = 10
