@@ -21,7 +21,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.checksum import crc32
 from django_keyspace.exceptions import KeyspaceError, MissingKey, NotANumber, NumberOverflow, WrongType
-from django_keyspace.operations import INT64_MAX, INT64_MIN, Call, Expire, Value, created_keys, value_too_large
+from django_keyspace.operations import (
+    INT64_MAX,
+    INT64_MIN,
+    MODELS_BASE,
+    Call,
+    Expire,
+    Value,
+    created_keys,
+    value_too_large,
+)
 from django_keyspace.store import deduplication, expiry, expiry_by_name
 from django_keyspace.store.expiry import BUCKET_SHIFT
 from django_keyspace.store.page_density import close_ranks
@@ -43,6 +52,7 @@ if TYPE_CHECKING:
 
 _EVICTABLE = int(Flag.EVICTABLE)
 _COMPRESSED = int(Flag.COMPRESSED)
+_INTEGER = int(Tag.INTEGER)
 _DECIMAL = int(Flag.DECIMAL)
 
 
@@ -205,6 +215,25 @@ _NUMBERS: Final[dict[int, Callable[[bytes], Any]]] = {Tag.INTEGER: float, Tag.FL
 def incr(
     context: WriteContext, database: int, key: bytes, delta: int, default: int | None, expire: Expire, flags: int
 ) -> int:
+    if not context.has_overlay and database < MODELS_BASE and (expire is None or type(expire) is int):
+        # Fast path: a live counter keeps its flags and its deadline, so no index or count changes.
+        txn, handle = context.txn, context.databases[database]
+        record = txn.get(key, None, handle)
+        if record is not None:
+            tag, old_flags, checksum, _, deadline_ms, bucket = unpack_header(record)
+            payload = record[HEADER_BYTES:]
+            is_live = not 0 < deadline_ms <= context.log_time_ms
+            if tag == _INTEGER and is_live and len(payload) < 20 and payload.isdigit() and crc32(payload) == checksum:
+                total: int = int(payload) + delta
+                if INT64_MIN <= total <= INT64_MAX:
+                    payload = b"%d" % total
+                    record = (
+                        pack_header(tag, old_flags, crc32(payload), context.revision, deadline_ms, bucket) + payload
+                    )
+                    txn.put(key, record, True, True, False, handle)
+                    context.changed = True
+                    context.store.usage.note_read(database, key)
+                    return total
     base, flags, deadline_ms, stored = _number_at(context, database, key, default, expire, flags, _INTEGERS)
     number: int = base + delta
     if not INT64_MIN <= number <= INT64_MAX:

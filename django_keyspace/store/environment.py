@@ -123,6 +123,7 @@ class Environment:
         usage: how often records are used.
         file_bytes: pages of the file, used or free, when :meth:`used_bytes` looked last.
         opened_ms: when it was opened, by the wall clock.
+        writes_plainly: the last general write found no flag in the meta record, so the next may try the fast path.
         outgrown_bytes: size from which another file should take the place of this one; see ``compaction.py``.
     """
 
@@ -168,6 +169,7 @@ class Environment:
         self.page_bytes = int(self.lmdb.stat()["psize"])
         self.usage = Usage(folder.path, options.max_bytes, makes_file=not read_only)
         self.file_bytes = 0
+        self.writes_plainly = False
         self._looked_in = 0  # number of the last write transaction in which the file's size was looked at
         self.outgrown_bytes = 2**63 if options.replicated else 2 * options.max_bytes + GROWTH_LEAST
 

@@ -10,6 +10,7 @@ with non-evictable records returns to its checkpoint, or refuses to open if it h
 from __future__ import annotations
 
 import contextlib
+import copy
 import json
 import logging
 import os
@@ -446,7 +447,9 @@ class Folder:
         state = self.refresh()
         if all(getattr(state, name) == value for name, value in fields.items()):
             return
-        state = FolderState(**(asdict(state) | fields))
+        state = copy.copy(state)
+        for name, value in fields.items():
+            setattr(state, name, value)
         try:
             self._write_state(state)
         except StorageError as error:

@@ -115,6 +115,19 @@ class WriterLock:
             self.release()
             raise
 
+    def try_acquire(self) -> bool:
+        """Acquire the lock if it is free. The calling thread must not hold it, and calls :meth:`release` after an exception."""
+        if not self._mutex.acquire(False):
+            return False
+        self.overtaken = False
+        self.restarts = 0
+        try:
+            flock(self._file, _EXCLUSIVE_NOW)
+        except (OSError, ValueError):  # held by another process, or closed: acquire() tells which
+            self._mutex.release()
+            return False
+        return True
+
     def release(self) -> None:
         """Release the lock; does nothing in a thread that does not hold it."""
         is_mine = self.is_mine

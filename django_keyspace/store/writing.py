@@ -51,6 +51,16 @@ if TYPE_CHECKING:
     from django_keyspace.store.options import StoreOptions
 
 _ATTEMPTS: Final = range(ATTEMPTS_MAX)
+_SINGLE_RECORD: Final = frozenset({"set", "incr", "incr_float", "touch", "delete", "remove", "append", "cas"})
+_NOT_DONE: Final[Any] = object()
+
+
+def _outcome(context: WriteContext, call: Call) -> Any:
+    """Apply an operation, and return its result or its error."""
+    try:
+        return apply(context, call)
+    except KeyspaceError as error:
+        return error
 
 
 class WritableStore(OpenableStore):
@@ -101,7 +111,10 @@ class WritableStore(OpenableStore):
             LocalError: the state does not allow it.
             LockTimeout, NoSpace, StorageError: it could not be done. Nothing was changed.
         """
-        result = self._write_calls(((name, *arguments),), self._lock_wait_s if wait_s is None else wait_s)[0]
+        call = (name, *arguments)
+        result = self._write_one(call)
+        if result is _NOT_DONE:
+            result = self._write_calls((call,), self._lock_wait_s if wait_s is None else wait_s)[0]
         if result is not True and isinstance(result, KeyspaceError):
             raise result
         return result
@@ -117,10 +130,63 @@ class WritableStore(OpenableStore):
         Raises:
             LockTimeout, StorageError: nothing of it was done.
         """
+        if len(calls) == 1 and (result := self._write_one(calls[0])) is not _NOT_DONE:
+            return [result]
         return self._write_calls(calls, self._lock_wait_s if wait_s is None else wait_s)
 
+    def _write_one(self, call: Call) -> Any:
+        """Fast path: apply a single-record write that needs no wait, no look at the fill and no checkpoint.
+
+        Returns:
+            The operation's result, or ``_NOT_DONE`` if nothing was changed and :meth:`_write_calls` has to do it.
+        """
+        environment, lock, admission, active = self._environment, self._lock, self._admission, self._active
+        inner = call[5] if call[0] == "once" else call
+        if inner[0] not in _SINGLE_RECORD or environment is None or lock is None or not environment.writes_plainly:
+            return _NOT_DONE
+        if self._reads is not READS or not self._maintenance.is_running:
+            return _NOT_DONE
+        ident, size_bytes = get_ident(), len(inner[3][2]) if inner[0] == "set" else 0
+        if self._pid != process_id() or ident in active or lock.is_mine() or size_bytes >= admission.room_bytes:
+            return _NOT_DONE
+        result, began_s = _NOT_DONE, monotonic()
+        try:
+            if not lock.try_acquire():
+                return _NOT_DONE
+            active[ident] = "write"
+            if not self.gate.is_shut and environment is self._environment and not environment.readers.is_lost():
+                txn = (lock.begin or lock.bind(environment.begin))()
+                txn_id = txn.id()
+                expected_id, meta = self._last_commit
+                version, flags, revision, log_ms, boot_ms = (
+                    meta if expected_id == txn_id else unpack_meta(txn.get(META_KEY))
+                )
+                log_ms, boot_ms, now_ms = clock.log_time(log_ms, boot_ms)
+                context = WriteContext(txn, environment, now_ms, revision + 1, False)
+                if not (flags or lock.overtaken or log_ms < self._floor_ms):
+                    if expected_id == txn_id:
+                        context.sessions = self._sessions
+                    result = _outcome(context, call)
+                if context.changed:
+                    self._commit(context, txn_id, version, flags, boot_ms, log_ms)
+                    self.counters.writes += 1
+                else:
+                    txn.commit()
+                lock.begin.cache_clear()
+            active.pop(ident, None)
+            lock.release()
+        except BaseException as error:
+            self._clean_up(lock, None)
+            lock.release()
+            if not isinstance(error, lmdb.Error):
+                raise
+            return _NOT_DONE
+        if monotonic() - began_s >= SLOW_S:
+            note_in_folder(self.path, (call,), monotonic() - began_s)
+        return result
+
     def _write_calls(self, calls: Sequence[Call], wait_s: float) -> list[Any]:
-        """Do :meth:`write_many`. The hot path of :meth:`write`, too: every call here was measured."""
+        """Do :meth:`write_many`, with all waits and retries."""
         began_s = 0.0
         for attempt in _ATTEMPTS:
             environment = self._environment if self._pid == process_id() else self._opened()
@@ -230,6 +296,7 @@ class WritableStore(OpenableStore):
             if meta[1] & META_RETIRED:
                 raise RetiredFile(f"Another file has taken the place of the one that is open of {self.path}.")
         version, flags, revision, log_ms, boot_ms = meta
+        environment.writes_plainly = not flags
         log_ms, boot_ms, now_ms = clock.log_time(log_ms, boot_ms)
         if log_ms < self._floor_ms:
             # What a reader here saw expire must not come back.
@@ -276,11 +343,8 @@ class WritableStore(OpenableStore):
         for call in calls:
             if refusal is not None and grows(call) and not deduplication.is_kept(context, call):
                 results.append(refusal)
-                continue
-            try:
-                results.append(apply(context, call))
-            except KeyspaceError as error:
-                results.append(error)
+            else:
+                results.append(_outcome(context, call))
         return results
 
     def _follow_up(self, checkpoints: Checkpoints) -> None:

@@ -61,7 +61,7 @@ class AtLine:
 @pytest.fixture(params=["none", pytest.param("interval", marks=pytest.mark.slow)])
 def store(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Store]:
     store = Store(str(tmp_path / "store"), small_options(lock_wait_ms=300, durability=request.param))
-    store._maintenance.start = lambda: None
+    store._maintenance.start = lambda: setattr(store._maintenance, "is_running", True)  # which the fast path needs
     put(store, b"old", b"value")
     yield store
     store.shutdown()
@@ -197,6 +197,7 @@ def test_writes_within_a_write_are_done_first(store: Store, monkeypatch: pytest.
         return admit(context, calls)
 
     put(store, b"before")
+    store._opened().writes_plainly = False
     monkeypatch.setattr(store._admission, "admit", interrupted)
     put(store, b"outer")
     assert told == [None, True, False, b"1"]
@@ -215,6 +216,7 @@ def test_a_write_that_is_always_interrupted_ends(store: Store, monkeypatch: pyte
         return admit(context, calls)
 
     put(store, b"before")
+    store._opened().writes_plainly = False
     monkeypatch.setattr(store._admission, "admit", interrupted)
     put(store, b"outer")
     assert "started over" in str(refused[0])
