@@ -151,19 +151,17 @@ def delete(context: WriteContext, database: int, key: bytes) -> bool:
 
 
 def delete_many(context: WriteContext, database: int, keys: Sequence[bytes]) -> int:
-    # Fast path: a cursor finds and deletes in one step, and starts from the page of the previous key.
-    cursor = context.txn.cursor(context.databases[database])
-    pop, live, kept = cursor.pop, 0, 0
+    txn, handle, live, kept = context.txn, context.databases[database], 0, 0
     for key in keys:
-        stored = pop(key)
+        stored = txn.get(key, None, handle)
         if stored is not None:
+            txn.delete(key, b"", handle)
             _, flags, _, _, deadline_ms, bucket = unpack_header(stored)
             if flags or deadline_ms or bucket:
                 context.account_drop(database, key, stored)
                 live += not 0 < deadline_ms <= context.log_time_ms
             else:
                 kept += 1
-    cursor.close()
     if kept:
         context.count_kept(database, -kept)
         context.touched += kept
