@@ -24,8 +24,6 @@ def test_readers_table_full_of_dead_readers_is_cleared_and_the_read_done(fleet, 
     cache.shutdown()
 
 
-def test_neither_data_nor_lock_file_is_ever_opened_by_python(fleet, folder):
-    opened = fleet.run("storing.watch_opened_files", folder=folder)
-
-    assert "keyspace.lock" in opened
-    assert not {"data.mdb", "lock.mdb"} & set(opened)
+def test_no_use_of_the_store_drops_the_locks_of_lmdb(fleet, folder):
+    """Closing any descriptor of ``lock.mdb`` would."""
+    assert "BlockingIOError" in fleet.run("storing.use_and_probe_lock", folder=folder)

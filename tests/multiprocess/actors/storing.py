@@ -245,17 +245,11 @@ def take_all_reader_slots(folder: str) -> None:
     hear()
 
 
-def watch_opened_files(folder: str) -> None:
-    """Use a store in every way; tell which of LMDB's files Python opened."""
+def use_and_probe_lock(folder: str) -> None:
+    """Use a store in every way; tell whether other processes still see LMDB's lock of this one."""
+    import subprocess
     import sys
 
-    opened: list[str] = []
-
-    def watch(event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "open" and isinstance(arguments[0], str) and arguments[0].startswith(folder):
-            opened.append(os.path.basename(arguments[0]))
-
-    sys.addaudithook(watch)
     cache = make_cache(folder)
     cache.set("key", "value")
     cache.get("key")
@@ -264,11 +258,14 @@ def watch_opened_files(folder: str) -> None:
     store = cache._runtime.engine.store
     store._maintenance.tick()
     store.check_readers()
+    for _ in range(3):
+        store.write("incr", 0, b"kept", 1, 0, None, 0)
+    store.sync()
+    store.folder.refusal()
     cache.clear(everything=True)
+    probe = f"import fcntl; fcntl.lockf(open('lock.mdb', 'r+'), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, {os.getpid()})"
+    say(subprocess.run([sys.executable, "-c", probe], cwd=folder, capture_output=True, text=True, check=False).stderr)
     cache.shutdown()
-    cache.get("key")
-    cache.shutdown()
-    say(sorted(set(opened)))
 
 
 def die_while_creating(folder: str, moment: str) -> None:
