@@ -66,10 +66,10 @@ class AliasState:
             self.engine = self.safe_engine
             if config.replica is not None:
                 from django_keyspace.client.local_replica import replica_of
-                from django_keyspace.client.replica_engine import BesideEngine, leveled
+                from django_keyspace.client.replica_engine import LocalReplicaEngine, leveled
 
                 self.replica = replica_of(remote, config.replica, config.security, config.replica_by_default)
-                self.engine = self.safe_engine = beside = BesideEngine(remote, self.replica)
+                self.engine = self.safe_engine = beside = LocalReplicaEngine(remote, self.replica)
                 if config.consistency != "safe":
                     self.engine = leveled(beside, config.consistency, config.max_staleness_ms, self.last_read.set)
             elif config.consistency != "safe":

@@ -28,8 +28,8 @@ _Answer = tuple[Any, int, int, str]
 _ELSEWHERE: Final = object()
 
 
-class BesideEngine:
-    """An engine that answers reads beside a node of this host where it can.
+class LocalReplicaEngine:
+    """An engine that answers reads from the store of a node on this host where it can.
 
     Arguments:
         engine: the way to the node or the cluster, for everything else.
@@ -42,8 +42,8 @@ class BesideEngine:
         self.engine = engine
         self.replica = replica
         self.write = engine.execute
-        self.read = _safe_way(engine, replica, engine.execute)
-        self._read_here = _safe_way(engine, replica, _leave)
+        self.read = _safe_reader(engine, replica, engine.execute)
+        self._read_here = _safe_reader(engine, replica, _leave)
 
     def execute(self, name: str, *arguments: Any) -> Any:
         """Do an operation. Raises :class:`KeyspaceError` only."""
@@ -113,7 +113,7 @@ class BesideEngine:
         self.engine.close()
 
 
-class BesideLeveledEngine(LeveledEngine):
+class LocalReplicaLeveledEngine(LeveledEngine):
     """An engine whose reads with a level take a short way to a local copy.
 
     Arguments:
@@ -122,12 +122,12 @@ class BesideLeveledEngine(LeveledEngine):
     """
 
     def __init__(
-        self, engine: BesideEngine, level: str, max_staleness_ms: int | None, note: Callable[[ReadNote], Any]
+        self, engine: LocalReplicaEngine, level: str, max_staleness_ms: int | None, note: Callable[[ReadNote], Any]
     ) -> None:
         super().__init__(engine, level, max_staleness_ms, note)
         self._network = LeveledEngine(engine.engine, level, max_staleness_ms, note)
-        self.read = _short_way(engine, level, max_staleness_ms, note, self._network.execute)
-        self._read_here = _short_way(engine, level, max_staleness_ms, note, _leave)
+        self.read = _leveled_reader(engine, level, max_staleness_ms, note, self._network.execute)
+        self._read_here = _leveled_reader(engine, level, max_staleness_ms, note, _leave)
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
         """See :meth:`LeveledEngine.aexecute`. A short read is answered in the loop."""
@@ -149,7 +149,7 @@ def _may_be_here(level: str, engine: RemoteEngine, replica: Replica) -> bool:
     return engine.cluster is None if copy is None else copy.alone
 
 
-def _safe_way(engine: RemoteEngine, replica: Replica, elsewhere: Callable[..., Any]) -> Callable[..., Any]:
+def _safe_reader(engine: RemoteEngine, replica: Replica, elsewhere: Callable[..., Any]) -> Callable[..., Any]:
     """``LocalCopy.read_now`` with all that is around it, written out as ``KeyspaceCache.get`` is: a page calls it often.
 
     Arguments:
@@ -178,8 +178,8 @@ def _safe_way(engine: RemoteEngine, replica: Replica, elsewhere: Callable[..., A
     return read
 
 
-def _short_way(
-    engine: BesideEngine,
+def _leveled_reader(
+    engine: LocalReplicaEngine,
     level: str,
     max_staleness_ms: int | None,
     note: Callable[[ReadNote], Any],
@@ -230,7 +230,11 @@ def _short_way(
 
 
 def leveled(
-    engine: BesideEngine, level: str, max_staleness_ms: int | None, note: Callable[[ReadNote], Any]
+    engine: LocalReplicaEngine, level: str, max_staleness_ms: int | None, note: Callable[[ReadNote], Any]
 ) -> LeveledEngine:
     """An engine whose reads have a level, and the short way to a local copy. Arguments as those of :class:`LeveledEngine`."""
-    return BesideLeveledEngine(engine, level, max_staleness_ms, note)
+    return LocalReplicaLeveledEngine(engine, level, max_staleness_ms, note)
+
+
+BesideEngine, BesideLeveledEngine = LocalReplicaEngine, LocalReplicaLeveledEngine
+"""Their names in 0.1.0."""

@@ -27,7 +27,7 @@ _INT: Final = {int}
 _TUPLE: Final = {tuple}
 
 
-def is_ordinary(call: Any, limits: Limits) -> bool:
+def passes_fast_check(call: Any, limits: Limits) -> bool:
     """Return True if a call is certainly legal.
 
     Arguments:
@@ -194,3 +194,6 @@ _ORDINARY_READS: Final[dict[str, _Check]] = {
 }
 
 _ORDINARY: Final[dict[str, _Check]] = {**_ORDINARY_READS, **_ORDINARY_WRITES, "once": _is_once, "at": _is_at}
+
+is_ordinary = passes_fast_check
+"""Its name in 0.1.0."""

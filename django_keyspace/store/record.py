@@ -143,7 +143,7 @@ def inflate(payload: bytes, limit_bytes: int) -> bytes:
     inflater = zlib.decompressobj()
     try:
         data = inflater.decompress(payload, limit_bytes)
-    except zlib.error as error:
+    except zlib.error as error:  # type: ignore[misc]  # isal's stubs declare an instance
         raise DamagedStore("A record's payload cannot be decompressed. The record was not used.") from error
     if not inflater.eof:
         raise DamagedStore(

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from asgiref.sync import sync_to_async
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.read_cache import ReadCache, shared_read_cache
@@ -90,7 +91,8 @@ def test_a_node_does_not_resend_a_held_value(location: str, consistency: str, va
 
 
 @on_node
-def test_a_node_that_refuses_conditional_reads_is_asked_only_once(cache: KeyspaceCache) -> None:
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_node_that_refuses_conditional_reads_is_asked_only_once(cache: KeyspaceCache, is_async: bool) -> None:
     cache.set("k", [PAGE])
     do, refused = cache._do, []
 
@@ -100,8 +102,10 @@ def test_a_node_that_refuses_conditional_reads_is_asked_only_once(cache: Keyspac
             raise InvalidArgument("Operation get takes database, key; 3 arguments came.")
         return do(*call)
 
-    cache._do = old_node
-    assert [cache.get("k") for _ in range(4)] == [[PAGE]] * 4 and len(refused) == 1
+    cache._read, cache._ado = old_node, sync_to_async(old_node)
+    assert [asyncio.run(cache.aget("k")) if is_async else cache.get("k") for _ in range(4)] == [[PAGE]] * 4 and len(
+        refused
+    ) == 1
 
 
 def test_a_conditional_read_never_enters_the_log() -> None:

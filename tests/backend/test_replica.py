@@ -20,7 +20,7 @@ from django_keyspace.client import local_replica as module
 from django_keyspace.client import replica_engine
 from django_keyspace.client.consistency import ReadNote, session
 from django_keyspace.client.local_replica import STALE_MS, LocalCopy, Replica, is_on_this_host
-from django_keyspace.client.replica_engine import BesideEngine, leveled
+from django_keyspace.client.replica_engine import LocalReplicaEngine, leveled
 from django_keyspace.exceptions import KeyspaceError, NoConnection, StorageError, TooStale
 from django_keyspace.node.state.staleness_publisher import share
 from django_keyspace.protocol.addresses import Endpoint
@@ -66,7 +66,7 @@ class Site:
         self.stopped_ns: int | None = None
         self.last: list[ReadNote] = []
         self.replica = Replica(self.far, str(neighbour.folder), NO_SECURITY)  # type: ignore[arg-type]
-        self.engine = BesideEngine(self.far, self.replica)  # type: ignore[arg-type]
+        self.engine = LocalReplicaEngine(self.far, self.replica)  # type: ignore[arg-type]
         monkeypatch.setattr(replica_engine, "clock", SimpleNamespace(boot_ns=self.boot_ns))
         monkeypatch.setattr(module, "ask_node", lambda *_, **__: self.neighbour.facts() | self.changes)
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from django_keyspace.client.local_replica import AUTO, Replica
 from django_keyspace.client.remote import RemoteEngine
-from django_keyspace.client.replica_engine import BesideEngine
+from django_keyspace.client.replica_engine import LocalReplicaEngine
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.protocol.addresses import SOCKET_FILE, Endpoint, parse_location
 from django_keyspace.protocol.security import NO_SECURITY
@@ -111,10 +111,10 @@ def soak(
     return report
 
 
-def _beside(node: RunningNode) -> BesideEngine:
+def _beside(node: RunningNode) -> LocalReplicaEngine:
     """The way over the node's Unix socket, with reads from its store."""
     remote = RemoteEngine([Endpoint(path=str(node.data / SOCKET_FILE))], timeout_ms=60_000)
-    return BesideEngine(remote, Replica(remote, AUTO, NO_SECURITY, quiet=True))
+    return LocalReplicaEngine(remote, Replica(remote, AUTO, NO_SECURITY, quiet=True))
 
 
 def _end_and_start(node: RunningNode, choices: random.Random, report: Report) -> None:

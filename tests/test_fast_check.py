@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from django_keyspace.operations import OPERATIONS, check_call
 from django_keyspace.operations.arguments import DEADLINE_MS_MAX, INT64_MAX, INT64_MIN, KEY_BYTES_MAX, Limits
-from django_keyspace.operations.fast_check import _ORDINARY, is_ordinary
+from django_keyspace.operations.fast_check import _ORDINARY, passes_fast_check
 
 LIMITS = Limits(databases=3, value_bytes_max=50)
 VALUE = (2, 4, b"payload")
@@ -68,7 +68,7 @@ ODD: list[Any] = [
 
 @pytest.mark.parametrize("call", ORDINARY, ids=lambda call: " ".join((call[0], *[part[0] for part in inner_of(call)])))
 def test_ordinary_calls_are_told(call: tuple[Any, ...]) -> None:
-    assert is_ordinary(call, LIMITS)
+    assert passes_fast_check(call, LIMITS)
     check_call(call, LIMITS)
 
 
@@ -104,7 +104,7 @@ def test_nothing_random_gets_through(call: tuple[Any, ...], data: st.DataObject)
 
 def is_as_check_call_says(call: tuple[Any, ...]) -> bool:
     """Whether the call is ordinary; then ``check_call`` must take it."""
-    found = is_ordinary(call, LIMITS)
+    found = passes_fast_check(call, LIMITS)
     if found:
         check_call(call, LIMITS)
     return found
