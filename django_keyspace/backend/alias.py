@@ -85,7 +85,9 @@ class AliasState:
             self.codec = Codec(config, lacks_room=store.is_filling)
         self.invalidations: InvalidatingEngine | None = None
         if config.on_error == "miss":
-            self.engine = self.invalidations = InvalidatingEngine(self.engine, config)
+            self.engine = self.invalidations = InvalidatingEngine(
+                self.engine, config, remote if config.is_remote else None
+            )
 
 
 _runtimes: dict[Config, AliasState] = {}

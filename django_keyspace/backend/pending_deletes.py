@@ -12,7 +12,7 @@ import threading
 from collections.abc import Iterator
 from itertools import islice
 from time import monotonic, sleep
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from weakref import ref
 
 from django_keyspace.backend.waiting_steps import PAUSE, apause, pauses_s
@@ -24,6 +24,9 @@ from django_keyspace.operations.range_scans import SLICE_KEYS, delete_range
 from django_keyspace.operations.steps import Steppable, Steps
 from django_keyspace.process_id import process_id
 from django_keyspace.rate_limited_log import RateLimitedLog
+
+if TYPE_CHECKING:
+    from django_keyspace.client.remote import RemoteEngine
 
 logger = logging.getLogger("django_keyspace.backend")
 
@@ -51,11 +54,12 @@ class InvalidatingEngine(Steppable):
     reads_inline = False
     _thrown = (BaseException,)  # a cancelled call releases its claim
 
-    def __init__(self, engine: Engine, config: Config) -> None:
+    def __init__(self, engine: Engine, config: Config, remote: RemoteEngine | None) -> None:
         self.engine = engine
         self.write = self.execute
         self.close = engine.close
         self._config = config
+        self._remote = remote
         # Each entry has a mark of its own, which shows whether it was added again while it was being sent.
         self._keys: dict[bytes, object] = {}
         self._ranges: dict[Call, object] = {}
@@ -170,6 +174,8 @@ def _retry(reference: ref[InvalidatingEngine]) -> None:
         engine = reference()
         if engine is None or not (engine._keys or engine._ranges):
             return
+        if engine._remote is not None:  # other processes may reconnect long before the breaker would let this one try
+            engine._remote.allow_probe()
         with contextlib.suppress(KeyspaceError):
             engine._run(engine._flush())
         del engine

@@ -91,6 +91,10 @@ class Breaker:
         self._open_until_s = now_s + self._open_s
         return True
 
+    def allow_probe(self) -> None:
+        """Let the next call through, even if the breaker is open."""
+        self._open_until_s = 0.0
+
     def failed(self, error: KeyspaceError, now_s: float) -> None:
         """Note how a call ended. Only the lack of an answer counts: a node that refuses is there."""
         if not isinstance(error, TransportError | UnknownOutcome) or isinstance(error, Overloaded | ProtocolError):

@@ -169,6 +169,13 @@ class RemoteEngine(Steppable):
         """The topology of the cluster; None for a single node, and while the only address of LOCATION has not answered."""
         return self._cluster
 
+    def allow_probe(self) -> None:
+        """Let the next blocking call try the nodes, even if the circuit breaker is open."""
+        if isinstance(self._blocking, BlockingPool):
+            self._blocking.allow_probe()
+        elif self._cluster is not None:
+            self._cluster.allow_probe()
+
     def close(self) -> int:
         """Close connections that are not in use, and answer their number. The next call opens new ones."""
         return self._blocking.close() + self._loops.close()

@@ -216,6 +216,10 @@ class BlockingPool:
             connection.used_at_s = monotonic()
             self._idle.append(connection)
 
+    def allow_probe(self) -> None:
+        """Let the next call pass the circuit breaker."""
+        self._breaker.allow_probe()
+
     def close(self) -> int:
         """Close the idle connections, and answer their number. Those in use are closed or kept by their calls."""
         closed = 0

@@ -67,6 +67,11 @@ class Cluster:
         self._jitter = jitter
         self.forget()
 
+    def allow_probe(self) -> None:
+        """Let the next call to each node pass its circuit breaker."""
+        for breaker in list(self._breakers.values()):
+            breaker.allow_probe()
+
     def forget(self) -> None:
         """Begin anew, as in a forked child."""
         self.id: str | None = None

@@ -15,9 +15,11 @@ from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import caches
 
 from django_keyspace.backend import KeyspaceCache, pending_deletes
+from django_keyspace.client.circuit_breaker import FAILURES_MAX
 from django_keyspace.exceptions import KeyspaceError, LockTimeout
 from django_keyspace.testing import RunningNode, running_node
 from tests.backend.lines import Interrupted, at_line, interrupt
+from tests.waiting import await_condition
 
 
 @pytest.fixture
@@ -86,15 +88,17 @@ def test_deletes_are_carried_out_before_the_next_read(node: RunningNode, consist
 
 
 def test_deletes_are_carried_out_for_other_processes(node: RunningNode) -> None:
-    """Nothing is asked of the cache that has deleted."""
+    """The cache that has deleted gets no further call, and its circuit breaker stays open."""
     cache = cache_of(node)
     reader = KeyspaceCache(node.location, {"OPTIONS": {"timeout_ms": 20_000}})
     cache.set("k", "old", None)
     node.stop()
-    cache.delete("k")
+    breaker = cache._runtime.safe_engine._blocking._breaker
+    breaker._open_s = breaker._open_s_most = 3600
+    for _ in range(FAILURES_MAX):
+        cache.delete("k")
     node.start()
-    while reader.get("k") is not None:
-        pass
+    await_condition(lambda: reader.get("k") is None)
     assert cache.get("k") is None
 
 
