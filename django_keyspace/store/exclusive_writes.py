@@ -10,7 +10,7 @@ from django_keyspace.operations import Call
 
 if TYPE_CHECKING:
     from django_keyspace.store.locking import WriterLock
-    from django_keyspace.store.writing import WritableStore
+    from django_keyspace.store.store import Store
 
 
 class ExclusiveWrites:
@@ -23,7 +23,7 @@ class ExclusiveWrites:
         wait_s: how long to wait for the lock, in seconds.
     """
 
-    def __init__(self, store: WritableStore, wait_s: float) -> None:
+    def __init__(self, store: Store, wait_s: float) -> None:
         self._store = store
         self._wait_s = wait_s
         self._lock: WriterLock | None = None

@@ -26,12 +26,11 @@ from django_keyspace.store.digest import digest
 from django_keyspace.store.environment import META_OVERLAY, Environment
 from django_keyspace.store.errors import DAMAGE, explain
 from django_keyspace.store.eviction import Address
-from django_keyspace.store.lifecycle import ATTEMPTS_MAX
 from django_keyspace.store.locking import LockClosed, WriterLock
 from django_keyspace.store.maintenance import SESSIONS_AT_A_TIME, SWEEP_RECORDS
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
 from django_keyspace.store.queries import READS
-from django_keyspace.store.store import Store
+from django_keyspace.store.store import ATTEMPTS_MAX, Store
 from django_keyspace.store.write_transaction import WriteContext
 
 logger = logging.getLogger("django_keyspace.store")

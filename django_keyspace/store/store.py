@@ -1,40 +1,98 @@
-"""A store in one process: reading, snapshots, upkeep. ``writing.py`` has the writing half.
+"""A store in one process: opening and closing it, reads, writes, upkeep and forks.
 
-:meth:`Store.read` runs a reading operation in a short read transaction of the calling thread.
+No user code runs inside a transaction, and none is handed out. LMDB's rules are kept here: one environment for each file and
+process, and no transaction while the map is resized or the process forks. ``startup.py`` repairs a folder when it is opened.
 
-No user code and no decoding of values runs inside a transaction, and none is handed out: a page of a listing is a list.
+:meth:`Store.write_many` is the orderer of an embedded store: it acquires the writer lock, decides the log time and what
+must be evicted, applies the operations in one transaction and commits.
+
+**Interrupts.** An exception of a signal handler (Ctrl-C, a time limit) may come between any two steps. So whatever a block
+begins it also ends in its own ``try``, and once more in its ``except BaseException``: every end is safe to repeat.
+
+**Reentrant writes.** A signal handler, a destructor or a logging filter may write in the middle of a write of its own thread.
+That inner write aborts the outer transaction, is applied and committed, and has its result. The outer one then starts over:
+operations are functions of what is stored, so they can be applied again.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from threading import get_ident
-from time import time_ns
-from typing import Any, Final
+from time import monotonic, sleep, time_ns
+from typing import Any, Final, TypeVar
 
 import lmdb
 
-from django_keyspace.exceptions import KeyspaceError, StorageError
+from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoSpace, StorageError, UnsafeFork
 from django_keyspace.operations import Call
 from django_keyspace.process_id import process_id
 from django_keyspace.store import clock, deduplication, expiry
+from django_keyspace.store.apply import apply
 from django_keyspace.store.backup import StoreCopy
-from django_keyspace.store.call_counts import reads_for
-from django_keyspace.store.environment import META_CLEAN, META_RETIRED, Environment
-from django_keyspace.store.lifecycle import ATTEMPTS_MAX
+from django_keyspace.store.call_counts import Reads, count_writes, reads_for
+from django_keyspace.store.capacity import COMMIT_FIRST, Admission, grows, written_keys
+from django_keyspace.store.checkpoints import Checkpoints
+from django_keyspace.store.compaction import renew
+from django_keyspace.store.disk_space import DiskLimit
+from django_keyspace.store.environment import (
+    META_CLEAN,
+    META_KEY,
+    META_OVERLAY,
+    META_RETIRED,
+    Environment,
+    pack_meta,
+    unpack_meta,
+)
+from django_keyspace.store.errors import (
+    DAMAGE,
+    LostDescriptors,
+    OutgrownFile,
+    RetiredFile,
+    UnsyncedFile,
+    advice,
+    explain,
+)
+from django_keyspace.store.exclusive_writes import ExclusiveWrites
+from django_keyspace.store.folder import LOCK_FILE, Folder
+from django_keyspace.store.locking import LockClosed, WriterLock
 from django_keyspace.store.maintenance import Maintenance
+from django_keyspace.store.open_elsewhere import Presence
+from django_keyspace.store.options import Counters, StoreOptions
+from django_keyspace.store.queries import READS
+from django_keyspace.store.signal_safe_thread import run_apart
+from django_keyspace.store.slow_calls import SLOW_S, note_in_folder
+from django_keyspace.store.startup import open_beside_writer, open_environment
 from django_keyspace.store.transaction_gate import TransactionGate
 from django_keyspace.store.write_transaction import WriteContext
 from django_keyspace.store.writer_thread import Done, WriterThread
-from django_keyspace.store.writing import WritableStore
 
 logger = logging.getLogger("django_keyspace.store")
 
+_QUIET_WAIT_S: Final = 5.0
+_SETTLED_WAIT_S: Final = 0.1
+"""How long an opening waits for the writer lock if the store can be opened without it."""
+_FILES_LEFT_S: Final = 2.5
+"""After so long, every process that uses a store has noticed that its lock files were deleted: see ``reopen_if_replaced``."""
+ATTEMPTS_MAX: Final = 40
+"""How often something is done again after trouble that passes, before it is given up."""
+T = TypeVar("T")
 LOOK_INTERVAL_MS: Final = 2000
 _FORK_WAIT_S: Final = 0.1
+_ATTEMPTS: Final = range(ATTEMPTS_MAX)
+_SINGLE_RECORD: Final = frozenset({"set", "incr", "incr_float", "touch", "delete", "remove", "append", "cas"})
+_NOT_DONE: Final[Any] = object()
+
+
+def _outcome(context: WriteContext, call: Call) -> Any:
+    """Apply an operation, and return its result or its error."""
+    try:
+        return apply(context, call)
+    except KeyspaceError as error:
+        return error
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +118,7 @@ class Snapshot:
         return self.gate.is_shut
 
 
-class Store(WritableStore):
+class Store:
     """A store in this process. Get one from ``registry.open_store``, which makes one per folder.
 
     Arguments:
@@ -70,12 +128,801 @@ class Store(WritableStore):
     Nothing is opened until the first operation.
     """
 
+    boot: str | None = None
+    """This boot of the machine, where the host is not to be asked."""
+
+    def __init__(self, path: str, options: StoreOptions) -> None:
+        self.path = path
+        self.options = options
+        self.limits = options.limits
+        self._lock_wait_s = options.lock_wait_ms / 1000
+        self.counters = Counters()
+        self.before_opening: Callable[[], None] = lambda: None
+        """Called before each opening: see ``registry.py``."""
+        self._refusal: str | None = None  # why this process can never open the store
+        self._reset()
+
     def _reset(self) -> None:
-        super()._reset()
+        """The state of a process that has not opened the store: a new one, or a forked child."""
+        self.folder = Folder(self.path, self.boot)
+        self.gate = TransactionGate()
+        self._active = self.gate.active
+        self._opening: Any = threading.RLock()
+        self._environment: Environment | None = None
+        self._begin: Any = None
+        self._pid = 0  # the process that has it open; 0: none
+        self._lock: WriterLock | None = None
+        self._presence: Presence | None = None
+        self._identities: tuple[tuple[int, int], ...] = ()  # of the files that were there when it was opened
+        self.copies: set[StoreCopy] = set()  # those under way
+        self._disk_limit = DiskLimit(self.path, self.options.max_bytes)
+        self._floor_ms = 0  # the log clock as far as this process has seen it
+        self._reads: Reads = READS  # others while an operator watches the folder
+        self._admission = Admission(self.path, self.options, self.counters)
+        # LMDB's number of the next transaction, and the meta record.
+        self._last_commit: tuple[int, tuple[int, ...]] = (0, ())
+        self._sessions: deduplication.Sessions = {}  # as of that commit
+        self._seen_clock = (0, 0)  # the log clock as this process last knew it, and the host's monotonic clock then
         self._writer = WriterThread(self)
         self._maintenance = Maintenance(self)
         self._look_at_ms = 0  # until then, reads take the wall clock for the log clock; 0 while the two differ
         self._look_at_boot_ms = 0  # when a read next looks whether the data file is still the one that lies there
+
+    def _resize(self, map_bytes: int) -> None:
+        """Change the size of the map; 0 adopts what another process has made it."""
+        self._cancel_copies()
+        try:
+            running = self.gate.shut(_QUIET_WAIT_S)
+            if running:
+                raise StorageError(f"The map of {self.path} has grown, but transactions here do not end: {running}.")
+            if self._environment is not None:
+                self._environment.lmdb.set_mapsize(map_bytes)
+            self.gate.open()
+        except BaseException:  # also one that a signal handler raised just before the line above
+            self.gate.open()
+            raise
+
+    def _opened(self) -> Environment:
+        """The open environment; opens it, or opens it anew in a forked child."""
+        if self._pid and self._pid != process_id():
+            # Every lock that this process inherited may be held by a thread that it did not inherit: a lock of its own.
+            with _child_locks.setdefault(process_id(), threading.Lock()):
+                if self._pid and self._pid != process_id():
+                    self.after_fork(announced=False)
+        if self._refusal is not None:
+            raise UnsafeFork(self._refusal)
+        environment = self._environment if self._pid else None  # set last
+        if environment is None:
+            if self._opening._is_owned():
+                raise StorageError(
+                    f"The store {self.path} is being opened by the call that this one came in the middle of. Nothing was done. "
+                    "Try again."
+                )
+            self.before_opening()
+            environment = run_apart(self._open_once)
+        if environment is None:
+            raise StorageError(f"The store {self.path} was closed while it was opened. Try again.")
+        return environment
+
+    def _open_once(self) -> Environment | None:
+        """Open the store unless it is open. Runs where no signal handler comes in between."""
+        with self._opening:
+            if self._environment is None:
+                self._open()
+            return self._environment
+
+    def _open(self) -> None:
+        self.gate.enter("open")  # a fork waits until the environment is either there or not
+        try:
+            self._open_inside_gate()
+        finally:
+            self.gate.leave()
+
+    def _open_inside_gate(self) -> None:
+        self.folder.create()
+        is_missing_locks = self.folder.is_missing_locks()
+        can_do_without = not is_missing_locks and self.folder.is_settled()
+        lock = WriterLock(self.folder.file(LOCK_FILE), on_lost=lambda: self._close(close_lock=False))
+        environment = None
+        wait_s = self.options.lock_wait_ms / 1000
+        try:
+            if can_do_without and wait_s > _SETTLED_WAIT_S:
+                try:
+                    lock.acquire(_SETTLED_WAIT_S)
+                except LockTimeout:
+                    environment = open_beside_writer(self.folder, self.options)
+                    wait_s -= _SETTLED_WAIT_S
+            if environment is None:
+                if not lock.is_mine():
+                    lock.acquire(wait_s)
+                try:
+                    if is_missing_locks and self.folder.is_in_use():
+                        sleep(_FILES_LEFT_S)
+                    environment = self._open_environment()
+                finally:
+                    lock.release()
+        except BaseException as error:
+            lock.close()
+            if not isinstance(error, OSError) or isinstance(error, KeyspaceError):
+                raise
+            raise StorageError(
+                f"A file of the store {self.path} cannot be opened: {error.strerror}. Nothing was changed. {advice(error.errno)}"
+            ) from error
+        meta = environment.opening_meta
+        self._floor_ms, self._seen_clock = meta.log_ms, (meta.log_ms, meta.boot_ms)
+        self._environment = environment
+        self._presence = Presence(self.path)
+        self._identities = self.folder.identities()
+        self._lock = lock
+        self._begin = environment.begin
+        self._pid = process_id()
+        self.fit_to_disk()
+
+    def _open_environment(self) -> Environment:
+        return open_environment(self.folder, self.options, self.counters)
+
+    # ------------------------------------------------------------------------------------------------ trouble
+
+    def _recover(self, error: lmdb.Error, lock: WriterLock | None = None) -> None:
+        """After an error of LMDB: make the next attempt possible, or raise what the error means.
+
+        Arguments:
+            error: what LMDB raised; the transaction has ended.
+            lock: the writer lock, if this thread holds it.
+        """
+        environment = self._environment
+        if isinstance(error, lmdb.MapFullError) and lock is not None and environment is not None:
+            if not environment.checkpoints.catch_up():  # which frees the pages of the last checkpoint
+                self._resize(environment.grown_map_bytes())
+        elif isinstance(error, UnsyncedFile) and lock is not None:
+            self._set_flag_held(lock, META_CLEAN, self.folder.mark_clean)
+            self.folder.mark_keeps_records()  # so that commits which only make room are covered, too
+        elif isinstance(error, lmdb.MapResizedError):
+            self._resize(0)
+        elif isinstance(error, OutgrownFile) and environment is not None:
+            if renew(environment):
+                self._close(close_lock=False)
+        elif isinstance(error, RetiredFile | LostDescriptors):
+            self._close(close_lock=lock is None)
+        elif isinstance(error, lmdb.PanicError):
+            # LMDB could not write a meta page. It refuses everything until the environment is opened again.
+            logger.error("LMDB has given up on %s after a failed write: opening it again.", self.path)
+            self._close(close_lock=lock is None)
+        elif isinstance(error, DAMAGE):
+            self._leave_damaged_file(error)
+        elif isinstance(error, lmdb.ReadonlyError):  # see open_beside_writer
+            self._close(close_lock=lock is None)
+        elif isinstance(error, lmdb.BadTxnError):
+            # A reader that was held up between choosing its snapshot and copying the snapshot's roots found those of a
+            # later one, and LMDB 1.0 refuses to mix them. Nothing was read; the next transaction is a new one. A writer cannot
+            # lose such a race: opening the store again shows whether the page is damaged.
+            if lock is not None:
+                self._close(close_lock=False)
+        elif not (isinstance(error, lmdb.ReadersFullError) and self.check_readers()):
+            trouble = explain(error, self.path)
+            if lock is None or not isinstance(trouble, NoSpace) or not self._make_room():
+                raise trouble from error
+
+    def _make_room(self) -> bool:
+        """After the disk has refused a write: let the next attempt evict. Return False if there is no point in it."""
+        environment = self._environment
+        if environment is None or self.options.replicated:
+            return False
+        if environment.checkpoints.catch_up():
+            return True
+        limit_bytes = self._disk_limit.after_refusal(environment.committed_bytes())
+        if limit_bytes is not None:
+            self._admission.limit_to(limit_bytes)
+        return limit_bytes is not None
+
+    def fit_to_disk(self) -> bool:
+        """Keep the store below what its disk has room for: when it is opened, and from time to time.
+
+        Returns:
+            True if that is more or less than before.
+        """
+        environment = self._environment
+        if environment is None or self.options.replicated:
+            return False
+        limit_bytes = self._disk_limit.look(environment.committed_bytes)
+        if limit_bytes is not None:
+            self._admission.limit_to(limit_bytes)
+        return limit_bytes is not None
+
+    def _leave_damaged_file(self, error: lmdb.Error) -> None:
+        """Damage found while the store is in use: set the file aside under the writer lock, close, let the next one open."""
+        lock = self._lock
+        is_outer = lock is not None and not lock.is_mine()
+
+        def set_aside() -> None:
+            environment = self._environment
+            if environment is not None and self.folder.identity() == environment.identity:
+                self.counters.damaged += 1
+                self.folder.set_aside(str(error))
+
+        self._with_lock(set_aside)
+        self._close(close_lock=is_outer)
+
+    def _with_lock(self, work: Callable[[], None]) -> None:
+        """Do something under the writer lock, which this thread may hold already; nothing if the store is closed."""
+        lock = self._lock
+        if lock is None:
+            return
+        if lock.is_mine():
+            work()
+            return
+        try:
+            lock.acquire(self.options.lock_wait_ms / 1000)
+            work()
+            lock.release()
+        except LockClosed:
+            pass
+        except BaseException:  # also one that a signal handler raises between two steps
+            lock.release()
+            raise
+
+    def reopen_if_replaced(self) -> bool:
+        """Close the store if its files were replaced or deleted, or its descriptors closed. Return True if so."""
+        environment = self._environment
+        if environment is None:
+            return False
+        if self.folder.identities() != self._identities:
+            logger.warning("A file of the store %s was replaced or deleted: opening what is there now.", self.path)
+        elif not environment.readers.is_lost():
+            return False
+        self._close()
+        return True
+
+    def write_anew(self) -> None:
+        """After a failed sync: write the data again, while it is still in the page cache. Raises StorageError, LockTimeout."""
+        self._with_lock(self.folder.write_anew)
+
+    @contextlib.contextmanager
+    def _inside(self, what: str) -> Any:
+        """Stand inside the gate, with the environment, or None if the store is not open."""
+        outer = self.gate.enter(what)
+        try:
+            yield self._environment if self._pid == process_id() else None
+        except lmdb.Error as error:
+            raise explain(error, self.path) from error
+        finally:
+            self.gate.leave(outer)
+
+    def look(self, what: str, do: Callable[[Any, Environment], T]) -> T:
+        """Do something in a read transaction, and again after trouble that passes.
+
+        Arguments:
+            what: its name, for those who wait for its end.
+            do: takes the transaction and its environment; short, and without effects.
+        Raises:
+            StorageError: the store cannot be opened or read.
+        """
+        for attempt in range(ATTEMPTS_MAX):
+            if attempt == ATTEMPTS_MAX // 2:
+                self._close()  # what does not pass may be damage, which shows when the store is opened
+            environment = self._opened()
+            outer, txn = self._active.get(get_ident()), None
+            # What begins in the block ends in it, and once more after an exception: that may come between any two steps.
+            try:
+                self.gate.enter(what)
+                if environment is self._environment:
+                    txn = environment.begin()
+                    result = do(txn, environment)
+                    txn.abort()
+                    self.gate.leave(outer)
+                    return result
+                self.gate.leave(outer)
+            except BaseException as error:
+                if txn is not None:
+                    txn.abort()
+                self.gate.leave(outer)
+                if not isinstance(error, lmdb.Error):
+                    raise
+                self._recover(error)
+        raise StorageError(f"The store {self.path} could not be read in {ATTEMPTS_MAX} attempts. See the log for why.")
+
+    @property
+    def is_open(self) -> bool:
+        """Return whether this process has the store open."""
+        return self._environment is not None and self._pid == process_id()
+
+    @property
+    def last_used_ms(self) -> int:
+        """About when the store was last opened or written, by the log clock."""
+        environment = self._environment
+        return max(self._floor_ms, 0 if environment is None else environment.opened_ms)
+
+    def file_number(self) -> int:
+        """Return what tells the data file that this process has open from any other of its filesystem; 0: it has none open."""
+        environment = self._environment
+        return 0 if environment is None else environment.identity[1]
+
+    def check_readers(self) -> int:
+        """Free the reader slots of processes that have died. The number of them."""
+        with self._inside("reader check") as environment:
+            return int(environment.lmdb.reader_check()) if environment is not None else 0
+
+    def reader_table(self) -> tuple[str, int]:
+        """The table of readers as LMDB prints it, and the number of the last commit."""
+        with self._inside("look at readers") as environment:
+            if environment is None:
+                return "", 0
+            return str(environment.lmdb.readers()), int(environment.lmdb.info()["last_txnid"])
+
+    # ------------------------------------------------------------------------------------------------ fork and end
+
+    def after_fork_in_parent(self) -> None:
+        """Let transactions pass again."""
+        self.gate.open()
+
+    def after_fork(self, *, announced: bool) -> None:
+        """In a forked child: let go of everything inherited; the next operation opens the store again.
+
+        Arguments:
+            announced: whether :meth:`before_fork` ran in the parent, and found quiet.
+        Raises:
+            UnsafeFork: the parent was forked in mid-transaction.
+        """
+        running = [] if announced else [what for thread, what in self._active.items() if thread != get_ident()]
+        environment, lock, presence = self._environment, self._lock, self._presence
+        if lock is not None:
+            lock.close_inherited()
+        if presence is not None:
+            presence.close()
+        if environment is not None and running:
+            # Not closed: closing could wait for a thread that does not exist in this process.
+            _abandoned.append(environment)
+            self._refusal = (
+                f"This process was forked while {', '.join(running)} ran on {self.path} in another thread. Use the cache in "
+                "the child processes only after they were forked (uwsgi: lazy-apps), or fork through Python's os.fork()."
+            )
+        elif environment is not None:
+            environment.close()
+        self._reset()  # last: until then other threads wait where they see that the store is not open in this process
+        if self._refusal is not None:
+            raise UnsafeFork(self._refusal)
+
+    def _cancel_copies(self) -> None:
+        """A copy would hold up everybody for as long as it takes; whoever wanted it makes another one."""
+        for copy in list(self.copies):
+            copy.cancel()
+
+    def _close(self, *, close_lock: bool = True) -> None:
+        self._cancel_copies()
+        caller = get_ident()
+        lock = run_apart(lambda: self._close_environment(caller))
+        if lock is not None and close_lock:
+            lock.close()  # not within the gate: its holder may stand in front of it
+        self._last_commit = (0, ())
+        self._sessions = {}
+
+    def _close_environment(self, caller: int) -> WriterLock | None:
+        """Close the environment. Runs where no signal handler comes in between.
+
+        Arguments:
+            caller: id of the thread that waits for it, whose own transactions are not waited for.
+        Returns:
+            The writer lock that belonged to it.
+        """
+        self.gate.shut(_QUIET_WAIT_S, caller)
+        try:
+            environment, self._environment = self._environment, None
+            lock, self._lock = self._lock, None
+            self._begin, self._pid = None, 0
+            presence, self._presence = self._presence, None
+            if environment is not None:
+                environment.close()
+            if presence is not None:
+                presence.close()
+        finally:
+            self.gate.open()
+        return lock
+
+    # ------------------------------------------------------------------------------------------------ writing
+
+    def write(self, name: str, *arguments: Any, wait_s: float | None = None) -> Any:
+        """Do one writing operation in a transaction of its own.
+
+        Arguments:
+            name: a name of ``apply.WRITES``.
+            *arguments: its arguments, already checked.
+            wait_s: how long to wait for the writer lock; default: the option ``lock_wait_ms``.
+        Returns:
+            The operation's result.
+        Raises:
+            LocalError: the state does not allow it.
+            LockTimeout, NoSpace, StorageError: it could not be done. Nothing was changed.
+        """
+        call = (name, *arguments)
+        result = self._write_one(call)
+        if result is _NOT_DONE:
+            result = self._write_calls((call,), self._lock_wait_s if wait_s is None else wait_s)[0]
+        if result is not True and isinstance(result, KeyspaceError):
+            raise result
+        return result
+
+    def write_many(self, calls: Sequence[Call], *, wait_s: float | None = None) -> list[Any]:
+        """Do several operations, in order and each on its own, in one transaction.
+
+        Arguments:
+            calls: operations, already checked.
+            wait_s: as in :meth:`write`.
+        Returns:
+            The result of each, or the :class:`KeyspaceError` of those that failed.
+        Raises:
+            LockTimeout, StorageError: nothing of it was done.
+        """
+        if len(calls) == 1 and (result := self._write_one(calls[0])) is not _NOT_DONE:
+            return [result]
+        return self._write_calls(calls, self._lock_wait_s if wait_s is None else wait_s)
+
+    def _write_one(self, call: Call) -> Any:
+        """Fast path: apply a single-record write that needs no wait, no look at the fill and no checkpoint.
+
+        Returns:
+            The operation's result, or ``_NOT_DONE`` if nothing was changed and :meth:`_write_calls` has to do it.
+        """
+        environment, lock, admission, active = self._environment, self._lock, self._admission, self._active
+        inner = call[5] if call[0] == "once" else call
+        if inner[0] not in _SINGLE_RECORD or environment is None or lock is None or not environment.writes_plainly:
+            return _NOT_DONE
+        if self._reads is not READS or not self._maintenance.is_running:
+            return _NOT_DONE
+        ident, size_bytes = get_ident(), len(inner[3][2]) if inner[0] == "set" else 0
+        if self._pid != process_id() or ident in active or lock.is_mine() or size_bytes >= admission.room_bytes:
+            return _NOT_DONE
+        result, began_s = _NOT_DONE, monotonic()
+        try:
+            if not lock.try_acquire():
+                return _NOT_DONE
+            active[ident] = "write"
+            if not self.gate.is_shut and environment is self._environment and not environment.readers.is_lost():
+                txn = (lock.begin or lock.bind(environment.begin))()
+                txn_id = txn.id()
+                expected_id, meta = self._last_commit
+                version, flags, revision, log_ms, boot_ms = (
+                    meta if expected_id == txn_id else unpack_meta(txn.get(META_KEY))
+                )
+                log_ms, boot_ms, now_ms = clock.log_time(log_ms, boot_ms)
+                context = WriteContext(txn, environment, now_ms, revision + 1, False)
+                if not (flags or lock.overtaken or log_ms < self._floor_ms):
+                    if expected_id == txn_id:
+                        context.sessions = self._sessions
+                    result = _outcome(context, call)
+                if context.changed:
+                    self._commit(context, txn_id, version, flags, boot_ms, log_ms)
+                    self.counters.writes += 1
+                else:
+                    txn.commit()
+                lock.begin.cache_clear()
+            active.pop(ident, None)
+            lock.release()
+        except BaseException as error:
+            self._clean_up(lock, None)
+            lock.release()
+            if not isinstance(error, lmdb.Error):
+                raise
+            return _NOT_DONE
+        if monotonic() - began_s >= SLOW_S:
+            note_in_folder(self.path, (call,), monotonic() - began_s)
+        return result
+
+    def _write_calls(self, calls: Sequence[Call], wait_s: float) -> list[Any]:
+        """Do :meth:`write_many`, with all waits and retries."""
+        began_s = 0.0
+        for attempt in _ATTEMPTS:
+            environment = self._environment if self._pid == process_id() else self._opened()
+            lock = self._lock
+            if lock is None or environment is None:
+                continue
+            is_mine = lock.is_mine
+            if is_mine():
+                return self._write_within(lock, calls, wait_s)
+            if not attempt:
+                began_s = monotonic()  # opening the store does not make the first write a slow one
+            ident, active = get_ident(), self._active
+            outer = active.get(ident)  # a read that this call came in the middle of
+            # What begins in the block ends in it, and once more after an exception: that may come between any two steps.
+            try:
+                lock.acquire(wait_s)
+                if attempt:
+                    lock.restarts = attempt
+                active[ident] = "write"
+                if self.gate.is_shut and outer is None:
+                    active.pop(ident, None)
+                    self.gate.enter("write")
+                results = self._attempt(environment, lock, calls, outer)
+                active.pop(ident, None)
+                if outer is not None:
+                    active[ident] = outer
+                lock.release()
+                if results is not None:
+                    if self._reads is not READS:
+                        count_writes(self._reads, calls)
+                    if monotonic() - began_s >= SLOW_S:
+                        note_in_folder(self.path, calls, monotonic() - began_s)
+                    return results
+            except LockClosed:
+                continue
+            except BaseException:
+                self._clean_up(lock, outer)
+                lock.release()
+                raise
+        raise StorageError(
+            f"The store {self.path} could not be written in {ATTEMPTS_MAX} attempts. See the log for why."
+        )
+
+    def _attempt(
+        self, environment: Environment, lock: WriterLock, calls: Sequence[Call], outer: str | None
+    ) -> list[Any] | None:
+        """Run one transaction under the writer lock. Return None if it has to be retried."""
+        try:
+            return self._transact(environment, calls) if environment is self._environment else None
+        except lmdb.Error as error:
+            self._clean_up(lock, outer)
+            if not lock.overtaken:  # otherwise a reentrant write has aborted this one
+                self._recover(error, lock)
+            return None
+
+    def _clean_up(self, lock: WriterLock, outer: str | None) -> None:
+        """After an exception in a write: leave no transaction and no announcement."""
+        if lock.is_mine():
+            self._sessions = {}  # may hold those of a transaction that was aborted
+            self._cancel_copies()  # an abort waits for their end
+            lock.abort()
+        self.gate.leave(outer)
+
+    def _write_within(self, lock: WriterLock, calls: Sequence[Call], wait_s: float) -> list[Any]:
+        """Do operations in a transaction of their own while an outer call of this thread holds the writer lock.
+
+        Signal handlers, destructors and logging filters write in the middle of a write. The outer call starts over afterwards.
+        """
+        lock.check_reentry()
+        for _ in range(ATTEMPTS_MAX):
+            environment = self._opened()
+            outer = self._active.get(get_ident())
+            try:
+                lock.enter_again(wait_s)
+                self._sessions = {}  # may hold those of a transaction that was aborted
+                self.gate.enter("write")
+                results = self._transact(environment, calls)
+                lock.leave_again()
+                self.gate.leave(outer)
+                return results
+            except BaseException as error:
+                was_overtaken = lock.overtaken
+                lock.leave_again()
+                self.gate.leave(outer)
+                if not isinstance(error, lmdb.Error):
+                    raise
+                if not was_overtaken:
+                    self._recover(error, lock)
+        raise StorageError(
+            f"The store {self.path} could not be written in {ATTEMPTS_MAX} attempts. See the log for why."
+        )
+
+    def _transact(self, environment: Environment, calls: Sequence[Call]) -> list[Any]:
+        """Do operations in one transaction. The caller holds the writer lock, and cleans up after an exception."""
+        lock = self._lock
+        if lock is None:
+            raise lmdb.Error("The store was closed by a reentrant call.")
+        environment.check_descriptors()
+        txn = (lock.begin or lock.bind(environment.begin))()
+        if lock.overtaken:
+            raise lmdb.Error("A reentrant call has released the lock.")
+        txn_id = txn.id()
+        # What this process wrote last is still there if no other process has committed since.
+        expected_id, meta = self._last_commit
+        if expected_id != txn_id:
+            meta = unpack_meta(txn.get(META_KEY))
+            if meta[1] & META_RETIRED:
+                raise RetiredFile(f"Another file has taken the place of the one that is open of {self.path}.")
+        version, flags, revision, log_ms, boot_ms = meta
+        environment.writes_plainly = not flags
+        log_ms, boot_ms, now_ms = clock.log_time(log_ms, boot_ms)
+        if log_ms < self._floor_ms:
+            # What a reader here saw expire must not come back.
+            log_ms, now_ms = self._floor_ms, self._floor_ms if now_ms == log_ms else now_ms
+        context = WriteContext(txn, environment, now_ms, revision + 1, flags & META_OVERLAY != 0)
+        if expected_id == txn_id:
+            context.sessions = self._sessions
+        pin = None
+        try:
+            if flags & META_CLEAN:
+                pin = environment.checkpoints.pin(txn, self._admission.limit_bytes)
+                context.touched = sum(map(written_keys, calls))
+            results = self._apply(context, calls)
+            if context.changed:
+                self._commit(context, txn_id, version, flags, boot_ms, log_ms)
+            else:
+                txn.commit()  # writes nothing; an abort would wait for the end of a copy
+            lock.begin.cache_clear()
+            if pin is not None:
+                pin.abort()
+        except BaseException:
+            if pin is not None:
+                pin.abort()
+            raise
+        if flags & META_CLEAN:
+            self._follow_up(environment.checkpoints)
+        if results is None:
+            return self._transact(environment, calls)
+        if context.changed:
+            self.counters.writes += len(calls)
+            if not self._maintenance.is_running:
+                self._maintenance.start()
+        return results
+
+    def _apply(self, context: WriteContext, calls: Sequence[Call]) -> list[Any] | None:
+        """Make room and apply operations. Return their results, or None if the evictions have to be committed first."""
+        refusal = self._admission.admit(context, calls)
+        if refusal is not None and refusal is not COMMIT_FIRST and self.fit_to_disk():
+            refusal = self._admission.admit(context, calls)  # the disk has more room than a second ago
+        if refusal is COMMIT_FIRST:
+            context.changed = True
+            return None
+        results: list[Any] = []
+        for call in calls:
+            if refusal is not None and grows(call) and not deduplication.is_kept(context, call):
+                results.append(refusal)
+            else:
+                results.append(_outcome(context, call))
+        return results
+
+    def _follow_up(self, checkpoints: Checkpoints) -> None:
+        """Take or request the checkpoint that a commit has asked for."""
+        if checkpoints.is_urgent:
+            with contextlib.suppress(lmdb.Error, StorageError):  # logged; the write is done and must not run again
+                checkpoints.catch_up()
+        elif checkpoints.is_due:
+            checkpoints.is_due = False
+            self._maintenance.wake()
+
+    def _commit(
+        self, context: WriteContext, txn_id: int, version: int, flags: int, boot_ms: int, log_ms: int | None = None
+    ) -> None:
+        """Put what stands for a transaction as a whole, commit it, and remember it.
+
+        Arguments:
+            context: the transaction, at the revision and the log time that the store has after it.
+            txn_id: its number.
+            version, flags, boot_ms: of the meta record: format, flags before it, and the host's monotonic clock.
+            log_ms: the log clock, if the transaction runs at another time.
+        """
+        txn = context.txn
+        if log_ms is None:
+            log_ms = context.log_time_ms
+        if context.used_sessions:
+            deduplication.flush(context)
+        if context.kept:
+            self._note_kept_records(context, flags)
+        if flags & META_CLEAN and not context.store.checkpoints.cover(
+            txn, context.written_bytes, context.touched, context.needs_checkpoint
+        ):
+            self.folder.mark_dirty()
+            flags ^= META_CLEAN
+        if context.has_overlay is not (flags & META_OVERLAY != 0):
+            flags ^= META_OVERLAY
+        sessions = deduplication.remembered(context) if context.sessions else context.sessions
+        meta = (version, flags, context.revision, log_ms, boot_ms)
+        txn.put(META_KEY, pack_meta(*meta))
+        txn.commit()
+        self._sessions = sessions
+        # After the sessions: what a reentrant call finds between the two is not taken for current.
+        self._last_commit = txn_id + 1, meta
+        self._floor_ms = log_ms
+        self._admission.unchecked_bytes += context.written_bytes
+        self.counters.commits += 1
+
+    def _note_kept_records(self, context: WriteContext, flags: int) -> None:
+        """Before a commit: the state file must know that the store holds records which must not be dropped."""
+        if any(context.kept.values()):
+            keeps = context.store.change_kept_records(context.txn, context.kept)
+            if keeps and not self.folder.state.keeps_records:
+                if not flags & META_CLEAN and context.store.checkpoints.is_possible():
+                    raise UnsyncedFile("the cache has unsynced writes")
+                self.folder.mark_keeps_records()
+
+    def exclusive(self, wait_s: float) -> ExclusiveWrites:
+        """Hold the writer lock for as long as a ``with`` block runs: nobody else writes. Gives what takes the place of
+        :meth:`write_many` meanwhile.
+
+        Arguments:
+            wait_s: how long to wait for the lock.
+        Raises:
+            LockTimeout, StorageError: it could not be had.
+        """
+        return ExclusiveWrites(self, wait_s)
+
+    def _locked(self, wait_s: float) -> WriterLock:
+        """Acquire the writer lock, which this thread does not hold."""
+        for _ in range(ATTEMPTS_MAX):
+            self._opened()
+            lock = self._lock
+            if lock is None:
+                continue
+            try:
+                lock.acquire(wait_s)
+                return lock
+            except LockClosed:
+                continue
+            except BaseException:
+                lock.release()
+                raise
+        raise StorageError(
+            f"The store {self.path} could not be locked in {ATTEMPTS_MAX} attempts. See the log for why."
+        )
+
+    def _write_held(self, lock: WriterLock, calls: Sequence[Call]) -> list[Any]:
+        """Do operations in one transaction, while this thread holds the writer lock."""
+        for _ in range(ATTEMPTS_MAX):
+            environment = self._environment
+            if environment is None or lock is not self._lock:
+                raise StorageError(
+                    f"The store {self.path} was closed while it was locked. Nothing was changed. Try again."
+                )
+            outer = self._active.get(get_ident())
+            try:
+                lock.resume(self._lock_wait_s)
+                self.gate.enter("write")
+                results = self._attempt(environment, lock, calls, outer)
+                self.gate.leave(outer)
+                if results is not None:
+                    return results
+            except BaseException:
+                self._clean_up(lock, outer)
+                raise
+        raise StorageError(
+            f"The store {self.path} could not be written in {ATTEMPTS_MAX} attempts. See the log for why."
+        )
+
+    def _set_flag(self, flag: int, then: Callable[[], None] = lambda: None, wait_s: float | None = None) -> None:
+        """Set a flag of the meta record, sync, and do one thing more before the next write."""
+        lock = self._lock
+        if lock is None:
+            return
+        if lock.is_mine():
+            raise StorageError(f"The store {self.path} is being written by an outer call of this thread. Try again.")
+        try:
+            lock.acquire(self._lock_wait_s if wait_s is None else wait_s)
+            self._set_flag_held(lock, flag, then)
+            lock.release()
+        except LockClosed:
+            return
+        except BaseException:
+            self._clean_up(lock, None)
+            lock.release()
+            raise
+
+    def _set_flag_held(self, lock: WriterLock, flag: int, then: Callable[[], None]) -> None:
+        for attempt in range(ATTEMPTS_MAX):
+            lock.resume(self._lock_wait_s)
+            if self._try_to_set_flag(lock, flag, then, is_repeated=attempt > 0):
+                return
+
+    def _try_to_set_flag(self, lock: WriterLock, flag: int, then: Callable[[], None], is_repeated: bool) -> bool:
+        """Return False if a reentrant write came in between."""
+        with self._inside("set a flag") as environment:
+            if environment is None:
+                return True
+            try:
+                environment.check_descriptors()
+                txn = (lock.begin or lock.bind(environment.begin))()
+                environment.checkpoints.catch_up()
+                meta = environment.read_meta(txn)
+                # The commit also outdates the checkpoints' stamp. A clean store needs none, and a power cut could tear it.
+                if is_repeated or not (meta.flags & flag and self.folder.refresh().clean):
+                    environment.write_meta(txn, meta._replace(flags=meta.flags | flag))
+                txn.commit()
+                lock.begin.cache_clear()
+                environment.sync()
+            except BaseException as error:
+                lock.abort()
+                if not (lock.overtaken and isinstance(error, lmdb.Error)):
+                    raise
+        if not lock.overtaken:
+            then()
+        return not lock.overtaken
 
     # ------------------------------------------------------------------------------------------------ reading
 
@@ -316,7 +1163,8 @@ class Store(WritableStore):
             if self.options.durability == "interval" and not self.folder.state.clean:
                 with contextlib.suppress(KeyspaceError):
                     self.mark_clean(_FORK_WAIT_S)  # a process that only forks from now on leaves nothing unsynced
-        return super().before_fork()
+        self._cancel_copies()
+        return self.gate.shut(_QUIET_WAIT_S)
 
     def shutdown(self) -> None:
         """Finish what is queued, sync, and close the store in this process. The next operation opens it again."""
@@ -328,3 +1176,10 @@ class Store(WritableStore):
             with contextlib.suppress(KeyspaceError):
                 self.mark_clean()
         self._close()
+
+
+_child_locks: dict[int, threading.Lock] = {}
+"""By process id: who lets go of what a child inherited without a before-hook."""
+
+_abandoned: list[Environment] = []
+"""Environments that a forked child must neither use nor close."""

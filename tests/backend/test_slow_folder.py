@@ -9,7 +9,8 @@ import pytest
 
 from django_keyspace.client import embedded
 from django_keyspace.client.embedded import EmbeddedEngine
-from django_keyspace.store import forget_store, open_store, writing
+from django_keyspace.store import forget_store, open_store
+from django_keyspace.store import store as store_module
 from django_keyspace.store.slow_calls import read_folder
 
 
@@ -18,7 +19,7 @@ def test_slow_calls_are_noted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     engine = EmbeddedEngine(opened)
     engine.execute("set", 0, b"quick", (1, 0, b"v"), None, "always")
     slow: Any = 0.0  # from now on each call is
-    monkeypatch.setattr(writing, "SLOW_S", slow)
+    monkeypatch.setattr(store_module, "SLOW_S", slow)
     monkeypatch.setattr(embedded, "SLOW_S", slow)
     engine.write("set", 0, b"slow", (1, 0, b"v"), None, "always")
     engine.execute("list", 0, b"s", b"", False, True, 10, True)

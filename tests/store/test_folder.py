@@ -13,7 +13,8 @@ import lmdb
 import pytest
 
 from django_keyspace.exceptions import DamagedStore, ForeignStore, NoSpace, StorageError, UncleanStore
-from django_keyspace.store import Store, environment, errors, folder, writing
+from django_keyspace.store import Store, environment, errors, folder
+from django_keyspace.store import store as store_module
 from django_keyspace.store.folder import DATA_FILE, STATE_FILE, Folder, FolderState
 from tests.store.helpers import got, put, small_options
 
@@ -337,7 +338,7 @@ def test_damage_that_shows_while_the_store_is_in_use(
     store = make(tmp_path)
     put(store, b"k")
     name = "set" if writes else "get"
-    real = writing.apply if writes else store._reads
+    real = store_module.apply if writes else store._reads
     failures = [lmdb.CorruptedError("bad page")]
 
     def fail_once(*args: Any) -> Any:
@@ -346,7 +347,7 @@ def test_damage_that_shows_while_the_store_is_in_use(
         return real(*args) if writes else real[name](*args)
 
     if writes:
-        monkeypatch.setattr(writing, "apply", fail_once)
+        monkeypatch.setattr(store_module, "apply", fail_once)
     else:
         monkeypatch.setattr(store, "_reads", {**real, name: fail_once})
     with caplog.at_level(logging.ERROR, "django_keyspace.store"):

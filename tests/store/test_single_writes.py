@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.store import Store, clock, writing
+from django_keyspace.store import Store, clock
+from django_keyspace.store import store as store_module
 from django_keyspace.store.maintenance import Maintenance
 from django_keyspace.store.record import Flag, Tag
 
@@ -55,7 +56,7 @@ def test_both_paths_store_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     def counted(store: Store, call: Any, write_one: Any = Store._write_one) -> Any:
         nonlocal fast
         result = write_one(store, call)
-        fast += result is not writing._NOT_DONE
+        fast += result is not store_module._NOT_DONE
         return result
 
     stores = [Store(str(tmp_path / name), small_options()) for name in ("fast", "plain")]
@@ -68,7 +69,7 @@ def test_both_paths_store_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPat
             lowest = min(max(lowest, sequence - choose.choice([0, 0, 0, 1, 3])), max(sequence, 1))
             call = ("once", session, max(sequence, 1), lowest, choose.random() < 0.1, call, None)
         answers = []
-        for store, way in zip(stores, (counted, lambda *_: writing._NOT_DONE), strict=True):
+        for store, way in zip(stores, (counted, lambda *_: store_module._NOT_DONE), strict=True):
             monkeypatch.setattr(Store, "_write_one", way)
             answers.append([str(answer) for answer in store.write_many([call])])
         assert answers[0] == answers[1]

@@ -17,7 +17,8 @@ import lmdb
 import pytest
 
 from django_keyspace.exceptions import ConfigurationError, LockTimeout, StorageError
-from django_keyspace.store import Store, StoreOptions, forget_store, maintenance, open_store, registry, writing
+from django_keyspace.store import Store, StoreOptions, forget_store, maintenance, open_store, registry
+from django_keyspace.store import store as store_module
 from django_keyspace.store.locking import WriterLock
 from tests.store.helpers import MIB, got, put, small_options, val
 from tests.waiting import await_condition
@@ -485,7 +486,7 @@ def test_attempts_end(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> No
         patch.setattr(store, "_reads", {"get": fail})
         with pytest.raises(StorageError, match="attempts"):
             got(store, b"k")
-        patch.setattr(writing, "apply", fail)
+        patch.setattr(store_module, "apply", fail)
         with pytest.raises(StorageError, match="attempts"):
             put(store, b"k")
     assert got(store, b"k") == b"v"
@@ -502,7 +503,7 @@ def test_an_error_that_no_attempt_mends_is_raised_in_our_words(
         error.code = 5  # as lmdb sets it
         raise error
 
-    monkeypatch.setattr(writing, "apply", fail)
+    monkeypatch.setattr(store_module, "apply", fail)
     with pytest.raises(StorageError, match="bad sector"):
         put(store, b"k")
     monkeypatch.undo()

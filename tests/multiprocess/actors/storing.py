@@ -93,7 +93,7 @@ def hold_lock(folder: str) -> None:
     """Stop in the middle of a write, as a paused container does; go on when told to."""
     import signal
 
-    from django_keyspace.store import writing as store_module
+    from django_keyspace.store import store as store_module
 
     cache = make_cache(folder)
     cache.set("counted", 0)
