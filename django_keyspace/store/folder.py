@@ -446,7 +446,10 @@ class Folder:
     def _change(self, **fields: bool | str | None) -> None:
         state = self.refresh()
         if all(getattr(state, name) == value for name, value in fields.items()):
-            return
+            try:
+                return sync_folder(self.path)  # the process that wrote this may have been killed before its sync
+            except OSError as error:
+                raise StorageError(f"{self.path} cannot be synced: {error.strerror}. {advice(error.errno)}") from error
         state = copy.copy(state)
         for name, value in fields.items():
             setattr(state, name, value)

@@ -577,34 +577,42 @@ class Store:
                 return _NOT_DONE
             active[ident] = "write"
             if not self.gate.is_shut and environment is self._environment and not environment.readers.is_lost():
-                txn = (lock.begin or lock.bind(environment.begin))()
-                txn_id = txn.id()
-                expected_id, meta = self._last_commit
-                version, flags, revision, log_ms, boot_ms = (
-                    meta if expected_id == txn_id else unpack_meta(txn.get(META_KEY))
-                )
-                log_ms, boot_ms, now_ms = clock.log_time(log_ms, boot_ms)
-                context = WriteContext(txn, environment, now_ms, revision + 1, False)
-                if not (flags or lock.overtaken or log_ms < self._floor_ms):
-                    if expected_id == txn_id:
-                        context.sessions = self._sessions
-                    result = _outcome(context, call)
-                if context.changed:
-                    self._commit(context, txn_id, version, flags, boot_ms, log_ms)
-                    self.counters.writes += 1
-                else:
-                    txn.commit()
-                lock.begin.cache_clear()
+                result = self._transact_one(environment, lock, call)
             active.pop(ident, None)
             lock.release()
-        except BaseException as error:
+        except BaseException:
             self._clean_up(lock, None)
             lock.release()
-            if not isinstance(error, lmdb.Error):
-                raise
-            return _NOT_DONE
+            raise
         if monotonic() - began_s >= SLOW_S:
             note_in_folder(self.path, (call,), monotonic() - began_s)
+        return result
+
+    def _transact_one(self, environment: Environment, lock: WriterLock, call: Call) -> Any:
+        """Run the transaction of :meth:`_write_one`."""
+        result = _NOT_DONE
+        try:
+            txn = (lock.begin or lock.bind(environment.begin))()
+            txn_id = txn.id()
+            expected_id, meta = self._last_commit
+            version, flags, revision, log_ms, boot_ms = (
+                meta if expected_id == txn_id else unpack_meta(txn.get(META_KEY))
+            )
+            log_ms, boot_ms, now_ms = clock.log_time(log_ms, boot_ms)
+            context = WriteContext(txn, environment, now_ms, revision + 1, False)
+            if not (flags or lock.overtaken or log_ms < self._floor_ms):
+                if expected_id == txn_id:
+                    context.sessions = self._sessions
+                result = _outcome(context, call)
+            if context.changed:
+                self._commit(context, txn_id, version, flags, boot_ms, log_ms)
+                self.counters.writes += 1
+            else:
+                txn.commit()
+            lock.begin.cache_clear()
+        except lmdb.Error:
+            self._clean_up(lock, None)
+            return _NOT_DONE
         return result
 
     def _write_calls(self, calls: Sequence[Call], wait_s: float) -> list[Any]:

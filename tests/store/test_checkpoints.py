@@ -60,7 +60,7 @@ def simulate(*flags: str) -> subprocess.CompletedProcess[str]:
 
 @on_linux
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(0, 20, 4))
+@pytest.mark.parametrize("seed", range(20, 40, 4))
 def test_simulated_power_cuts(seed: int) -> None:
     done = simulate("--cuts", "200", "--seed", str(seed))
     assert done.returncode == 0, done.stderr
