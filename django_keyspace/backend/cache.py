@@ -1,75 +1,71 @@
-"""``KeyspaceCache``: Django's cache API and its extensions, sync and async, on a folder or on nodes.
+"""``KeyspaceCache``: Django's cache API, sync and async, over an embedded store or a node.
 
-Each method is written once, as steps (``operations/steps.py``). ``get``, ``set`` and ``incr`` also have fast paths without a
-generator, because pages call them most.
+The methods of Django's own API are here. The others are in mixins:
+
+=========================  =================================================================================
+``commands.py``            single keys (``get_with_revision``, ``cas``, ``ttl``), ``batch`` and ``atomic``
+``scans.py``               many keys in their order: ``list_keys``, ``count``, ``prune``, ``delete_pattern``
+``key_search.py``          keys by prefix, expression or similarity
+``scripts.py``             Lua scripts
+``dirty_reads.py``         reads that any node may answer
+``bulk_commands.py``       Kyoto Tycoon's calls whose results differ from Django's
+``single_flight.py``       ``lock``, single flight, ``memoize``
+``django_redis_names.py``  names from django-redis
+=========================  =================================================================================
+
+Methods are written once, as steps (``operations/steps.py``). ``get``, ``set`` and ``incr`` also have fast paths, because a page
+calls them often enough that the generator would show. Other names for a method are in the table at the end of the class.
 """
 
 from __future__ import annotations
 
-import inspect
-import os
-import platform
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from datetime import datetime, timedelta
+from collections.abc import Iterable, Mapping
+from datetime import datetime
 from time import monotonic
 from typing import Any, ClassVar, Final
 
-import django
-from django.core.cache.backends.base import DEFAULT_TIMEOUT
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 
-import django_keyspace
 from django_keyspace.backend.alias import get_runtime
-from django_keyspace.backend.arguments import checked_float, checked_limit, checked_word, compile_glob
-from django_keyspace.backend.batch import Atomic, Batch
+from django_keyspace.backend.bulk_commands import BulkMethods
 from django_keyspace.backend.codec import Unreadable
-from django_keyspace.backend.django_redis_names import REPLACED
+from django_keyspace.backend.commands import ExtraMethods
+from django_keyspace.backend.dirty_reads import DirtyMethods
+from django_keyspace.backend.django_redis_names import REPLACED, RedisNames
 from django_keyspace.backend.fallbacks import MISS_ANSWERS, OUTAGES
+from django_keyspace.backend.key_search import SearchMethods
 from django_keyspace.backend.keys import KeyMethods
-from django_keyspace.backend.locks import WAIT_S_DEFAULT, Lock
-from django_keyspace.backend.memoize import Memoize
 from django_keyspace.backend.overridden_methods import adapt
 from django_keyspace.backend.planner import PLANNED, Planner
-from django_keyspace.backend.scripts import configured_sources
+from django_keyspace.backend.scripts import ScriptMethods
 from django_keyspace.backend.settings import list_addresses, runs_checks
-from django_keyspace.backend.single_flight import Flight
-from django_keyspace.backend.timeouts import Timeout, duration_ms, expire_of_backend_timeout, make_deadline, make_expire
+from django_keyspace.backend.single_flight import FlightMethods
+from django_keyspace.backend.timeouts import Timeout, expire_of_backend_timeout, make_deadline, make_expire
 from django_keyspace.backend.twins import twins
-from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, seconds
-from django_keyspace.build_form import BUILD_FORM
-from django_keyspace.client.consistency import LastRead
 from django_keyspace.conf import default_timeout
-from django_keyspace.exceptions import (
-    ConfigurationError,
-    InvalidArgument,
-    KeyspaceError,
-    MissingKey,
-    NotANumber,
-    WrongType,
-)
-from django_keyspace.operations import (
-    INT64_MAX,
-    INT64_MIN,
-    KEY_BYTES_MAX,
-    UNCHANGED,
-    Call,
-    Expire,
-    searches,
-)
-from django_keyspace.operations.range_scans import RangeCount, RangeScan
-from django_keyspace.operations.steps import R, Steppable, Steps, arun_steps, run_steps
-from django_keyspace.quoting import shown
+from django_keyspace.exceptions import ConfigurationError, InvalidArgument, KeyspaceError, MissingKey, NotANumber
+from django_keyspace.operations import INT64_MAX, INT64_MIN, UNCHANGED, Call, Expire
+from django_keyspace.operations.steps import Steps, arun_steps, run_steps
 from django_keyspace.status_codes import Status, status_of_answer, status_of_error
-from django_keyspace.store.record import FINGERPRINT_BYTES, revision_of
-from django_keyspace.store.scripting import Source, script_call, script_result
-from django_keyspace.units import checked_int64, checked_integer
+from django_keyspace.store.record import FINGERPRINT_BYTES
+from django_keyspace.units import checked_int64
 
 _SUCCESS, _FAILED = Status.SUCCESS, Status.FAILED
-_MISSING: Final = object()
 _OLD_NODE_RETRY_S: Final = 600
 
 
-class KeyspaceCache(KeyMethods, Steppable):
+class KeyspaceCache(
+    RedisNames,
+    ExtraMethods,
+    SearchMethods,
+    ScriptMethods,
+    DirtyMethods,
+    BulkMethods,
+    FlightMethods,
+    KeyMethods,
+    BaseCache,
+):
     """A Django cache backend.
 
     Arguments:
@@ -490,776 +486,18 @@ class KeyspaceCache(KeyMethods, Steppable):
         """Status of this alias's last call in this thread or task (Keyspace's codes); None before the first."""
         return self._runtime.last_status.get()
 
-    # ------------------------------------------------------------------------------------------- deadlines
-
-    def _ttl(self, key: Any, version: Any = None) -> Steps[float | None]:
-        """Return the seconds until a key expires; None if it never does; 0 if it is missing."""
-        left_ms = yield "ttl", self._database, self._key(key, version)
-        return 0 if left_ms is None else None if left_ms < 0 else left_ms / 1000
-
-    ttl, attl = twins(_ttl)
-
-    def _pttl(self, key: Any, version: Any = None) -> Steps[int | None]:
-        """Return the milliseconds until a key expires; None if it never does; 0 if it is missing."""
-        left_ms = yield "ttl", self._database, self._key(key, version)
-        return 0 if left_ms is None else None if left_ms < 0 else left_ms
-
-    pttl, apttl = twins(_pttl)
-
-    def _expire_key(self, key: Any, timeout: Timeout, version: Any = None) -> Steps[bool]:
-        """Let a key expire after a timeout. Returns True if it existed. (``touch`` without a default timeout.)"""
-        return (yield "touch", self._database, self._key(key, version), self._expire(timeout))
-
-    expire, aexpire = twins(_expire_key)
-
-    def _expire_at(self, key: Any, when: datetime | float, version: Any = None) -> Steps[bool]:
-        """Let a key expire at a moment: a datetime, or seconds since the epoch. Returns True if it existed."""
-        return (yield "touch", self._database, self._key(key, version), self._deadline(when))
-
-    expire_at, aexpire_at = twins(_expire_at)
-
-    def _pexpire(self, key: Any, timeout: int | timedelta | None, version: Any = None) -> Steps[bool]:
-        """Set the timeout of a key, in milliseconds. Returns True if the key exists."""
-        was_there: bool = yield "touch", self._database, self._key(key, version), self._expire(duration_ms(timeout))
-        return was_there
-
-    pexpire, apexpire = twins(_pexpire)
-
-    def _pexpire_at(self, key: Any, when: datetime | int, version: Any = None) -> Steps[bool]:
-        """Let a key expire at a datetime, or at a number of milliseconds since the epoch. Returns True if the key exists."""
-        moment = when / 1000 if type(when) is int else when
-        was_there: bool = yield "touch", self._database, self._key(key, version), self._deadline(moment)
-        return was_there
-
-    pexpire_at, apexpire_at = twins(_pexpire_at)
-
-    def _persist(self, key: Any, version: Any = None) -> Steps[bool]:
-        """Remove a key's timeout. Returns True if it existed."""
-        return (yield "touch", self._database, self._key(key, version), self._expire(None))
-
-    persist, apersist = twins(_persist)
-
-    def _set_expiry(self, key: Any, timeout: Timeout, version: Any = None) -> Steps[bool]:
-        """Set an expiry on the key itself, for present and future values. Returns True.
-
-        It stays when the value is overwritten, deleted or moved away, until :meth:`remove_expiry`; a value dies at it or at
-        the end of its own timeout, whichever is earlier. Source: Keyspace's set_expiry.
-        """
-        expiry = self._expire(timeout)
-        if expiry is None:
-            raise InvalidArgument(
-                "set_expiry needs a timeout. Nothing was changed. To remove an expiry, call remove_expiry."
-            )
-        return (yield "set_expiry", self._database, self._key(key, version), expiry)
-
-    set_expiry, aset_expiry = twins(_set_expiry)
-
-    def _remove_expiry(self, key: Any, version: Any = None) -> Steps[int]:
-        """Remove the expiry of the key itself; the value keeps its own timeout. Returns 1 if there was one, else 0."""
-        return (yield "remove_expiry", self._database, self._key(key, version))
-
-    remove_expiry, aremove_expiry = twins(_remove_expiry)
-
-    def _clear_expiries(self) -> Steps[int]:
-        """Remove the expiries of all keys of the database, with all prefixes and versions. Returns their number."""
-        return (yield "clear_expiries", self._database)
-
-    clear_expiries, aclear_expiries = twins(_clear_expiries)
-
-    # ------------------------------------------------------------------------------------------- one key
-
-    def _incr_float(
-        self,
-        key: Any,
-        delta: float = 1.0,
-        version: Any = None,
-        *,
-        default: float | None = None,
-        timeout: Timeout = DEFAULT_TIMEOUT,
-    ) -> Steps[float]:
-        """Add to a float or an integer, atomically; its timeout stays as it is. See ``incr`` for the arguments."""
-        flags = self._runtime.codec.flags
-        delta, default = checked_float("delta", delta), None if default is None else checked_float("default", default)
-        return (
-            yield "incr_float", self._database, self._key(key, version), delta, default, self._expire(timeout), flags
-        )
-
-    incr_float, aincr_float = twins(_incr_float)
-
-    def _replace(self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[bool]:
-        """Store a value if there is one under the key. Returns True if it was stored."""
-        return (yield from self._set(key, value, timeout, version, xx=True))
-
-    replace, areplace = twins(_replace)
-
-    def _append(
-        self, key: Any, value: str | bytes, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None
-    ) -> Steps[int]:
-        """Append text to text or bytes to bytes, atomically; the timeout stays as it is.
-
-        A missing key is made, with ``timeout``.
-        Returns:
-            The new length in bytes.
-        Raises:
-            WrongType: the value under the key is something else.
-        """
-        if type(value) not in (str, bytes):
-            raise WrongType(f"Only str and bytes can be appended, not {type(value).__name__}. Nothing was changed.")
-        encoded = self._runtime.codec.encode_uncompressed(value)
-        return (yield "append", self._database, self._key(key, version), encoded, self._expire(timeout))
-
-    append, aappend = twins(_append)
-
-    def _get_with_revision(self, key: Any, default: Any = None, version: Any = None) -> Steps[tuple[Any, int]]:
-        """Return ``(value, revision)``: the revision changes with each write of the key, and is 0 if it is missing."""
-        record = yield "get", self._database, self._key(key, version)
-        value = self._value(record, _MISSING)
-        return (default, 0) if value is _MISSING else (value, revision_of(record)[0])
-
-    get_with_revision, aget_with_revision = twins(_get_with_revision)
-
-    def _cas(
-        self,
-        key: Any,
-        old: Any,
-        new: Any,
-        timeout: Timeout = DEFAULT_TIMEOUT,
-        version: Any = None,
-        *,
-        revision: int | None = None,
-    ) -> Steps[bool]:
-        """Compare and swap, atomically.
-
-        Arguments:
-            old: the value that must be there; None: there must be none.
-            new: the value to store; None: delete the key.
-            revision: the revision that must be there, as ``get_with_revision`` tells; then ``old`` is not looked at.
-        Returns:
-            True if it was swapped.
-        """
-        full, expire = self._key(key, version), self._expire(timeout)
-        value = None if new is None else self._encode(new)
-        if revision is not None:
-            condition: tuple[Any, ...] = ("revision", full, revision) if revision else ("absent", full)
-        elif old is None:
-            condition = ("absent", full)
-        else:
-            content = self._runtime.codec.content(self._encode(old))
-            condition = ("equal", full, old) if content is None else ("value", full, *content)
-        return bool((yield "cas", self._database, condition, value, expire)[0])
-
-    cas, acas = twins(_cas)
-
-    def _test_and_set(
-        self, key: Any, test: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None
-    ) -> Steps[Any]:
-        """Store a value if the present one equals ``test``. Returns the value if it was stored, otherwise None."""
-        return value if (yield from self._cas(key, test, value, timeout, version)) else None
-
-    test_and_set, atest_and_set = twins(_test_and_set)
-
-    def _rename(self, key: Any, new_key: Any, version: Any = None) -> Steps[bool]:
-        """Move a value with its timeout to another key, and replace the value there. Returns False if the key is missing."""
-        return (yield "rename", self._database, self._key(key, version), self._key(new_key, version))
-
-    rename, arename = twins(_rename)
-
-    def _remove(self, key: Any, default: Any = None, version: Any = None) -> Steps[Any]:
-        """Delete a key and return its value, atomically; ``default`` if it is missing."""
-        return self._value((yield "remove", self._database, self._key(key, version)), default)
-
-    remove, aremove = twins(_remove)
-
-    def _length(self, key: Any, version: Any = None) -> Steps[int | None]:
-        """Return the size of an encoded value in bytes, or None. Automatic compression does not change it."""
-        record = yield "get", self._database, self._key(key, version)
-        return None if self._runtime.codec.counts_as_missing(record) else self._runtime.codec.length(record)
-
-    length, alength = twins(_length)
-
-    # ------------------------------------------------------------------------------------------- several operations
-
-    def batch(self) -> Batch:
-        """Return a block whose calls are sent together: see :class:`~django_keyspace.backend.batch.Batch`."""
-        return Batch(self)
-
-    def atomic(self) -> Atomic:
-        """Return a block whose calls are one transaction: see :class:`~django_keyspace.backend.batch.Atomic`."""
-        return Atomic(self)
-
-    # ------------------------------------------------------------------------------------------- figures
-
-    def _status(self) -> Steps[dict[str, Any]]:
-        """Return the figures of the store, and those of this process: ``counters``, ``outages``, ``replica``."""
-        figures = yield ("status",)
-        replica = self._runtime.replica
-        return {
-            **figures,
-            "database": self._database,
-            "counters": self._runtime.counters.as_dict(),
-            "outages": dict(self._runtime.outages.counts),
-            **({} if replica is None else {"replica": replica.figures()}),
-        }
-
-    status, astatus = twins(_status)
-
-    def _members(self) -> Steps[dict[str, Any]]:
-        """Return a dict with ``cluster`` (its id), ``leader`` (a name) and ``nodes``, each with name, address and role.
-
-        Of a single node, the cluster is None; of a folder, there are no nodes either.
-        """
-        return (yield ("members",))
-
-    members, amembers = twins(_members)
-
-    def _size(self) -> Steps[int]:
-        """Return the size of the store's data in bytes, over all databases."""
-        return int((yield ("status",))["used_bytes"])
-
-    size, asize = twins(_size)
-
-    def _report(self) -> Steps[dict[str, Any]]:
-        """Return the figures of ``status`` and of the platform as one flat dict, with a ``db_N`` for each database."""
-        status = yield from self._status()
-        flat: dict[str, Any] = {
-            "version": django_keyspace.__version__,
-            "form": BUILD_FORM,
-            "python": platform.python_version(),
-            "django": django.get_version(),
-            "pid": os.getpid(),
-            "location": self._runtime.config.location,
-        }
-        for name, figure in status.items():
-            if isinstance(figure, dict):
-                flat |= {f"{name}_{word}": number for word, number in figure.items()}
-            elif not isinstance(figure, list):
-                flat[name] = figure
-        lists = {name: figure for name, figure in status.items() if isinstance(figure, list)}
-        for number in range(min(map(len, lists.values()), default=0)):
-            flat[f"db_{number}"] = {name.removesuffix("_by_database"): figure[number] for name, figure in lists.items()}
-        return flat
-
-    report, areport = twins(_report)
-
-    # ------------------------------------------------------------------------------------------- many keys
-
-    def _set_bulk(self, data: Mapping[Any, Any], timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[int]:
-        """Store many values, all or none of them. Returns their number."""
-        return len(data) - len((yield from self._set_many(data, timeout, version)))
-
-    set_bulk, aset_bulk = twins(_set_bulk)
-
-    def _remove_bulk(self, keys: Iterable[Any], version: Any = None) -> Steps[int]:
-        """Delete many keys atomically. Returns how many existed."""
-        full = list(self._keys(keys, version))
-        return (yield "delete_many", self._database, full) if full else 0
-
-    remove_bulk, aremove_bulk = twins(_remove_bulk)
-
-    def _prune(self, prefix: str, version: Any = None, *, atomic: bool | None = None) -> Steps[int]:
-        """Delete every key that begins with a prefix. Returns their number.
-
-        Arguments:
-            atomic: True deletes them in one transaction, while other writers wait. False deletes 1,000 at a time, so readers
-                may see some of them. By default, up to 100,000 keys are deleted atomically.
-        """
-        if atomic is not None and type(atomic) is not bool:
-            raise InvalidArgument(f"atomic must be True, False or None, not {shown(atomic, 80)}.")
-        return (yield "delete_range", self._database, self._prefix_key(prefix, version), None, atomic)
-
-    prune, aprune = twins(_prune)
-
-    def _delete_matching(self, prefix: bytes, matches: Callable[[bytes], bool] | None) -> Steps[int]:
-        """Delete the stored keys with a prefix that match. After an outage, ``matches`` runs later in another thread."""
-        return (yield "delete_range", self._database, prefix, matches, None)
-
-    def _rows(
-        self, prefix: str, start_key: str, count: int, skip: bool, forward: bool, with_values: bool, version: Any
-    ) -> Steps[list[Any]]:
-        """Return the stored keys of a listing, or its ``(key, record)``."""
-        checked_integer("count", count, 0, then=". 0 is no limit.")
-        full, start = self._prefix_key(prefix, version), self._start_key(start_key, version)
-        scan = RangeScan(
-            self._database, full, start, skip, forward=forward, limit=count or None, with_values=with_values
-        )
-        rows: list[Any] = []
-        for call in scan:
-            rows += scan.take((yield call))
-        return rows
-
-    def _start_key(self, start_key: str, version: Any) -> bytes:
-        return self._prefix_key(start_key, version) if start_key else b""
-
-    def _list_keys(
-        self,
-        prefix: str = "",
-        start_key: str = "",
-        count: int = 0,
-        skip: bool = False,
-        forward: bool = True,
-        version: Any = None,
-    ) -> Steps[list[str]]:
-        """Return the keys with a prefix, in byte order.
-
-        Arguments:
-            start_key: a whole key to start at, inclusive; it need not exist.
-            count: at most this many; 0 for all.
-            skip: leave out the first one: with ``start_key`` the last key of a page, this is the next page.
-            forward: False lists downwards, from the end of the prefix or from ``start_key``.
-        """
-        keys = yield from self._rows(prefix, start_key, count, skip, forward, False, version)
-        return list(map(self._key_reverser(version), keys))
-
-    list_keys, alist_keys = twins(_list_keys)
-
-    def _list_key_values(
-        self,
-        prefix: str = "",
-        start_key: str = "",
-        count: int = 0,
-        skip: bool = False,
-        forward: bool = True,
-        version: Any = None,
-    ) -> Steps[dict[str, Any]]:
-        """Return the keys with a prefix and their values, as a dict in byte order. See :meth:`list_keys`."""
-        values: dict[str, Any] = {}
-        reverse = self._key_reverser(version)
-        for key, record in (yield from self._rows(prefix, start_key, count, skip, forward, True, version)):
-            try:
-                values[reverse(key)] = self._decode(record)
-            except Unreadable:
-                continue
-        return values
-
-    list_key_values, alist_key_values = twins(_list_key_values)
-
-    def _count(
-        self,
-        prefix: str = "",
-        start_key: str = "",
-        count: int = 0,
-        skip: bool = False,
-        forward: bool = True,
-        version: Any = None,
-    ) -> Steps[int]:
-        """Return the number of keys that :meth:`list_keys` would list."""
-        checked_integer("count", count, 0, then=". 0 is no limit.")
-        full, start = self._prefix_key(prefix, version), self._start_key(start_key, version)
-        total = RangeCount(self._database, full, start, skip, forward=forward, limit=count or None)
-        for call in total:
-            total.take((yield call))
-        return total.number
-
-    count, acount = twins(_count)
-
-    def iter_keys(self, pattern: str = "*", version: Any = None, *, itersize: int | None = None) -> Iterator[str]:
-        """Return an iterator over the keys that match a glob pattern, in byte order. ``news:*`` scans only ``news:`` keys.
-
-        Keys that come or go meanwhile may or may not be seen. No transaction is held while the caller works.
-        ``itersize`` is accepted for django-redis and has no effect.
-        """
-        prefix, matches = compile_glob(pattern)
-        scan, reverse = RangeScan(self._database, self._prefix_key(prefix, version)), self._key_reverser(version)
-        for call in scan:
-            for key in scan.take(self._execute(call)):
-                if matches(user_key := reverse(key)):
-                    yield user_key
-
-    async def aiter_keys(
-        self, pattern: str = "*", version: Any = None, *, itersize: int | None = None
-    ) -> AsyncIterator[str]:
-        """Async version of :meth:`iter_keys`."""
-        prefix, matches = compile_glob(pattern)
-        scan, reverse = RangeScan(self._database, self._prefix_key(prefix, version)), self._key_reverser(version)
-        for call in scan:
-            for key in scan.take(await self._aexecute(call)):
-                if matches(user_key := reverse(key)):
-                    yield user_key
-
-    def keys(self, pattern: str = "*", version: Any = None) -> list[str]:
-        """Return the keys that match a glob pattern, in byte order. See :meth:`iter_keys`."""
-        return list(self.iter_keys(pattern, version))
-
-    async def akeys(self, pattern: str = "*", version: Any = None) -> list[str]:
-        """Async version of :meth:`keys`."""
-        return [key async for key in self.aiter_keys(pattern, version)]
-
-    def _delete_pattern(self, pattern: str, version: Any = None, *, itersize: int | None = None) -> Steps[int]:
-        """Delete keys that match a glob pattern, up to 1,000 at a time. Returns their number.
-
-        A pattern that is a literal and one ``*`` at its end is a :meth:`prune`.
-        """
-        prefix, matches = compile_glob(pattern)
-        if pattern == f"{prefix}*":
-            return (yield from self._prune(prefix, version))
-        reverse = self._key_reverser(version)
-        return (yield from self._delete_matching(self._prefix_key(prefix, version), lambda key: matches(reverse(key))))
-
-    delete_pattern, adelete_pattern = twins(_delete_pattern)
-
-    # ------------------------------------------------------------------------------------------- searches
-
-    def _match_prefix(self, prefix: str, max_keys: int | None = None, version: Any = None) -> Steps[list[str]]:
-        """Return the keys that begin with a prefix, in byte order: at most ``max_keys``, all for None."""
-        limit = checked_limit(max_keys)
-        if limit == 0:
-            self._prefix_key(prefix, version)
-            return []
-        return (yield from self._list_keys(prefix, count=limit or 0, version=version))
-
-    match_prefix, amatch_prefix = twins(_match_prefix)
-
-    def _match_regex(self, pattern: str, max_keys: int | None = None, version: Any = None) -> Steps[list[str]]:
-        """Return the keys in which a regular expression is found, in byte order.
-
-        Arguments:
-            pattern: RE2's syntax, which matches in linear time; case counts. It may be found anywhere in a key: ``^`` and ``$``
-                stand for its ends. If the pattern begins with ``^`` and a literal, only keys that begin so are looked at.
-            max_keys: at most this many; None: all.
-        Raises:
-            InvalidArgument: the pattern is not legal, or would grow too large.
-            NotSupported: the extra ``search`` is not installed where the store is.
-        """
-        prefix = self._prefix_key("", version)
-        keys = yield from searches.match_regex(
-            self._database, prefix, checked_word("pattern", pattern), checked_limit(max_keys)
-        )
-        return list(map(self._key_reverser(version), keys))
-
-    match_regex, amatch_regex = twins(_match_regex)
-
-    def _match_similar(
-        self, origin: str, distance: int | None = None, max_keys: int | None = None, version: Any = None
-    ) -> Steps[list[str]]:
-        """Return the keys that are like a word, the nearest first, then in byte order.
-
-        Arguments:
-            distance: how many insertions, deletions and substitutions of a character there may be; None: one.
-            max_keys: at most this many; None: all.
-        Raises:
-            NotSupported: the extra ``search`` is not installed where the store is.
-        """
-        prefix, word = self._prefix_key("", version), checked_word("origin", origin)
-        edits = 1
-        if distance is not None:
-            edits = checked_integer("distance", distance, 0, KEY_BYTES_MAX, then=". Nothing was searched.")
-        limit = checked_limit(max_keys)
-        nearest = yield from searches.match_similar(self._database, prefix, word, edits, limit)
-        reverse = self._key_reverser(version)
-        return [reverse(key) for _, key in nearest]
-
-    match_similar, amatch_similar = twins(_match_similar)
-
-    # ------------------------------------------------------------------------------------------- dirty reads
-
-    def _dirtily(self, steps: Steps[R], max_staleness_ms: int | None) -> Steps[R]:
-        """Run steps with dirty reads, which any node may answer."""
-        runtime = self._runtime
-        try:
-            call = next(steps)
-            while True:
-                try:
-                    answer, index, age_ms, node = yield "at", "dirty", 0, max_staleness_ms, call
-                except KeyspaceError as error:
-                    call = steps.throw(error)
-                    continue
-                if age_ms is None:  # an outage was turned into a miss, and noted as such; or this is a part of a batch
-                    runtime.last_read.set(None)
-                else:
-                    runtime.last_read.set((node, index, age_ms))
-                    runtime.last_status.set(status_of_answer(answer))
-                call = steps.send(answer)
-        except StopIteration as stop:
-            result: R = stop.value
-            return result
-
-    @property
-    def last_read(self) -> LastRead | None:
-        """Return which node answered the last dirty read of this alias in this thread or task, and how old the data was.
-
-        With the option ``consistency``: the last read of that level. None before the first."""
-        note = self._runtime.last_read.get()
-        return None if note is None else LastRead(*note)
-
-    def _dirty_get(
-        self, key: Any, default: Any = None, version: Any = None, *, max_staleness_ms: int | None = None
-    ) -> Steps[Any]:
-        """Like ``get``, but may be stale.
-
-        Arguments:
-            max_staleness_ms: how long ago, at most, the copy that answers was current; None: any time.
-        Raises:
-            TooStale: no node is so fresh.
-        """
-        return (yield from self._dirtily(self._get(key, default, version), max_staleness_ms))
-
-    dirty_get, adirty_get = twins(_dirty_get)
-
-    def _dirty_list_keys(
-        self,
-        prefix: str = "",
-        start_key: str = "",
-        count: int = 0,
-        skip: bool = False,
-        forward: bool = True,
-        version: Any = None,
-        *,
-        max_staleness_ms: int | None = None,
-    ) -> Steps[list[str]]:
-        """Like ``list_keys``, but may be stale."""
-        steps = self._list_keys(prefix, start_key, count, skip, forward, version)
-        return (yield from self._dirtily(steps, max_staleness_ms))
-
-    dirty_list_keys, adirty_list_keys = twins(_dirty_list_keys)
-
-    def _dirty_list_key_values(
-        self,
-        prefix: str = "",
-        start_key: str = "",
-        count: int = 0,
-        skip: bool = False,
-        forward: bool = True,
-        version: Any = None,
-        *,
-        max_staleness_ms: int | None = None,
-    ) -> Steps[dict[str, Any]]:
-        """Like ``list_key_values``, but may be stale."""
-        steps = self._list_key_values(prefix, start_key, count, skip, forward, version)
-        return (yield from self._dirtily(steps, max_staleness_ms))
-
-    dirty_list_key_values, adirty_list_key_values = twins(_dirty_list_key_values)
-
-    def _dirty_count(
-        self,
-        prefix: str = "",
-        start_key: str = "",
-        count: int = 0,
-        skip: bool = False,
-        forward: bool = True,
-        version: Any = None,
-        *,
-        max_staleness_ms: int | None = None,
-    ) -> Steps[int]:
-        """Like ``count``, but may be stale."""
-        steps = self._count(prefix, start_key, count, skip, forward, version)
-        return (yield from self._dirtily(steps, max_staleness_ms))
-
-    dirty_count, adirty_count = twins(_dirty_count)
-
-    # ------------------------------------------------------------------------------------------- scripts
-
-    def _script(
-        self,
-        function: str,
-        arguments: Mapping[str, Any] | Sequence[Any] | None = None,
-        version: Any = None,
-        *,
-        time_ms: int | None = None,
-    ) -> Steps[Any]:
-        """Run a Lua function beside the data; what it writes through ``db`` is stored all or not at all.
-
-        Arguments:
-            function: its name, in the scripts that are loaded or in the library.
-            arguments: a mapping, which it gets as one table; or a sequence, which it gets one by one.
-            time_ms: how long it may take, in milliseconds; default: 2,000.
-        Returns:
-            What it returns: None, bool, int, float, str (bytes if not UTF-8), or lists and dicts of them.
-        Raises:
-            ScriptError: it failed, or was stopped. Nothing was changed.
-        Source: Kyoto Tycoon's ``script``; docs/scripts.md.
-        """
-        if not isinstance(function, str) or not function:
-            raise InvalidArgument(f"The name of a Lua function is a str, not {function!r:.80}. Nothing was changed.")
-        sources = [*configured_sources(), *self._runtime.scripts.items()]
-        call = self._script_call(function, arguments, sources, version, time_ms)
-        return script_result((yield call))
-
-    script, ascript = twins(_script)
-
-    def _load_script(self, source: str, name: str = "script.lua") -> Steps[list[str]]:
-        """Make the functions of a Lua source known to :meth:`script`, for this alias in this process.
-
-        Arguments:
-            source: text of Lua. It is run once, without effect on the data, to see whether it is right.
-            name: what messages call it. A source of the same name is replaced.
-        Returns:
-            The names of the functions that it defines.
-        Raises:
-            ScriptSyntaxError, ScriptFailed: it is not right. Nothing was changed.
-        """
-        if not isinstance(source, str) or not isinstance(name, str):
-            raise InvalidArgument("A script's source and its name are str. Nothing was changed.")
-        # By itself first: its own functions are wanted, not those of the others.
-        names = script_result((yield self._script_call("", None, [(name, source)], None, None)))
-        self._runtime.scripts = {**self._runtime.scripts, name: source}
-        return list(names)
-
-    load_script, aload_script = twins(_load_script)
-
-    def _script_call(
-        self, function: str, arguments: Any, sources: Sequence[Source], version: Any, time_ms: int | None
-    ) -> tuple[Any, ...]:
-        prefix = self._head(version)
-        return script_call(
-            self._database,
-            function,
-            arguments,
-            prefix=prefix,
-            sources=sources,
-            flags=self._runtime.codec.flags,
-            time_ms=0 if time_ms is None else time_ms,
-        )
-
-    # ------------------------------------------------------------------------------------------- locks and computed values
-
-    def lock(
-        self,
-        name: str,
-        timeout: Any = LEASE_S_DEFAULT,
-        wait: Any = WAIT_S_DEFAULT,
-        version: Any = None,
-        *,
-        blocking: bool = True,
-        blocking_timeout: Any = None,
-        sleep: Any = None,
-        thread_local: Any = None,
-    ) -> Lock:
-        """Return a lease lock: ``with cache.lock("job", timeout=30) as lease: ... lease.token``, or ``async with``.
-
-        Arguments:
-            name: the name that all users of the lock share.
-            timeout: seconds until the lease ends by itself.
-            wait: seconds to wait for the lock.
-            version: as for keys.
-            blocking: False does not wait.
-            blocking_timeout: django-redis's name for ``wait``.
-            sleep: seconds between attempts. By default the pauses grow from 1 to 100 ms.
-            thread_local: True lets threads share the lock object: each sees only its own acquisition.
-        Returns:
-            A :class:`~django_keyspace.backend.locks.Lock` that is not acquired yet.
-        """
-        if blocking_timeout is not None:
-            wait = blocking_timeout
-        return Lock(
-            self,
-            name,
-            timeout,
-            wait,
-            version,
-            blocking=blocking,
-            sleep=sleep,
-            thread_local=bool(thread_local),
-        )
-
-    def get_or_set(
-        self,
-        key: Any,
-        default: Any,
-        timeout: Timeout = DEFAULT_TIMEOUT,
-        version: Any = None,
-        lock: Any = None,
-        stale_timeout: Any = None,
-    ) -> Any:
-        """Return the value of a key. If it is missing, store and return ``default``, or the result of calling it.
-
-        Arguments:
-            lock: let one caller make the value, over all threads and processes, while the others wait for it. True, or
-                the seconds that making it takes at most (30 for True). A write or delete meanwhile cancels storing.
-            stale_timeout: seconds to keep a value beyond ``timeout``. Meanwhile one caller makes the new value and the
-                others get the old one at once. All callers of a key must give the same. Implies ``lock``.
-        Raises:
-            Whatever ``default`` raises; the next caller tries again.
-        """
-        if stale_timeout is None:
-            value = self.get(key, _MISSING, version)
-            if value is not _MISSING:
-                return value
-        flight = self._flight(key, default, timeout, version, lock, stale_timeout)
-        if flight is not None:
-            return flight._run(flight.steps(is_looked_up=stale_timeout is None))
-        if callable(default):
-            default = default()
-        self.add(key, default, timeout, version)
-        return self.get(key, default, version)
-
-    async def aget_or_set(
-        self,
-        key: Any,
-        default: Any,
-        timeout: Timeout = DEFAULT_TIMEOUT,
-        version: Any = None,
-        lock: Any = None,
-        stale_timeout: Any = None,
-    ) -> Any:
-        """Async version of :meth:`get_or_set`; ``default`` may also be a coroutine function."""
-        if stale_timeout is None:
-            value = await self.aget(key, _MISSING, version)
-            if value is not _MISSING:
-                return value
-        flight = self._flight(key, default, timeout, version, lock, stale_timeout)
-        if flight is not None:
-            return await flight._arun(flight.steps(is_looked_up=stale_timeout is None))
-        if callable(default):
-            default = default()
-            if inspect.isawaitable(default):
-                default = await default
-        await self.aadd(key, default, timeout, version)
-        return await self.aget(key, default, version)
-
-    def memoize(
-        self,
-        timeout: Timeout = DEFAULT_TIMEOUT,
-        *,
-        prefix: str | None = None,
-        version: Any = None,
-        lock: Any = None,
-        stale_timeout: Any = None,
-        key: Callable[..., Any] | None = None,
-    ) -> Memoize:
-        """Decorate a function or a coroutine function so that its results are cached: ``@cache.memoize(timeout=60)``.
-
-        Arguments:
-            timeout, version, lock, stale_timeout: as for :meth:`get_or_set`.
-            prefix: what the keys begin with; without it, the function's module and qualified name.
-            key: called with the function's arguments; what it returns takes their place in the key. Needed for arguments
-                without a stable text, such as a request or a queryset.
-        Returns:
-            A decorator; :mod:`django_keyspace.backend.memoize` says what it adds to the function.
-        """
-        if inspect.isroutine(timeout):
-            raise InvalidArgument("Write @cache.memoize() with parentheses.")
-        # A wrong argument shows when it is written, not when the function is called.
-        make_expire(0 if timeout is DEFAULT_TIMEOUT else timeout)
-        self._flight("key", None, timeout, version, lock, stale_timeout)
-        return Memoize(self, timeout, prefix, version, lock, stale_timeout, key)
-
-    def _flight(
-        self, key: Any, default: Any, timeout: Timeout, version: Any, lock: Any, stale_timeout: Any
-    ) -> Flight | None:
-        """Return the single flight for these arguments of ``get_or_set``, or None if Django's plain one will do."""
-        if stale_timeout is None and (lock is None or lock is False):
-            return None
-        if lock is False:
-            raise InvalidArgument(
-                "stale_timeout needs a lock: without one, every caller would make the new value. Leave lock=False out."
-            )
-        lease_s = LEASE_S_DEFAULT if lock is None or lock is True else seconds("lock", lock, 0.001)
-        stale = 0 if stale_timeout is None else make_expire(seconds("stale_timeout", stale_timeout, 0))
-        expire = self._expire(timeout)
-        return Flight(self, key, version, default, expire, lease_s, stale if isinstance(stale, int) else 0)
-
-    # ------------------------------------------------------------------------------------------- other names
-
+    # THE table of other names: where Django, Keyspace and Kyoto Tycoon have several for one thing, the right side is the one
+    # that is documented first.
     exists, aexists = has_key, ahas_key
     get_bulk, aget_bulk = get_many, aget_many
-    incr_double, aincr_double = incr_float, aincr_float
-    list_keyvalues, alist_keyvalues = list_key_values, alist_key_values
+    incr_double, aincr_double = ExtraMethods.incr_float, ExtraMethods.aincr_float
+    list_keyvalues, alist_keyvalues = DirtyMethods.list_key_values, DirtyMethods.alist_key_values
     dirty_list_keyvalues, adirty_list_keyvalues = (
-        dirty_list_key_values,
-        adirty_list_key_values,
+        DirtyMethods.dirty_list_key_values,
+        DirtyMethods.adirty_list_key_values,
     )
-    pop, apop = remove, aremove
-    seize, aseize = remove, aremove
+    pop, apop = ExtraMethods.remove, ExtraMethods.aremove
+    seize, aseize = ExtraMethods.remove, ExtraMethods.aremove
 
 
 def _missing_counter(key: object) -> MissingKey:

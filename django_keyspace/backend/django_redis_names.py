@@ -1,8 +1,103 @@
-"""Methods of django-redis that cannot exist here. Using one raises an error that names the replacement."""
+"""Names and arguments of django-redis that sites use, so that they can change their backend without changing their code.
+
+Methods that cannot exist here are not silently missing: using one raises an error that names the replacement.
+"""
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import AsyncIterator, Iterator
+from datetime import datetime, timedelta
+from typing import Any, Final
+
+from django_keyspace.backend.locks import WAIT_S_DEFAULT, Lock
+from django_keyspace.backend.scans import ListingMethods
+from django_keyspace.backend.single_flight import FlightMethods
+from django_keyspace.backend.timeouts import duration_ms
+from django_keyspace.backend.twins import twins
+from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT
+from django_keyspace.operations.steps import Steps
+
+
+class RedisNames(ListingMethods, FlightMethods):
+    """Mixed into :class:`~django_keyspace.backend.cache.KeyspaceCache`."""
+
+    def lock(
+        self,
+        name: str,
+        timeout: Any = LEASE_S_DEFAULT,
+        wait: Any = WAIT_S_DEFAULT,
+        version: Any = None,
+        *,
+        blocking: bool = True,
+        blocking_timeout: Any = None,
+        sleep: Any = None,
+        thread_local: Any = None,
+    ) -> Lock:
+        """Return a lease lock: ``with cache.lock("job", timeout=30) as lease: ... lease.token``, or ``async with``.
+
+        Arguments:
+            name: the name that all users of the lock share.
+            timeout: seconds until the lease ends by itself.
+            wait: seconds to wait for the lock.
+            version: as for keys.
+            blocking: False does not wait.
+            blocking_timeout: django-redis's name for ``wait``.
+            sleep: seconds between attempts. By default the pauses grow from 1 to 100 ms.
+            thread_local: True lets threads share the lock object: each sees only its own acquisition.
+        Returns:
+            A :class:`~django_keyspace.backend.locks.Lock` that is not acquired yet.
+        """
+        if blocking_timeout is not None:
+            wait = blocking_timeout
+        return Lock(
+            self._as_cache(),
+            name,
+            timeout,
+            wait,
+            version,
+            blocking=blocking,
+            sleep=sleep,
+            thread_local=bool(thread_local),
+        )
+
+    def iter_keys(self, pattern: str = "*", version: Any = None, *, itersize: int | None = None) -> Iterator[str]:
+        """Yield the keys that match a glob pattern, in byte order, page by page; ``news:*`` looks at ``news:`` keys only.
+
+        Keys that come or go meanwhile may or may not be seen. No transaction is held while the caller works. ``itersize`` has no
+        effect: pages have a fixed size.
+        """
+        return super().iter_keys(pattern, version)
+
+    async def aiter_keys(
+        self, pattern: str = "*", version: Any = None, *, itersize: int | None = None
+    ) -> AsyncIterator[str]:
+        """Yield what :meth:`iter_keys` yields, without blocking the event loop."""
+        async for key in super().aiter_keys(pattern, version):
+            yield key
+
+    def _delete_pattern(self, pattern: str, version: Any = None, *, itersize: int | None = None) -> Steps[int]:
+        """Delete the keys that match a glob pattern, some hundred at a time. Returns their number.
+
+        A pattern that is a literal and one ``*`` at its end is a :meth:`prune`. ``itersize`` has no effect.
+        """
+        return (yield from super()._delete_pattern(pattern, version))
+
+    delete_pattern, adelete_pattern = twins(_delete_pattern)
+
+    def _pexpire(self, key: Any, timeout: int | timedelta | None, version: Any = None) -> Steps[bool]:
+        """Set the timeout of a key, in milliseconds. Returns True if the key exists."""
+        was_there: bool = yield "touch", self._database, self._key(key, version), self._expire(duration_ms(timeout))
+        return was_there
+
+    pexpire, apexpire = twins(_pexpire)
+
+    def _pexpire_at(self, key: Any, when: datetime | int, version: Any = None) -> Steps[bool]:
+        """Let a key expire at a datetime, or at a number of milliseconds since the epoch. Returns True if the key exists."""
+        moment = when / 1000 if type(when) is int else when
+        was_there: bool = yield "touch", self._database, self._key(key, version), self._deadline(moment)
+        return was_there
+
+    pexpire_at, apexpire_at = twins(_pexpire_at)
 
 
 class Replaced:

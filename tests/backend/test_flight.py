@@ -372,7 +372,7 @@ def test_what_cannot_be_memoized_is_refused_when_it_is_written(local: KeyspaceCa
     for function in (lambda: 1, generate, classmethod(work), 5, Report):
         with pytest.raises(InvalidArgument):
             local.memoize()(function)  # type: ignore[arg-type,type-var]
-    with pytest.raises(InvalidArgument, match="parentheses"):
+    with pytest.raises(InvalidArgument, match="brackets"):
         local.memoize(work)
     for options in ({"timeout": "x"}, {"lock": "x"}, {"stale_timeout": -1}, {"lock": False, "stale_timeout": 1}):
         with pytest.raises(InvalidArgument):

@@ -150,7 +150,11 @@ def test_a_block_that_is_cancelled_releases_its_lock(cache: KeyspaceCache) -> No
 
 def test_waiting_tasks_do_not_hold_up_their_loop(cache: KeyspaceCache, monkeypatch: pytest.MonkeyPatch) -> None:
     """The loop that they wait on releases the lock, which it could not do if one of them held it up."""
-    monkeypatch.setattr(waiting_steps, "time", SimpleNamespace(sleep=lambda seconds: pytest.fail("the loop sleeps")))
+    monkeypatch.setattr(
+        waiting_steps,
+        "time",
+        SimpleNamespace(monotonic=time.monotonic, sleep=lambda seconds: pytest.fail("the loop sleeps")),
+    )
 
     async def main() -> None:
         holder = cache.lock("job")
