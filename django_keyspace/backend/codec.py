@@ -53,6 +53,7 @@ _SIGNED_FROM: Final = HEADER_BYTES + SIGNATURE_BYTES
 _HELD_BYTES_MIN: Final = 8192
 """A shorter record is sent again faster than it is asked about."""
 _COMPRESSED: Final = int(Flag.COMPRESSED)
+_AUTOMATIC: Final = int(Flag.AUTOMATIC)
 _SIGNED: Final = int(Flag.SIGNED)
 _EVICTABLE: Final = int(Flag.EVICTABLE)
 _ENCLOSED: Final = _COMPRESSED | _SIGNED
@@ -292,6 +293,8 @@ class Codec:
             compressed = self._compressed(payload)
             if compressed is not None:
                 payload, flags = compressed, flags | _COMPRESSED
+                if self._config.compressor == "auto":
+                    flags |= _AUTOMATIC
         if flags & _SIGNED:
             payload = _sign(self._keys()[0], payload, tag, flags & _COMPRESSED) + payload
         return tag, flags | self.flags, payload
@@ -376,8 +379,8 @@ class Codec:
             return None
 
     def length(self, record: bytes) -> int:
-        """Return the size of a record's payload. Compression counts only if the alias has asked for it."""
-        if not record[1] & _COMPRESSED or self._config.compressor == "zlib":
+        """Return the size of a record's payload. Compression counts only if the writer asked for it."""
+        if not record[1] & _COMPRESSED or not record[1] & _AUTOMATIC:
             return len(record) - HEADER_BYTES
         start = _SIGNED_FROM if record[1] & _SIGNED else HEADER_BYTES
         return start - HEADER_BYTES + len(inflate(record[start:], self._limit_bytes))

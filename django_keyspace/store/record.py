@@ -68,6 +68,8 @@ class Flag(IntFlag):
     """A deadline hangs on the key's name: the header has the earlier one of both, the overlay's entry the record's own."""
     LEASE = 32
     """A lock that is held until its deadline: never chosen for eviction, but deleted by ``clear`` as evictable ones are."""
+    AUTOMATIC = 64
+    """With ``COMPRESSED``: the site did not ask for compression, so ``cache.length`` looks through it. 0.1.0 ignores it."""
 
 
 META_KEY: Final = b"\0keyspace"

@@ -390,3 +390,11 @@ def test_a_value_of_exactly_the_limit_is_decompressed(size: int, level: int) -> 
     for payload, limit in ((stored, size - 1), (stored[:-2], size), (stored[:-2] + b"??", size), (b"no zlib", size)):
         with pytest.raises(DamagedStore):
             inflate(payload, limit)
+
+
+@pytest.mark.parametrize("value", ["line\n" * 400, ["line\n" * 400]], ids=["text", "pickle"])
+def test_only_automatic_compression_is_hidden_from_length(value: object) -> None:
+    crowded = Codec(make_config("/nowhere", {}), lacks_room=lambda: True)
+    plain, automatic, chosen = (record(one.encode(value)) for one in (codec(), crowded, codec(compressor="zlib")))
+    assert len(automatic) < crowded.length(automatic) == crowded.length(plain)
+    assert crowded.length(chosen) == len(chosen) - HEADER_BYTES

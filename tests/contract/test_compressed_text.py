@@ -31,7 +31,6 @@ def test_equal_text_is_equal_however_it_is_stored(make_face: Any, stored: str | 
 @pytest.mark.parametrize("kind", ["batch", "atomic"])
 def test_blocks_compare_text_in_every_stored_form(make_face: Any, kind: str) -> None:
     make_face(compressor="zlib", compress_level=9).set("k", PAGE)
-    assert make_face().length("k") == len(PAGE)
     with make_face(compressor="zlib").block(kind) as block:
         block.cas("k", PAGE + "!", "wrong")
         block.cas("k", PAGE, PAGE + "2")  # as another client has compressed it

@@ -74,6 +74,7 @@ class Run:
         self.location, self.node, self.stack = location, node, stack
         self.wait = stack.enter_context(asyncio.Runner()).run
         self.model = Model()
+        self.may_have_zlib = False
         choice = self.random.choice
         self.backend = choice([KeyspaceCache, TenantCache])
         self.params = {"KEY_PREFIX": choice(["", "site"]), "VERSION": choice([1, 7]), "TIMEOUT": HOUR}
@@ -150,7 +151,7 @@ class Run:
     def compare(self, call: Call, found: Any, expected: Any) -> None:
         if call.name in ("ttl", "pttl") and found:
             found = round(found / (1000 if call.name == "pttl" else 1) / HOUR) * HOUR
-        if call.name == "length" and self.options["compressor"] == "zlib":  # then it is the compressed size
+        if call.name == "length" and self.may_have_zlib:  # then it is the compressed size
             found, expected = found is None, expected is None
         assert found == expected, f"{call} returned {found!r:.200}, not {expected!r:.200}"
 
@@ -161,6 +162,8 @@ class Run:
             assert self.model.holds(key, found.get(key)), (
                 f"{key} is {found.get(key)!r:.80}, not {self.model.get(key)!r:.80}"
             )
+        if not found:
+            self.may_have_zlib = self.options["compressor"] == "zlib"
         if self.model.unreadable:
             self.model.unreadable &= set(self.cache.keys("?:?")) - set(found)
 
@@ -322,6 +325,7 @@ class Run:
         }
         self.history.append(str(change))
         self.options = self.options | change
+        self.may_have_zlib |= change["compressor"] == "zlib"
         self.cache = self.backend(self.location, self.params | {"OPTIONS": self.options})
         self.stack.callback(self.cache.shutdown)
 
