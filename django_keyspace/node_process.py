@@ -13,7 +13,7 @@ import sys
 import tempfile
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, Final
 
@@ -21,8 +21,7 @@ from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.protocol.shared_secret import SECRET_VARIABLE
 
 START_TIMEOUT_S: Final = 90.0
-"""A start takes half a second of a processor. Where twenty others want the time of two processors, three nodes that start at once
-were seen to need 25 seconds for it, of which 13 had passed before their first line. A node that ends is noticed at once."""
+"""Generous, because a start that takes half a second can take 25 on a busy machine. A node that exits is noticed at once."""
 STOP_TIMEOUT_S: Final = 20.0
 PACKAGE_ROOT: Final = Path(__file__).resolve().parents[1]
 
@@ -66,12 +65,22 @@ def free_ports(number: int, host: str = "127.0.0.1") -> list[int]:
         if len(found) == number:
             _given.extend(found)
             return sorted(found)
-    raise NodeDidNotStart(f"There are no {number} free ports on {host}.")
+    raise NodeDidNotStart(f"Could not find {number} free ports on {host}.")
 
 
 def node_command(*flags: str) -> list[str]:
     """Return the command of a node that ends with this process, however this process ends."""
     return [sys.executable, "-P", "-m", "django_keyspace.node", "--attended", *flags]
+
+
+def option_flags(options: Mapping[str, object]) -> list[str]:
+    """Return a node's flags for keyword arguments such as ``max_bytes=2**24``."""
+    return [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
+
+
+def peer_flags(name: str, addresses: Mapping[str, str]) -> list[str]:
+    """Return the flags with which a node forms a cluster with all the others."""
+    return [f"--peer={other}={address}" for other, address in addresses.items() if other != name]
 
 
 def node_environment(root: Path = PACKAGE_ROOT) -> dict[str, str]:
@@ -80,7 +89,85 @@ def node_environment(root: Path = PACKAGE_ROOT) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": path}
 
 
-class RunningNode:
+class NodeProcess:
+    """A node as a child process, which can be started again after it has exited.
+
+    Attributes:
+        pid: its process id; 0 before the first start.
+    """
+
+    pid = 0
+    _process: subprocess.Popen[bytes] | None = None
+
+    def _spawn(
+        self,
+        command: list[str],
+        environment: dict[str, str],
+        output: IO[bytes] | int,
+        log: IO[bytes],
+        *,
+        new_session: bool = False,
+    ) -> None:
+        self._process = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=output, stderr=log, env=environment, start_new_session=new_session
+        )
+        self.pid = self._process.pid
+
+    @property
+    def exit_code(self) -> int | None:
+        """The exit code; None unless the process has exited."""
+        return self._process.poll() if self._process is not None else None
+
+    def is_running(self) -> bool:
+        """Return True if the process is running."""
+        return self._process is not None and self._process.poll() is None
+
+    def send_signal(self, number: int) -> None:
+        """Send the process a signal, such as ``signal.SIGSTOP``."""
+        if self._process is not None:
+            self._process.send_signal(number)
+
+    def wait(self, timeout_s: float | None = STOP_TIMEOUT_S) -> int:
+        """Wait for the process to end, and return its exit code. None waits as long as it takes.
+
+        Raises:
+            subprocess.TimeoutExpired: it did not end in time.
+        """
+        if self._process is None:
+            return 0
+        code = self._process.wait(timeout_s)
+        for stream in (self._process.stdin, self._process.stdout):
+            if stream is not None:
+                stream.close()
+        return code
+
+    def kill(self) -> None:
+        """Kill the process, as a crash would, and wait until it is gone. Its data folder stays."""
+        if self._process is not None:
+            self._process.kill()
+            self.wait()
+
+    def ask_to_stop(self) -> None:
+        """Ask the process to shut down cleanly, without waiting for it."""
+        self.send_signal(signal.SIGTERM)
+        if hasattr(signal, "SIGCONT"):
+            self.send_signal(signal.SIGCONT)  # a paused process does not handle SIGTERM
+
+    def stop(self) -> int:
+        """Shut the process down cleanly and return its exit code. Kills it and raises ``TimeoutExpired`` if it hangs."""
+        self.ask_to_stop()
+        return self.end(time.monotonic() + STOP_TIMEOUT_S)
+
+    def end(self, by_s: float) -> int:
+        """Like :meth:`wait`, but with a deadline on the monotonic clock, at which the process is killed."""
+        try:
+            return self.wait(max(by_s - time.monotonic(), 0.1))
+        except subprocess.TimeoutExpired:
+            self.kill()
+            raise
+
+
+class RunningNode(NodeProcess):
     """A node process that this process has started. :func:`running_node` makes it.
 
     Attributes:
@@ -89,7 +176,6 @@ class RunningNode:
         address: its host and port.
         options: ``OPTIONS`` that a client of it needs: its secret, if it has one.
         facts: what it printed when it was ready, by word: ``tls``, ``http`` and so on.
-        pid: its process id.
         root: the folder of the package that it runs, this one's; a test of upgrades starts it again with another release.
         within: words before its command, such as those that start it in a network of its own.
     """
@@ -101,12 +187,10 @@ class RunningNode:
         self.location = ""
         self.facts: dict[str, str] = {}
         self.address = ""
-        self.pid = 0
         self.root = PACKAGE_ROOT
         self.within: list[str] = []
         self._flags = list(flags)
         self._listen = listen
-        self._process: subprocess.Popen[bytes] | None = None
         self._errors: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - lives as long as this object
 
     def start(self) -> None:
@@ -122,7 +206,7 @@ class RunningNode:
 
     def launch(self) -> bool:
         """Start the process, and do not wait for it; :meth:`await_ready` does. False if it runs already."""
-        if self._process is not None and self._process.poll() is None:
+        if self.is_running():
             return False
         address = self.address or self._listen
         command = [*self.within, *node_command("--id", self.node_id, "--data", str(self.data), "--listen", address)]
@@ -132,14 +216,7 @@ class RunningNode:
         if self.options:
             environment[SECRET_VARIABLE] = self.options["secret"]
         environment["PYTHONFAULTHANDLER"] = "1"
-        self._process = subprocess.Popen(
-            [*command, *self._flags],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=self._errors,
-            env=environment,
-        )
-        self.pid = self._process.pid
+        self._spawn([*command, *self._flags], environment, subprocess.PIPE, self._errors)
         return True
 
     def await_ready(self) -> None:
@@ -188,50 +265,6 @@ class RunningNode:
         descriptor = self._errors.fileno()
         return os.pread(descriptor, os.fstat(descriptor).st_size, 0).decode(errors="replace").strip()
 
-    def is_running(self) -> bool:
-        """Return True if the process is running."""
-        return self._process is not None and self._process.poll() is None
-
-    def send_signal(self, number: int) -> None:
-        """Send the process a signal, such as ``signal.SIGSTOP``."""
-        if self._process is not None:
-            self._process.send_signal(number)
-
-    def wait(self, timeout_s: float | None = STOP_TIMEOUT_S) -> int:
-        """Wait for the process to end, and return its exit code. None waits as long as it takes.
-
-        Raises:
-            subprocess.TimeoutExpired: it did not end in time.
-        """
-        if self._process is None:
-            return 0
-        code = self._process.wait(timeout_s)
-        for stream in (self._process.stdin, self._process.stdout):
-            if stream is not None:
-                stream.close()
-        return code
-
-    def kill(self) -> None:
-        """Kill the process, as a crash would, and wait until it is gone. Its data folder stays."""
-        if self._process is not None:
-            self._process.kill()
-            self.wait()
-
-    def stop(self) -> int:
-        """Ask the process to end in good order, wait until it has, and return its exit code."""
-        if self._process is None:
-            return 0
-        if self._process.poll() is None:
-            self._process.terminate()
-            if hasattr(signal, "SIGCONT"):
-                # A stopped process does not hear the first signal.
-                self._process.send_signal(signal.SIGCONT)
-        try:
-            return self.wait()
-        except subprocess.TimeoutExpired:
-            self.kill()
-            raise
-
     def close(self) -> None:
         """End the process, by force if necessary, and close its output."""
         with contextlib.suppress(subprocess.TimeoutExpired):
@@ -261,7 +294,7 @@ def running_node(
     Raises:
         NodeDidNotStart: it does not serve.
     """
-    flags = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
+    flags = option_flags(options)
     with contextlib.ExitStack() as stack:
         if data is None:
             data = stack.enter_context(tempfile.TemporaryDirectory(prefix="keyspace-node-"))

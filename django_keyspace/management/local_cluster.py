@@ -16,7 +16,14 @@ from django.core.management.base import CommandError
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.management.diagnosis import Answers, why_no_leader
 from django_keyspace.management.node_client import Place, ask_all, endpoint_of
-from django_keyspace.node_process import free_ports, node_command, node_environment
+from django_keyspace.node_process import (
+    STOP_TIMEOUT_S,
+    NodeProcess,
+    free_ports,
+    node_command,
+    node_environment,
+    peer_flags,
+)
 from django_keyspace.protocol.security import make_security
 from django_keyspace.store.file_ownership import give_to_owner, make_folders
 
@@ -24,7 +31,6 @@ PLAN_FILE: Final = "cluster.json"
 PLAN_FORMAT: Final = 1
 HOST: Final = "127.0.0.1"
 START_TIMEOUT_S: Final = 60.0
-STOP_TIMEOUT_S: Final = 20.0
 ASK_TIMEOUT_MS: Final = 1_000
 LOOK_AGAIN_S: Final = 0.1
 LOG_LINES_SHOWN: Final = 5
@@ -61,8 +67,9 @@ def make_plan(folder: Path, nodes: int | None, port: int | None) -> Plan:
         first = int(next(iter(addresses.values())).rpartition(":")[2])
         if nodes not in (None, len(addresses)) or (port and port != first):
             raise ConfigurationError(
-                f"{folder} holds a cluster of {len(addresses)} nodes from port {first} on. Nothing was changed. Start it without "
-                "--nodes and --port, or take another folder with --data. To add nodes, use --join and keyspace_members."
+                f"{folder} holds a cluster of {len(addresses)} nodes from port {first} on. Nothing was changed. Start "
+                "it without --nodes and --port, or choose another folder with --data. To add nodes, use --join and "
+                "keyspace_members."
             )
         return Plan(folder, addresses, is_new=False)
     count = 3 if nodes is None else nodes
@@ -70,7 +77,7 @@ def make_plan(folder: Path, nodes: int | None, port: int | None) -> Plan:
         raise ConfigurationError(f"A cluster for development has 1 to 9 nodes, not {count}.")
     ports = free_ports(count) if port == 0 else [(port or 7080) + number for number in range(count)]
     if ports[-1] > 65_535:
-        raise ConfigurationError(f"There is no port {ports[-1]}. Give a lower one with --port.")
+        raise ConfigurationError(f"There is no port {ports[-1]}. Pass a lower --port.")
     return Plan(folder, {f"n{number}": f"{HOST}:{one}" for number, one in enumerate(ports, 1)}, is_new=True)
 
 
@@ -79,15 +86,17 @@ def _read_plan(file: Path) -> dict[str, str]:
         plan = json.loads(file.read_text(encoding="utf-8"))
         if plan["format"] != PLAN_FORMAT:
             raise ConfigurationError(
-                f"{file} is of another release (format {plan['format']!r:.20}). It was not touched."
+                f"{file} was written by another release (format {plan['format']!r:.20}). It was not touched."
             )
         return {str(name): str(address) for name, address in plan["nodes"].items()}
     except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
-        raise ConfigurationError(f"{file} cannot be read: {error}. It was not touched. Take another folder.") from error
+        raise ConfigurationError(
+            f"{file} cannot be read: {error}. It was not touched. Choose another folder."
+        ) from error
 
 
-class LocalNode:
-    """One node.
+class LocalNode(NodeProcess):
+    """A node that logs to a file.
 
     Attributes:
         name: its name.
@@ -100,56 +109,15 @@ class LocalNode:
         self.address = plan.addresses[name]
         self.data = plan.folder / name
         self.log_file = plan.folder / f"{name}.log"
-        peers = [f"--peer={other}={address}" for other, address in plan.addresses.items() if other != name]
         place = ["--id", name, "--listen", self.address, "--data", str(self.data)]
-        self._command = node_command(*place, *peers, *flags)
-        self._process: subprocess.Popen[bytes] | None = None
+        self._command = node_command(*place, *peer_flags(name, plan.addresses), *flags)
 
     def start(self) -> None:
         """Start the process; it may take a while until it serves."""
         with self.log_file.open("ab") as log:
             give_to_owner(str(self.log_file))
-            self._process = subprocess.Popen(
-                self._command,
-                stdin=subprocess.PIPE,
-                stdout=log,
-                stderr=log,
-                env=node_environment(),
-                start_new_session=True,  # Ctrl-C is for this process, which ends the nodes in good order
-            )
-
-    @property
-    def pid(self) -> int | None:
-        """Its process id."""
-        return self._process.pid if self._process is not None else None
-
-    @property
-    def exit_code(self) -> int | None:
-        """The exit code of the process; None while it runs."""
-        return self._process.poll() if self._process is not None else None
-
-    def ask_to_stop(self) -> None:
-        """Have it end in good order."""
-        if self._process is not None and self._process.poll() is None:
-            self._process.terminate()
-
-    def kill(self) -> None:
-        """End it at once, as a crash would; :meth:`start` starts it again, with its data."""
-        if self._process is not None:
-            self._process.kill()
-            self.end(monotonic() + STOP_TIMEOUT_S)
-
-    def end(self, by_s: float) -> None:
-        """Wait until it has ended, and kill it if it takes too long."""
-        if self._process is None:
-            return
-        try:
-            self._process.wait(max(by_s - monotonic(), 0.1))
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
-        if self._process.stdin is not None:
-            self._process.stdin.close()
+            # In its own session the node does not get Ctrl-C, so this process can stop it cleanly.
+            self._spawn(self._command, node_environment(), log, log, new_session=True)
 
     def last_words(self) -> str:
         """The end of its log."""
@@ -220,13 +188,14 @@ class LocalCluster:
         """Raise :class:`CommandError` if a node has ended."""
         for node in self.nodes:
             if node.exit_code is not None:
-                words = f"Its log, {node.log_file}, ends so:\n{node.last_words()}"
-                raise CommandError(f"Node {node.name} ended with {node.exit_code}. {words}")
+                words = f"The last lines of {node.log_file}:\n{node.last_words()}"
+                raise CommandError(f"Node {node.name} exited with code {node.exit_code}. {words}")
 
     def stop(self) -> None:
-        """End all nodes in good order, and return when they are gone."""
+        """Shut all nodes down and wait for them."""
         for node in self.nodes:
             node.ask_to_stop()
         by_s = monotonic() + STOP_TIMEOUT_S
         for node in self.nodes:
-            node.end(by_s)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                node.end(by_s)

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 
 from django_keyspace.client import remote
 from django_keyspace.exceptions import KeyspaceError, NoLeader
-from django_keyspace.node_process import NodeDidNotStart, RunningNode
+from django_keyspace.node_process import NodeDidNotStart, RunningNode, option_flags, peer_flags
 from django_keyspace.node_process import free_ports as _free_ports
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.security import make_security
@@ -45,8 +45,7 @@ class RunningCluster:
         self.nodes: dict[str, RunningNode] = {}
         has_log_elsewhere = any(flag.startswith("--log=") for flag in flags)
         for name in names:
-            peers = [f"--peer={other}={address}" for other, address in self.addresses.items() if other != name]
-            self.nodes[name] = self._node(name, [] if has_log_elsewhere else peers)
+            self.nodes[name] = self._node(name, [] if has_log_elsewhere else peer_flags(name, self.addresses))
 
     def _find_addresses(self, names: list[str]) -> list[str]:
         """Choose the addresses of the nodes."""
@@ -168,7 +167,7 @@ def running_cluster(
         NodeDidNotStart: one does not serve.
         NoLeader: none leads.
     """
-    flags = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
+    flags = option_flags(options)
     with contextlib.ExitStack() as stack:
         folder = Path(data or stack.enter_context(tempfile.TemporaryDirectory(prefix="keyspace-cluster-")))
         for attempt in range(_ATTEMPTS):
