@@ -83,80 +83,78 @@ class Flag:
 
 
 FLAGS: Final = (
-    Flag("id", "NAME", None, "The node's name. It stays with the data folder."),
+    Flag("id", "NAME", None, "The node's name. It is recorded in the data folder."),
     Flag(
         "listen",
         "HOST:PORT",
         LISTEN_DEFAULT,
-        "Address for clients. Off loopback the node needs a secret. Port 0 takes a free port.",
+        "Address for clients. Any address but loopback requires a secret. Port 0 picks a free port.",
     ),
-    Flag("data", "DIR", None, "The data folder; made if it does not exist."),
+    Flag("data", "DIR", None, "The data folder. It is created if it does not exist."),
     Flag(
         "durability",
         "WORD",
         DURABILITY_DEFAULT,
-        "What an answered write has survived. commit: a power cut. interval and none: the end of this process; "
-        "interval also syncs to the disk once a second.",
+        "When writes reach the disk. commit: before they are acknowledged. interval: once a second. none: when the "
+        "system chooses. All three survive a crash of the process.",
         choices=DURABILITIES,
     ),
     Flag(
         "max_bytes",
         "BYTES",
         MAX_BYTES_DEFAULT,
-        "Size at which the store evicts cache entries, and refuses other writes. Takes K, M, G.",
+        "Size at which the store evicts cache entries and refuses other writes. Accepts K, M, G.",
     ),
     Flag("databases", "N", DATABASES_DEFAULT, "Number of databases.", is_number=True),
-    Flag("value_bytes_max", "BYTES", VALUE_BYTES_MAX_DEFAULT, "Largest value. Takes K, M, G."),
+    Flag("value_bytes_max", "BYTES", VALUE_BYTES_MAX_DEFAULT, "Maximum size of a value. Accepts K, M, G."),
     Flag(
         "connections_max",
         "N",
         CONNECTIONS_MAX_DEFAULT,
-        "Clients beyond this number are told that the node is overloaded.",
+        "Maximum number of client connections.",
         is_number=True,
     ),
     Flag(
         "secret_file",
         "FILE",
         None,
-        "File with the secret that clients must know. Or the environment: KEYSPACE_SECRET, KEYSPACE_SECRET_FILE.",
+        "File with the shared secret. Alternatively, set KEYSPACE_SECRET or KEYSPACE_SECRET_FILE.",
     ),
     Flag("tls_cert", "FILE", None, "Certificate (PEM, with its chain): clients then connect with keyspaces://."),
     Flag("tls_key", "FILE", None, "The certificate's key (PEM)."),
-    Flag("tls_ca", "FILE", None, "Clients must show a certificate that one of these authorities has signed (PEM)."),
+    Flag("tls_ca", "FILE", None, "Require client certificates signed by one of these authorities (PEM)."),
     Flag(
         "http",
         "HOST:PORT",
         None,
-        "Address for /healthz, /readyz, /metrics and /status. Off loopback the last two want the token of the environment's "
+        "Address for /healthz, /readyz, /metrics and /status. Except on loopback, the last two require the token in "
         "KEYSPACE_HTTP_TOKEN.",
     ),
     Flag(
         "redis",
         "HOST:PORT",
         None,
-        "Address for clients that speak Redis' protocol, such as redis-cli. Their password is the node's secret; off "
-        "loopback the node needs one.",
+        "Address for Redis clients. Their password is the node's secret, which is required except on loopback.",
     ),
     Flag(
         "kyoto",
         "HOST:PORT",
         None,
-        "Address for clients of Kyoto Tycoon, on loopback. They know no secret: off loopback they need certificates (--tls-ca).",
+        "Address for Kyoto Tycoon clients. The protocol has no password, so any address but loopback requires --tls-ca.",
     ),
-    Flag("tyrant", "HOST:PORT", None, "Address for clients of Tokyo Tyrant: as --kyoto."),
+    Flag("tyrant", "HOST:PORT", None, "Address for Tokyo Tyrant clients. The rules of --kyoto apply."),
     Flag(
         "scripts",
         "PATH",
         None,
-        f"Lua files, or folders of them, with {os.pathsep} between them: their functions are there for every client.",
+        f"Lua files or folders, separated by {os.pathsep}. Every client can call their functions.",
         short=("-scr", "-ext"),
     ),
     Flag(
         "peer",
         "NAME=HOST:PORT",
         None,
-        "Another node of the cluster that this node founds at its first start; once for each. Later starts ignore it: then "
-        "the members are what the cluster knows.",
+        "Another initial member of a new cluster. Repeat the flag for each. Ignored after the first start.",
         is_repeated=True,
         is_first=True,
     ),
@@ -164,75 +162,73 @@ FLAGS: Final = (
         "join",
         "HOST:PORT,...",
         None,
-        "Members of a cluster that this node joins as a learner at its first start.",
+        "Join the cluster of these members as a learner. Ignored after the first start.",
         is_first=True,
     ),
     Flag(
         "log",
         "ADDRESS",
         None,
-        "etcd://HOST:PORT,HOST:PORT/NAME, or etcds:// for TLS: etcd orders the writes. All nodes with this address are one "
+        "Keep the log in etcd: etcd://HOST:PORT,HOST:PORT/NAME, or etcds:// for TLS. Nodes with the same address form a "
         "cluster.",
     ),
-    Flag("etcd_ca", "FILE", None, "Authorities of etcd's certificates (PEM). Default: those that the system trusts."),
-    Flag("etcd_cert", "FILE", None, "The certificate that the node shows to etcd (PEM)."),
-    Flag("etcd_key", "FILE", None, "That certificate's key (PEM)."),
-    Flag("etcd_user", "NAME", None, "The user of etcd that the node is."),
+    Flag("etcd_ca", "FILE", None, "Authorities that sign etcd's certificates (PEM). Default: the system's."),
+    Flag("etcd_cert", "FILE", None, "Client certificate for etcd (PEM)."),
+    Flag("etcd_key", "FILE", None, "Key of the client certificate for etcd (PEM)."),
+    Flag("etcd_user", "NAME", None, "User name for etcd."),
     Flag(
         "etcd_password_file",
         "FILE",
         None,
-        "File with that user's password. Or the environment: KEYSPACE_ETCD_PASSWORD.",
+        "File with the password for etcd. Alternatively, set KEYSPACE_ETCD_PASSWORD.",
     ),
     Flag(
         "shared_snapshots",
         "DIR",
         None,
-        "With --log: a folder that all nodes reach, for snapshots of the store. A node that lacks entries finds them there, and "
-        "one node alone can shorten the log.",
+        "With --log: a snapshot folder that all nodes share. Lagging nodes restore from it, and a single node can prune "
+        "the log.",
     ),
     Flag(
         "advertise",
         "HOST:PORT",
         None,
-        "Where the other nodes and the clients of a cluster reach this node, if that is not what it listens on.",
+        "Address at which other nodes and clients reach this node, if it differs from --listen.",
     ),
     Flag(
         "election_timeout_ms",
         "N",
         ELECTION_TIMEOUT_MS,
-        "Of a cluster: nodes that hear no leader for so long, in milliseconds, elect another one. The same on all nodes.",
+        "Milliseconds without a leader before an election starts. Use the same value on all nodes.",
         is_number=True,
     ),
     Flag(
         "lease_drift_max",
         "FRACTION",
         None,
-        "Allows reads by lease in a cluster, which are right as long as no node's clock runs faster than another's by more than "
-        "this, such as 0.1.",
+        "Enable lease reads. The value is the largest difference between the nodes' clock rates, such as 0.1.",
         is_fraction=True,
     ),
     Flag(
         "snapshot_entries",
         "N",
         SNAPSHOT_ENTRIES_DEFAULT,
-        "Of a cluster: entries of the log between two snapshots of the store.",
+        "Number of log entries between snapshots, in a cluster.",
         is_number=True,
     ),
     Flag(
         "tls_peer_ca",
         "FILE",
         None,
-        "Nodes of a cluster show each other their certificates, signed by one of these authorities (PEM). Without it: by those "
-        "of --tls-ca, or by those that the system trusts.",
+        "Authorities that sign the certificates of other nodes (PEM). Default: those of --tls-ca, or the system's.",
     ),
     Flag(
         "replica_group",
         "GROUP",
         None,
-        "A group of users of this host who may read the node's store (the option replica of a site).",
+        "Unix group that may read the node's store, for the cache option replica.",
     ),
-    Flag("log_format", "WORD", "text", "text: lines for people. json: one object per line.", choices=LOG_FORMATS),
+    Flag("log_format", "WORD", "text", "Log plain text, or one JSON object per line.", choices=LOG_FORMATS),
 )
 """The table."""
 
@@ -261,9 +257,11 @@ def add_arguments(parser: argparse.ArgumentParser, defaults: Mapping[str, Any] |
             help=row.help + (f" Default: {default}." if default is not None else ""),
         )
     parser.add_argument(
-        CONFIG_FLAG, metavar="FILE", help='TOML file with the same words: listen = "127.0.0.1:7080", max_bytes = "2G".'
+        CONFIG_FLAG,
+        metavar="FILE",
+        help='TOML file with these options, such as listen = "127.0.0.1:7080" or max_bytes = "2G".',
     )
-    parser.add_argument("--check", action="store_true", help="Say whether the configuration is right, and exit.")
+    parser.add_argument("--check", action="store_true", help="Validate the configuration and exit.")
 
 
 def lower_words(defaults: Mapping[str, Any] | None) -> dict[str, Any]:
@@ -272,7 +270,7 @@ def lower_words(defaults: Mapping[str, Any] | None) -> dict[str, Any]:
     unknown = [name for name in defaults or {} if name not in words]
     if unknown:
         raise ConfigurationError(
-            f"A node has no setting {', '.join(sorted(map(repr, unknown)))}. Known are {', '.join(words)}."
+            f"A node has no setting {', '.join(sorted(map(repr, unknown)))}. The settings are {', '.join(words)}."
         )
     return {words[name]: value for name, value in (defaults or {}).items()}
 
@@ -426,6 +424,7 @@ def _read_toml(path: str) -> dict[str, Any]:
     unknown = sorted(set(found) - words)
     if unknown:
         raise ConfigurationError(
-            f"The configuration file {path} has the unknown {', '.join(unknown)}. Known are {', '.join(sorted(words))}."
+            f"The configuration file {path} has unknown settings: {', '.join(unknown)}. The settings are "
+            f"{', '.join(sorted(words))}."
         )
     return found

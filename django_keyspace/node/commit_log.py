@@ -295,11 +295,11 @@ class LocalLog:
 
         def hand_over(results: list[Any]) -> None:
             if len(results) != size:
-                results = [StorageError("The store did not answer each write of a group.")] * size
+                results = [StorageError("The store did not return a result for every write of a group.")] * size
             try:
                 self._loop.call_soon_threadsafe(self._finish, group, results, began_s)
             except RuntimeError:
-                logger.warning("%d writes were committed after the node had stopped to wait for them", size)
+                logger.warning("%d writes were committed after the node had stopped waiting for them", size)
 
         return hand_over
 

@@ -111,18 +111,18 @@ class NodeConfig:
     def __post_init__(self) -> None:
         if not _ID.fullmatch(self.node_id):
             raise ConfigurationError(
-                f"The node id {self.node_id!r:.80} is not 1 to 64 letters, digits, dots, dashes and underscores "
-                "that begin with a letter or digit."
+                f"The node id {self.node_id!r:.80} is invalid. Use 1 to 64 letters, digits, dots, dashes and underscores, "
+                "starting with a letter or digit."
             )
         if not self.data:
-            raise ConfigurationError("The node needs a data folder: give --data DIR.")
+            raise ConfigurationError("The node needs a data folder. Pass --data DIR.")
         hosts = [self.host, *([self.redis[0]] if self.redis else [])]
         exposed = next((host for host in hosts if not is_loopback(host)), None)
         if self.secret is None and exposed is not None:
             raise ConfigurationError(
-                f"The node will not listen on {exposed!r:.80} without a secret: whoever reaches it could read and write "
-                "everything. Give it one with --secret-file or KEYSPACE_SECRET, and clients the same with the option secret; "
-                "or listen on 127.0.0.1."
+                f"The node will not listen on {exposed!r:.80} without a secret, because anyone could read and write its "
+                "data. Set one with --secret-file or KEYSPACE_SECRET and give clients the option secret, or listen on "
+                "127.0.0.1."
             )
         if bool(self.tls_cert) != bool(self.tls_key) or ((self.tls_ca or self.tls_peer_ca) and not self.tls_cert):
             raise ConfigurationError(
@@ -151,35 +151,34 @@ class NodeConfig:
         host, port = parse_listen(self.address)
         if not port:
             raise ConfigurationError(
-                "A node of a cluster needs a port that stays: the other nodes write it down. Give one with --listen HOST:PORT."
+                "A cluster node needs a fixed port, because the other nodes record it. Pass --listen HOST:PORT."
             )
         if host in ("0.0.0.0", "::"):
             raise ConfigurationError(
-                f"Nobody can connect to {host}. Say with --advertise HOST:PORT at which address the other nodes reach this one."
+                f"Other nodes cannot connect to {host}. Pass --advertise HOST:PORT with an address that they can reach."
             )
 
     def _check_without_secret(self) -> None:
         for word, place in (("kyoto", self.kyoto), ("tyrant", self.tyrant)):
             if place is not None and not is_loopback(place[0]) and not self.tls_ca:
                 raise ConfigurationError(
-                    f"The node will not listen on {place[0]!r:.80} for --{word}: that protocol has no secret, so whoever reaches "
-                    "it could read and write everything. Use 127.0.0.1, or have clients show certificates with --tls-ca."
+                    f"The node will not listen on {place[0]!r:.80} for --{word}: that protocol has no secret, so anyone "
+                    "could read and write the data. Use 127.0.0.1, or require client certificates with --tls-ca."
                 )
 
     def _check_cluster(self) -> None:
         if self.peers and self.join:
-            raise ConfigurationError("--peer founds a cluster and --join joins one that is there: give one of both.")
+            raise ConfigurationError(
+                "--peer creates a cluster and --join joins an existing one. Pass only one of them."
+            )
         if self.log is not None:
             if self.seeks_cluster:
                 raise ConfigurationError(
-                    "With --log, etcd orders the writes, and all nodes with the same address are one cluster: leave out --peer "
-                    "and --join."
+                    "Nodes with the same --log address form a cluster by themselves, so leave out --peer and --join."
                 )
             self.etcd.check(self.log.uses_tls)
         elif self.etcd != EtcdOptions():
-            raise ConfigurationError(
-                "The flags that begin with --etcd need a log in etcd: give its address with --log."
-            )
+            raise ConfigurationError("The --etcd flags need a log in etcd: give its address with --log.")
         if self.shared_snapshots is not None:
             if self.log is None:
                 raise ConfigurationError(
@@ -187,14 +186,14 @@ class NodeConfig:
                 )
             if not os.path.isdir(self.shared_snapshots):
                 raise ConfigurationError(
-                    f"There is no folder {self.shared_snapshots}, which --shared-snapshots names. Make it, or mount it."
+                    f"There is no folder {self.shared_snapshots} for --shared-snapshots. Make it, or mount it."
                 )
         if self.seeks_cluster:
             self.require_reachable()
         names = [name for name, _ in self.peers]
         for name, address in self.peers:
             if not _ID.fullmatch(name):
-                raise ConfigurationError(f"The name {name!r:.80} of --peer is none that a node can have.")
+                raise ConfigurationError(f"{name!r:.80} in --peer is not a valid node name.")
             if parse_listen(address)[1] == 0:
                 raise ConfigurationError(f"The address of node {name} needs a port: {address!r:.80}.")
         if self.node_id in names:
@@ -245,7 +244,7 @@ def _require_distinct(what: str, texts: Iterable[str]) -> None:
     found = list(texts)
     twice = sorted({text for text in found if found.count(text) > 1})
     if twice:
-        raise ConfigurationError(f"The {what} of the nodes must differ: {', '.join(twice)} stands there twice.")
+        raise ConfigurationError(f"The {what} of the nodes must differ: {', '.join(twice)} appears twice.")
 
 
 def _check_number(what: str, number: int, lowest: int, highest: int) -> None:

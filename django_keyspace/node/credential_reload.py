@@ -42,9 +42,9 @@ class CredentialReloader:
         if self._file is not None:
             try:
                 self.secret = read_secret(self._file)
-                logger.info("The secret was read again from %s", self._file)
+                logger.info("Reloaded the secret from %s", self._file)
             except ConfigurationError as error:
-                logger.error("The secret stays as it was: %s", error)
+                logger.error("Keeping the previous secret: %s", error)
         if self._tls is not None:
             self._tls.reload()
         for listener in self.listeners:

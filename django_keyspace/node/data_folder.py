@@ -139,8 +139,8 @@ class DataFolder:
             left = [name for name in OF_CLUSTERS if self.disk.exists(name)]
             if left:
                 raise ForeignStore(
-                    f"{self.path} has {' and '.join(left)}, and no {IDENTITY_FILE}: nobody can tell whose promises these are. "
-                    "Restore the file; or move the folder away, and let the node join again with --join."
+                    f"{self.path} has {' and '.join(left)} but no {IDENTITY_FILE}, so the node's identity is unknown. "
+                    "Restore the file, or move the folder away and rejoin with --join."
                 )
             identity = Identity(self.node_id)
             try:

@@ -125,8 +125,8 @@ def read_identity(disk: Disk, name: str = IDENTITY_FILE) -> Identity | None:
         return Identity(found["node"])
     if found.get("format") != FORMAT_CLUSTER:
         raise ForeignStore(
-            f"{name} has format {found.get('format')!r:.40}, and this release knows {FORMAT_ALONE} and {FORMAT_CLUSTER}. "
-            "Use the release that made it, or a newer one."
+            f"{name} has format {found.get('format')!r:.40}, but this release supports {FORMAT_ALONE} and "
+            f"{FORMAT_CLUSTER}. Use the release that wrote it, or a newer one."
         )
     try:
         return _from_fields(found)
@@ -137,7 +137,7 @@ def read_identity(disk: Disk, name: str = IDENTITY_FILE) -> Identity | None:
 def _from_fields(fields: dict[str, Any]) -> Identity:
     node, incarnation, cluster = texts = [fields[name] for name in ("node", "incarnation", "cluster")]
     if not all(isinstance(text, str) for text in texts) or not isinstance(fields["initialised"], bool):
-        raise TypeError("a field is of a wrong type")
+        raise TypeError("a field has the wrong type")
     members = membership_from_bytes(json.dumps(fields["members"]).encode())
     return Identity(node, incarnation, cluster, members, fields["initialised"])
 

@@ -61,4 +61,4 @@ def _log_exception(kind: type[BaseException], error: BaseException, trace: Trace
     if issubclass(kind, KeyboardInterrupt):
         sys.__excepthook__(kind, error, trace)
     else:
-        logging.getLogger(_NODE).critical("The process ends by a fault", exc_info=(kind, error, trace))
+        logging.getLogger(_NODE).critical("Exiting after an unhandled exception", exc_info=(kind, error, trace))

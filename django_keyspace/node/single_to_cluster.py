@@ -77,7 +77,7 @@ class Conversion:
     def begin(self, _: Call, done: Callable[[Any], None]) -> None:
         """Copy the store and make the node a member. ``done`` takes None, or an error: then nothing was changed."""
         if self._turn is not None:
-            raise ChangeRefused("The node is becoming the first member of a cluster already.")
+            raise ChangeRefused("The node is already being converted into a cluster member.")
         try:
             self._config.require_reachable()
         except ConfigurationError as error:

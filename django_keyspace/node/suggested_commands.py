@@ -122,8 +122,8 @@ def moved_or_copied(config: NodeConfig, members: Sequence[str], why: str) -> str
     move = management_command(config, "keyspace_members", "move", config.node_id, config.address, members=members)
     new = ["--data", config.data, "--to", f"{config.data.rstrip('/')}-new", "--advertise", config.address, "--copy"]
     return (
-        f"The data folder {config.data} of node {config.node_id} has lived at another address than {config.address}. {why} "
-        "This node takes no part until you say what the folder is.\n"
-        f"If the node was moved here, type this and start it again:\n  {move}\n"
-        f"If the folder is a copy, make a new cluster of it:\n  {management_command(config, 'keyspace_recover', *new)}"
+        f"The data folder {config.data} of node {config.node_id} was last used at an address other than {config.address}. "
+        f"{why} The node cannot tell whether the folder was moved or copied.\nIf the node was moved here, run this and "
+        f"restart it:\n  {move}\nIf the folder is a copy, create a new cluster from it:\n  "
+        f"{management_command(config, 'keyspace_recover', *new)}"
     )

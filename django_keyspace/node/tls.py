@@ -79,9 +79,9 @@ class ServerTls:
         try:
             self._now = self._read()
         except ConfigurationError as error:
-            logger.error("The certificate stays as it was: %s", error)
+            logger.error("Keeping the previous certificate: %s", error)
             return False
-        logger.info("The certificate was read again from %s", self._cert)
+        logger.info("Reloaded the certificate from %s", self._cert)
         return True
 
     def _listen_with(self, context: ssl.SSLContext) -> None:

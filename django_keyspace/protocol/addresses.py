@@ -75,7 +75,7 @@ def parse_address(text: str, *, least_port: int = 1) -> Endpoint:
     """
     text = text.strip()
     if "@" in text:
-        raise ConfigurationError("names and passwords have no place in it")
+        raise ConfigurationError("it must not contain a user name or password; use the option secret")
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
         legal = bool(bracket) and ":" in host and bool(_IPV6.fullmatch(host)) and rest[:1] in ("", ":")
@@ -84,7 +84,7 @@ def parse_address(text: str, *, least_port: int = 1) -> Endpoint:
         host, rest, port_text = text.partition(":")
         legal = bool(_HOST.fullmatch(host))
     if not legal:
-        hint = ": an IPv6 address stands in brackets, as [::1]:7080" if text.count(":") > 1 else ""
+        hint = ": put an IPv6 address in brackets, such as [::1]:7080" if text.count(":") > 1 else ""
         raise ConfigurationError(f"{shown(text, 80)} is not HOST:PORT{hint}")
     if not rest:
         return Endpoint(host, PORT_DEFAULT)
@@ -92,7 +92,7 @@ def parse_address(text: str, *, least_port: int = 1) -> Endpoint:
         port_text.isascii() and port_text.isdigit() and len(port_text) < 9 and least_port <= int(port_text) <= 65_535
     ):
         raise ConfigurationError(
-            f"{shown(text, 80)} is not HOST:PORT: {shown(port_text, 40)} is no port ({least_port} to 65535)"
+            f"{shown(text, 80)} is not HOST:PORT: {shown(port_text, 40)} is not a valid port ({least_port} to 65535)"
         )
     return Endpoint(host, int(port_text))
 
@@ -147,7 +147,7 @@ def parse_location(location: str) -> Location:
     except ConfigurationError as error:
         raise _bad_location(location, str(error)) from None
     if len(set(endpoints)) != len(endpoints):
-        raise _bad_location(location, "an address stands there twice")
+        raise _bad_location(location, "an address appears twice")
     database = _parse_database(location, parts.path.strip("/") or "0")
     return Location(endpoints, database, uses_tls=parts.scheme == "keyspaces")
 
@@ -170,7 +170,7 @@ def _parse_database(location: str, text: str) -> int:
 
 def _bad_location(location: str, why: str) -> ConfigurationError:
     return ConfigurationError(
-        f"LOCATION {shown(location)} cannot be used: {why}. It looks like keyspace://127.0.0.1:{PORT_DEFAULT}/0."
+        f"LOCATION {shown(location)} cannot be used: {why}. Example: keyspace://127.0.0.1:{PORT_DEFAULT}/0."
     )
 
 
@@ -194,5 +194,5 @@ def parse_listen(text: str) -> tuple[str, int]:
     try:
         endpoint = parse_address(stripped, least_port=0)
     except ConfigurationError as error:
-        raise ConfigurationError(f"{error}. It looks like 127.0.0.1:{PORT_DEFAULT}.") from None
+        raise ConfigurationError(f"{error}. Example: 127.0.0.1:{PORT_DEFAULT}.") from None
     return endpoint.host, endpoint.port

@@ -51,7 +51,7 @@ def _validity(der: bytes) -> Validity:
         at = _element(der, at)[2]
     tag, at, _ = _element(der, at)
     if tag != _SEQUENCE:
-        raise ValueError("This is no certificate.")
+        raise ValueError("This is not a certificate.")
     begin_s, at = _time(der, at)
     return Validity(begin_s, _time(der, at)[0])
 

@@ -137,7 +137,7 @@ def _check_parts(body: bytes | bytearray) -> None:
     if at <= 16 * _PARTS_USUAL and len(bytes(body).translate(None, SMALL_NUMBERS)) <= PARTS_MAX:
         return
     if skip_parts(body, at, PARTS_MAX - _PARTS_USUAL) < end:
-        raise ProtocolError(f"A frame has more than {PARTS_MAX:,} parts. No call has so many.")
+        raise ProtocolError(f"A frame has more than {PARTS_MAX:,} parts.")
 
 
 class Decoder:
@@ -409,8 +409,8 @@ class NodeHello:
         version, fields = hello_parts(message)
         if not PROTOCOL_VERSION_OLDEST <= version <= PROTOCOL_VERSION:
             raise ProtocolError(
-                f"The node speaks protocol version {version}; this client speaks {PROTOCOL_VERSION_OLDEST} "
-                f"to {PROTOCOL_VERSION}. Update the older of both."
+                f"The node speaks protocol version {version}; this client speaks {PROTOCOL_VERSION_OLDEST} to "
+                f"{PROTOCOL_VERSION}. Update the older one."
             )
         return cls(
             version,

@@ -83,7 +83,7 @@ def _make_tls(options: Any) -> Tls:
     known = {row.name for row in fields(Tls)}
     if not isinstance(options, Mapping | None) or (unknown := set(options or {}) - known):
         wrong = (
-            f"it has the unknown {', '.join(sorted(unknown))}"
+            f"it has unknown keys: {', '.join(sorted(unknown))}"
             if isinstance(options, Mapping)
             else f"not {options!r:.80}"
         )
@@ -97,7 +97,7 @@ def _make_tls(options: Any) -> Tls:
         raise ConfigurationError("Option tls: ca, cert and key are paths of files, verify_hostname is True or False.")
     tls = Tls(**values)
     if bool(tls.cert) != bool(tls.key):
-        raise ConfigurationError("Option tls: cert and key belong together.")
+        raise ConfigurationError("Option tls: cert and key must be given together.")
     _context(tls)
     return tls
 
@@ -119,7 +119,7 @@ def _context(tls: Tls) -> ssl.SSLContext:
         if known is None:
             raise
         # A certificate and its key are replaced one after the other: the next connection looks again.
-        logger.warning("Changed certificate files are not used yet, the earlier ones stay in force: %s", error)
+        logger.warning("The changed certificate files cannot be loaded, so the previous ones stay in use: %s", error)
         return known[1]
     _contexts[tls] = stamps, context
     return context
@@ -166,6 +166,6 @@ def tls_failed(endpoint: object, error: ssl.SSLError) -> KeyspaceError:
             "the option tls: ca names the authorities that this client trusts."
         )
     return ProtocolError(
-        f"No TLS with the node at {endpoint}: {error.reason or error}. Does it use TLS 1.3 (--tls-cert), and does it want a "
-        "certificate of this client?"
+        f"The TLS handshake with the node at {endpoint} failed: {error.reason or error}. Check that the node has "
+        "--tls-cert, and whether it requires a client certificate."
     )

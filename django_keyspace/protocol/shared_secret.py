@@ -52,8 +52,8 @@ def check_secret(secret: str | bytes) -> bytes:
     found = plain_secret(secret.encode() if isinstance(secret, str) else bytes(secret))
     if not SECRET_BYTES_MIN <= len(found) <= SECRET_BYTES_MAX:
         raise ConfigurationError(
-            f"The secret has {len(found)} bytes and must have {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX:,}. Make one: "
-            'python -c "import secrets; print(secrets.token_urlsafe(32))"'
+            f"The secret has {len(found)} bytes and must have {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX:,}. To generate "
+            'one, run: python -c "import secrets; print(secrets.token_urlsafe(32))"'
         )
     return found
 
@@ -91,7 +91,7 @@ def read_secret(path: str) -> bytes:
             is_exposed = _is_exposed(file.fileno())
             content = file.read(4096)
     except OSError as error:
-        raise ConfigurationError(f"The secret's file {path} cannot be read: {error.strerror or error}.") from error
+        raise ConfigurationError(f"The secret file {path} cannot be read: {error.strerror or error}.") from error
     if is_exposed:
         raise ConfigurationError(_EXPOSED.format(path=path))
     return check_secret(content)

@@ -119,7 +119,7 @@ def restart_all_without_a_pause(cluster: RunningCluster, work: Work) -> None:
         node.stop()
         node.start()
     for node in cluster.nodes.values():
-        assert "ends without a successor" not in node.errors()
+        assert "is stopping without a successor" not in node.errors()
 
 
 @pytest.mark.parametrize("trouble", [kill_and_start, freeze_and_thaw, restart_all_in_turn, restart_all_without_a_pause])

@@ -133,7 +133,7 @@ def test_a_node_of_another_cluster_is_refused(cluster: RunningCluster) -> None:
     node.stop()
     before = edited(node, cluster="0123456789abcdef")
     node.start()
-    await_log(cluster, node.node_id, "they have nothing to do with each other")
+    await_log(cluster, node.node_id, "Check the addresses in their flags")
     leader = cluster.leader()
     await_log(cluster, leader.node_id, "is of cluster 0123456789abcdef")
     put(cluster, "without it", "x")
@@ -150,7 +150,7 @@ def test_a_node_with_another_secret_is_refused(cluster: RunningCluster) -> None:
     right = node.options["secret"]
     node.options["secret"] = "another secret of that length"
     node.start()
-    await_log(cluster, node.node_id, "The secret of node")
+    await_log(cluster, node.node_id, "has a different secret")
     put(cluster, "secret", "x")
     assert not has(cluster, node.node_id, "secret")
     node.stop()
@@ -169,7 +169,7 @@ def test_a_wiped_node_is_refused_and_joins_again(cluster: RunningCluster) -> Non
     node.launch()
     assert node.wait(30) == 2
     refusal = node.errors()
-    assert "as if it had forgotten nothing" in refusal
+    assert "must not vote" in refusal
     assert f"--id {name}" in refusal
     assert "--join" in refusal
     again = cluster.rejoin(name)

@@ -78,7 +78,7 @@ def test_a_copy_takes_no_part_until_somebody_says_what_it_is(cluster: RunningClu
         # The member itself does not run: also then its seat is not the copy's.
         copy.launch()
         assert copy.wait(30) == 2
-        assert "has lived at another address" in copy.errors()
+        assert "was last used at an address other than" in copy.errors()
         node.start()
         cluster.leader()
         await_true(lambda: len(cluster.followers()) == 2, "the member is back")
@@ -223,7 +223,7 @@ def test_a_folder_of_an_earlier_release_starts_as_it_is(cluster: RunningCluster,
         cluster.nodes[name] = moved
         put(cluster, "after", "x")
         await_copy(cluster, name, "after")
-        await_log(cluster, name, "if it was moved, type:")
+        await_log(cluster, name, "if it was moved, run:")
         typed(moved, "move")
         await_true(lambda: cluster.ask(name, "members")["nodes"][0]["address"] or None, "it answers")
     finally:

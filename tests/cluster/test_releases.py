@@ -166,7 +166,7 @@ def test_a_rolling_upgrade_shows_in_no_answer_and_a_downgrade_is_refused(next_re
         # The last one is upgraded.
         restart(cluster, second, next_release)
         assert do_new(cluster, *double) in (6, 12)  # whoever loses his leader asks again
-        await_log(cluster, cluster.leader().node_id, "writes entries of version 2: all members read it")
+        await_log(cluster, cluster.leader().node_id, "writes entries of version 2, which all members support")
 
         # There is no way back for a node that has to read what it cannot.
         leader = cluster.leader().node_id
@@ -177,7 +177,7 @@ def test_a_rolling_upgrade_shows_in_no_answer_and_a_downgrade_is_refused(next_re
             old.start()
         assert old.wait(END_S) == 1
         assert (
-            "is of version 2, and this release knows 1: a newer release leads the cluster. Upgrade this node."
+            "has version 2, but this release supports 1. The leader runs a newer release. Upgrade this node."
             in old.errors()
         )
         do(cluster, "set", 0, b"others", value("go on"), None, "always")
@@ -217,8 +217,8 @@ def test_releases_that_have_no_version_in_common_say_so(later_release: Path) -> 
         assert late.stop() == 0
         late.root = later_release
         late.start()
-        await_log(cluster, late.node_id, "links have version 1, and this release speaks 2 to 2. Upgrade the older one")
-        await_log(cluster, leader, "links have version 1, and this release speaks 2 to 2. Upgrade the older one")
+        await_log(cluster, late.node_id, "protocol version 1, but this release supports 2 to 2. Upgrade the older node")
+        await_log(cluster, leader, "protocol version 1, but this release supports 2 to 2. Upgrade the older node")
         assert cluster.ask(leader, "node_status")["leader"] == leader
         await_true(lambda: not is_connected(cluster, leader, late.node_id), "the link stays")
 

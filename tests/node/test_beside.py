@@ -152,7 +152,7 @@ def test_a_disk_that_fails_is_no_reason_to_end(node: Node, caplog: pytest.LogCap
     node.turns.thread()
     node.turns.tick()
     node.turns.thread()
-    assert caplog.text.count("nobody reads beside this node") == 1
+    assert caplog.text.count("local reads are disabled") == 1
     node.path.rmdir()
     node.turns.tick()
     node.turns.thread()

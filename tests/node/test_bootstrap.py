@@ -73,14 +73,14 @@ def test_the_smallest_name_draws_the_id_when_all_are_there_and_empty() -> None:
 @pytest.mark.parametrize(
     ("by", "answers", "words"),
     [
-        ("n1", {"n2": AWAY, "n3": empty("n3")}, "until it has reached n2"),
+        ("n1", {"n2": AWAY, "n3": empty("n3")}, "Waiting to reach n2"),
         ("n1", {"n2": AWAY, "n3": AWAY}, "n2 .*n3"),
-        ("n2", {"n1": empty("n1"), "n3": empty("n3")}, "Node n1 makes the cluster"),
+        ("n2", {"n1": empty("n1"), "n3": empty("n3")}, "node n1 to create the cluster"),
         ("n1", {"n2": empty("n2", names=("n1", "n2")), "n3": empty("n3")}, "was started with the members n1, n2,"),
-        ("n1", {"n2": empty("n2", node="n5.bbbbbbbb"), "n3": empty("n3")}, "At the address of node n2 answers node n5"),
+        ("n1", {"n2": empty("n2", node="n5.bbbbbbbb"), "n3": empty("n3")}, "given for node n2 belongs to node n5"),
         # Those who know a cluster, but not how it began: one that joined later, also under the name of a first member.
-        ("n3", {"n1": member("n1", first=Membership()), "n2": AWAY}, "knows the first members"),
-        ("n3", {"n1": member("n1", first=Membership(), now=Membership()), "n2": AWAY}, "knows the first members"),
+        ("n3", {"n1": member("n1", first=Membership()), "n2": AWAY}, "knows the initial members"),
+        ("n3", {"n1": member("n1", first=Membership(), now=Membership()), "n2": AWAY}, "knows the initial members"),
     ],
 )
 def test_until_then_it_waits_and_says_for_what(by: str, answers: dict[str, Any], words: str) -> None:
@@ -109,7 +109,7 @@ def test_a_node_that_draws_would_rather_take_over() -> None:
 
 @pytest.mark.parametrize("asked", [{"n1": member("n1"), "n2": AWAY}, {"n1": empty("n1"), "n2": member("n2")}])
 def test_a_wiped_node_is_told_how_to_join(asked: dict[str, Any]) -> None:
-    with pytest.raises(PeerRefused, match=r"(?s)as if it had forgotten nothing.*--join 10\.0\.0") as refusal:
+    with pytest.raises(PeerRefused, match=r"(?s)must not vote.*--join 10\.0\.0") as refusal:
         decided("n3", "n3.ffffffff", **asked)
     assert "Nothing was changed" in str(refusal.value)
 
@@ -238,7 +238,7 @@ async def test_a_crash_after_it_is_written_is_told_by_whoever_has_it(founders: l
 
 async def test_an_even_number_is_warned_about(founders: list[Founder], caplog: pytest.LogCaptureFixture) -> None:
     await all_of(*(founder.found(founders[:2]) for founder in founders[:2]))
-    assert "2 voters: it survives the loss of 0, as it would with 1" in caplog.text
+    assert "2 voters and tolerates the loss of 0, no more than a cluster of 1" in caplog.text
 
 
 # --- Joining
@@ -358,7 +358,7 @@ async def test_a_learner_has_to_have_the_same_store() -> None:
     members = FakeMembers(make_membership(["a.00000001"]))
     node = await receiving(members)
     node.peers._hello = PeerHello(node.node, "c0ffee", LINK, node.address, 1, (32, 1000))
-    with pytest.raises(PeerRefused, match="have to be equal on all nodes"):
+    with pytest.raises(PeerRefused, match="must be equal on all nodes"):
         await joined(members, node)
 
 
@@ -416,7 +416,7 @@ def test_a_folder_of_a_lone_node_stays_one(tmp_path: Path) -> None:
     assert not is_clustered(alone, folder)
     assert is_clustered(founding, folder)
     (tmp_path / "store").mkdir()
-    with pytest.raises(ConfigurationError, match="ran alone"):
+    with pytest.raises(ConfigurationError, match="standalone node"):
         is_clustered(founding, folder)
     assert not is_clustered(alone, folder)
     folder.become(folder.identity.with_incarnation().in_cluster("c1", FIRST))

@@ -207,7 +207,7 @@ def test_flags_win_over_the_file_and_the_file_over_the_settings(tmp_path: Path) 
     ("content", "words"),
     [
         ("listen = ", "is not TOML"),
-        ('liste = "x"', "has the unknown liste"),
+        ('liste = "x"', "unknown settings: liste"),
         ('databases = "4"', "databases must be a whole number"),
         ('durability = "always"', "durability must be one of"),
         (None, "cannot be read"),

@@ -37,7 +37,7 @@ def test_rule_43_a_node_that_waits_for_room_says_so_once(caplog: pytest.LogCaptu
         for _ in range(3):
             bench.directory.waits_for_room(NoSpace("There is no room for a file."))
     assert bench.core.is_full
-    assert caplog.messages == ["There is no room for a file. Node n1.a waits until there is room."]
+    assert caplog.messages == ["There is no room for a file. Node n1.a is waiting for disk space."]
 
 
 def test_rule_43_who_has_no_room_names_who_leads_or_may_soon() -> None:

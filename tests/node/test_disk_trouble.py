@@ -186,7 +186,7 @@ def test_rule_43_if_nobody_else_takes_the_lead_a_full_disk_is_told(cluster: Clus
     write_until_full(cluster, leader)
     cluster.cut(leader.name)
     cluster.run(5 * ELECTION_MS)
-    with pytest.raises(NoSpace, match=r"is full.*Nothing was done.*Make room on it"):
+    with pytest.raises(NoSpace, match=r"is full.*Nothing was done.*Free some space"):
         leader.propose(incr())
 
 

@@ -33,12 +33,12 @@ def test_a_write_that_does_not_end_is_told_once_and_that_it_has_ended_too(
         now_s[0] = 5.0 + looks / 10
         watch.look()
     assert told.messages == [
-        "The disk of node n1 has not finished a write for 1.1 seconds. Until it does, the node takes no entries and does "
-        "not lead; the others go on. Look at the disk."
+        "The disk of node n1 has not finished a write for 1.1 seconds. Until it does, the node cannot accept entries "
+        "or lead. Check the disk."
     ]
     writer.busy_since_s, now_s[0] = 9.5, 9.5  # the next write
     watch.look()
-    assert told.messages[1:] == ["The disk of node n1 goes on, after 4.5 seconds."]
+    assert told.messages[1:] == ["The disk of node n1 has recovered after 4.5 seconds."]
     for _ in range(3):
         watch.look()
     assert len(told.messages) == 2

@@ -71,7 +71,7 @@ def test_what_cannot_be_written_down_is_refused(value: Any) -> None:
 
 @pytest.mark.parametrize("data", [b"", b"\x00", bytes((ENTRY_VERSION + 1,)) + pack_calls(1, [])[1:]])
 def test_rule_34_an_entry_of_an_unknown_version_is_not_guessed(data: bytes) -> None:
-    with pytest.raises(BrokenInvariant, match=r"Entry 9 is of version .* Upgrade this node"):
+    with pytest.raises(BrokenInvariant, match=r"Entry 9 has version .* Upgrade this node"):
         logged_calls(Entry(9, 1, COMMANDS, data))
 
 
@@ -159,7 +159,7 @@ def test_rule_34_an_operation_that_some_member_does_not_know_is_refused_alone(
     assert refused[::4] == [1, 2]
     for error in refused[1:4]:
         assert isinstance(error, NotSupported)
-        assert f"{other.partition('.')[0]} did not say" in str(error) and "Nothing was changed" in str(error)
+        assert f"these nodes: {other.partition('.')[0]}" in str(error) and "Nothing was changed" in str(error)
     leader.entry_versions |= {other: 2}
     assert leader.write(newer, wrapped, inside) == [1, 2, (True, [3, [("ok", 3)]])]
     cluster.settle()

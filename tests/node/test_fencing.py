@@ -140,7 +140,7 @@ async def test_who_joins_anew_under_a_name_is_not_taken_for_a_copy_of_the_member
     await new.begin(members_of(a, new))
     info = {a.node: member_info("a", a.address), "b.00000002": member_info("b", new.address)}
     await started(a, membership=make_membership(info, info=info))
-    await until(lambda: told or "Who answers there is b.00000003" in caplog.text)
+    await until(lambda: told or "at that address is b.00000003" in caplog.text)
     a.peers.set_membership(members_of(a, new))
     await until(lambda: told or new.node in a.peers.connected())
     await new.end()

@@ -156,7 +156,7 @@ def test_a_store_that_cannot_be_opened_is_made_again(host: Host) -> None:
 
 @pytest.mark.parametrize(
     ("options", "message"),
-    [(OPTIONS, "different options"), (dataclasses.replace(OPTIONS, replicated=True), "by others")],
+    [(OPTIONS, "different options"), (dataclasses.replace(OPTIONS, replicated=True), "already open")],
 )
 def test_a_store_that_others_use_in_this_process_is_left_alone(host: Host, options: StoreOptions, message: str) -> None:
     machine = host.begun()

@@ -291,15 +291,15 @@ async def test_new_members_are_dialled_and_former_ones_are_not(started: Any) -> 
 @pytest.mark.parametrize(
     ("stranger", "words"),
     [
-        ({"cluster": "another"}, "they have nothing to do with each other"),
-        ({"cluster": None}, "is of cluster"),
-        ({"node": "b.ffffffff", "is_member": False}, "as if it had forgotten nothing"),
-        ({"node": "a.00000001"}, "called by itself"),
-        ({"secret": b"another secret, also long enough"}, "is another one than this node's"),
-        ({"secret": None}, "with its secret only, and this one has none"),
-        ({"store": (32, 1000)}, "have to be equal on all nodes"),
+        ({"cluster": "another"}, "Check the addresses in their flags"),
+        ({"cluster": None}, "belongs to cluster"),
+        ({"node": "b.ffffffff", "is_member": False}, "must not vote"),
+        ({"node": "a.00000001"}, "connected to itself"),
+        ({"secret": b"another secret, also long enough"}, "has a different secret"),
+        ({"secret": None}, "the connecting node has none"),
+        ({"store": (32, 1000)}, "must be equal on all nodes"),
         ({"lease": (100_000, 400)}, "leases with a drift of 0.1 and an election timeout of 400 ms"),
-        ({"purpose": "party"}, "does not know the purpose"),
+        ({"purpose": "party"}, "connections of the kind"),
     ],
 )
 async def test_strangers_are_told_why_not(
@@ -325,8 +325,8 @@ async def test_who_answers_must_be_the_member_that_was_called(started: Any, capl
     await started(foreign, wiped, membership=Membership())
     await started(a, membership=make_membership([a.node, *info], info=info))
     await until(lambda: "No link to node b" in caplog.text and "No link to node c" in caplog.text)
-    assert "nothing to do with each other" in caplog.text
-    assert "Who answers there is c.ffffffff, not c.00000003" in caplog.text
+    assert "Check the addresses in their flags" in caplog.text
+    assert "at that address is c.ffffffff, not c.00000003" in caplog.text
     assert not a.peers.connected()
 
 
@@ -346,7 +346,7 @@ async def test_nonsense_closes_the_link(started: Any, caplog: pytest.LogCaptureF
     broken = a.peers._dialled[b.node]
     a.peers.send(b.node, ("ack", 1))
     await until(lambda: not broken.is_up)
-    assert "sent what no sound node sends" in caplog.text
+    assert "sent an invalid message" in caplog.text
     b.runtime.refuses = False
     await until_linked(a, b)
 
@@ -386,7 +386,7 @@ async def test_a_frame_above_the_limit_closes_the_link(started: Any, caplog: pyt
     broken = a.peers._dialled[b.node]
     a.peers.send(b.node, append(2_000_000))
     await until(lambda: not broken.is_up)
-    assert "longer than the limit" in caplog.text
+    assert "exceeds the limit" in caplog.text
     assert not b.runtime.received
 
 
@@ -448,5 +448,5 @@ async def test_a_certificate_of_strangers_or_none_is_not_enough(
     context = ssl.create_default_context(cafile=certificates.ca)
     bare.peers._credentials = Credentials(None, context)
     await started(bare, membership=members_of(a, bare))
-    await until(lambda: "shows no certificate" in caplog.text)
+    await until(lambda: "presented no certificate" in caplog.text)
     assert not a.peers.connected()

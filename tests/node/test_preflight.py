@@ -36,7 +36,7 @@ def test_the_version_names_the_form(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.parametrize(
     ("line", "wanted"),
     [
-        ('listen = "127.0.0.1:70800"', "no port"),
+        ('listen = "127.0.0.1:70800"', "not a valid port"),
         ('scripts = ["bad.lua"]', "bad.lua"),
         ('tls_cert = "missing.pem"\ntls_key = "missing.key"', "missing"),
     ],
@@ -54,5 +54,5 @@ def test_what_is_wrong_is_named(
 def test_the_site_s_command_has_it_too(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     call_command("keyspace_node", "--id", "n1", "--data", str(tmp_path), "--check")
     assert capsys.readouterr().out.startswith("The configuration is right")
-    with pytest.raises(CommandError, match="no port"):
+    with pytest.raises(CommandError, match="not a valid port"):
         call_command("keyspace_node", "--id", "n1", "--data", str(tmp_path), "--listen", "a:70800", "--check")

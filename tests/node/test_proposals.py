@@ -142,7 +142,7 @@ def test_without_a_leader_nobody_is_named(make_cluster: Make) -> None:
     cluster = make_cluster()
     node = cluster["n1"]
     node.start(cluster.membership)
-    with pytest.raises(NotLeader, match="no node is known to") as caught:
+    with pytest.raises(NotLeader, match="the leader is unknown") as caught:
         node.propose(incr())
     assert (caught.value.leader, caught.value.address) == (None, None)
 

@@ -177,7 +177,7 @@ def test_what_cannot_be_recovered_from(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match="not the data folder"):
         Recovery(str(tmp_path))
     DataFolder(str(tmp_path / "alone"), "n1").release()
-    with pytest.raises(NotSupported, match="start it as it is"):
+    with pytest.raises(NotSupported, match="Start it normally"):
         Recovery(str(tmp_path / "alone"))
     old = make_node(tmp_path / "old", last=5, commit=5, applied=5)
     serving = DataFolder(str(old), "n1")
@@ -185,7 +185,7 @@ def test_what_cannot_be_recovered_from(tmp_path: Path) -> None:
         Recovery(str(old))
     serving.release()
     shutil.rmtree(old / "journal")
-    with pytest.raises(DamagedJournal, match="take the folder of another node"):
+    with pytest.raises(DamagedJournal, match="recover from the folder of another node"):
         Recovery(str(old))
     DataFolder(str(old), "n1").release()  # it was let go of
 
@@ -218,7 +218,7 @@ def test_a_recovery_that_was_broken_off_leaves_a_folder_that_no_node_takes(
         recover(old, tmp_path / "new")
     monkeypatch.undo()
     assert read_identity(HostDisk(str(tmp_path / "new"))) is None
-    with pytest.raises(Exception, match="nobody can tell whose promises these are"):
+    with pytest.raises(Exception, match="identity is unknown"):
         DataFolder(str(tmp_path / "new"), "n1")
     recover(old, tmp_path / "again")
 

@@ -144,4 +144,4 @@ def test_a_running_node_takes_the_secret_of_its_file(tmp_path: Path, caplog: pyt
     file.write_bytes(b"short")
     renewal.reload()
     assert taken == [NEW + b"\n" + OLD] * 2
-    assert "The secret stays as it was" in caplog.text
+    assert "Keeping the previous secret" in caplog.text

@@ -88,7 +88,7 @@ def test_locations(location: str, endpoints: list[Endpoint], database: int) -> N
     ],
 )
 def test_wrong_locations_say_what_a_right_one_looks_like(location: str) -> None:
-    with pytest.raises(ConfigurationError, match="It looks like keyspace://127"):
+    with pytest.raises(ConfigurationError, match="Example: keyspace://127"):
         parse_location(location)
 
 
@@ -342,7 +342,7 @@ def test_the_shorter_of_both_times_ends_the_call() -> None:
 def test_the_error_has_the_reason_although_the_last_attempt_had_too_little_time() -> None:
     call = looking(1000)
     call.after(Failure(closed_before_hello(HERE, uses_tls=True), sent=False), 100.0)
-    with pytest.raises(NoLeader, match="certificate of this client"):
+    with pytest.raises(NoLeader, match="client certificate"):
         call.after(Failure(DeadlineExceeded("too late"), sent=False), 101.0)
 
 

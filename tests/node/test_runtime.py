@@ -191,7 +191,7 @@ def test_handing_over_is_refused_or_given_up_with_a_reason(cluster: Cluster) -> 
     cluster.run(10)
     assert not meanwhile
     cluster.until(lambda: bool(told and meanwhile))
-    assert isinstance(told[0], DeadlineExceeded) and "leads on" in str(told[0])
+    assert isinstance(told[0], DeadlineExceeded) and "remains the leader" in str(told[0])
     cluster.cut()
     assert leader.leads and meanwhile == [1] and leader.write(incr()) == [2]
 
@@ -253,7 +253,7 @@ def test_of_a_change_that_was_cut_off_nobody_knows(cluster: Cluster) -> None:
     cluster.cut(leader.name)
     told = told_of(lambda told: leader.runtime.change(Change(ADD, "n4.1"), told))
     cluster.until(lambda: bool(told))
-    assert isinstance(told[0], ChangeRefused) and "Look at the members" in str(told[0])
+    assert isinstance(told[0], ChangeRefused) and "Check the members" in str(told[0])
     cluster.cut()
     cluster.leader()
     cluster.settle()
@@ -288,7 +288,7 @@ def test_rule_51_nobody_speaks_for_another(cluster: Cluster) -> None:
     leader, (one, other) = cluster.leader(), cluster.followers()
     leader.write(incr())
     beat = next(frame for to, frame in leader.sent if to == one.id)
-    with pytest.raises(BadMessage, match="sent a message of"):
+    with pytest.raises(BadMessage, match="claims to be from"):
         one.runtime.receive(other.id, [beat])
     with pytest.raises(BadMessage):
         other.runtime.receive(leader.id, [beat])  # not for this one
@@ -329,7 +329,7 @@ def test_rule_52_a_broken_invariant_ends_the_node_with_its_state(
     follower.runtime.receive(other.id, [("raft", *to_wire(claim))])
     cluster.until(lambda: not follower.is_up)
     assert "leads in term" in follower.reason
-    assert any("At that moment" in record.getMessage() for record in caplog.records if record.levelname == "CRITICAL")
+    assert any("State:" in record.getMessage() for record in caplog.records if record.levelname == "CRITICAL")
     follower.start()
     cluster.settle()
 

@@ -31,9 +31,9 @@ def test_a_site_goes_on_while_the_secret_is_changed(tmp_path: Path) -> None:
     with running_node(secret_file=str(file)) as node:
         for before, after in pairwise([OLD, f"{OLD}\n{NEW}", f"{NEW}\n{OLD}", NEW]):
             file.write_text(after)
-            seen = node.errors().count("was read again")
+            seen = node.errors().count("Reloaded the")
             node.send_signal(1)
-            assert await_found(lambda seen=seen: node.errors().count("was read again") > seen or None)
+            assert await_found(lambda seen=seen: node.errors().count("Reloaded the") > seen or None)
             assert is_taken(node, after)
             assert is_taken(node, before)
         assert not is_taken(node, OLD)

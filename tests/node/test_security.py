@@ -240,7 +240,7 @@ def test_clients_that_must_show_a_certificate(certificates: Certificates) -> Non
         for shown in ({}, {"cert": foreign_cert, "key": foreign_key}):
             for error in both_ways(engine(node, security(None, tls=tls | shown)), "get", 0, b"k"):
                 assert isinstance(error, KeyspaceError)
-                assert "a certificate of this client" in str(error)
+                assert "a client certificate" in str(error)
 
 
 def serial_number(node: RunningNode, ca: str) -> int:
@@ -265,7 +265,7 @@ def test_sighup_reads_the_certificate_again(certificates: Certificates, tmp_path
         second = serial_number(node, own.ca)
         Path(own.cert).write_text("rubbish")
         node.send_signal(signal.SIGHUP)
-        await_condition(lambda: "stays as it was" in node.errors(), 30)
+        await_condition(lambda: "Keeping the previous" in node.errors(), 30)
         assert serial_number(node, own.ca) == second
         assert not found.execute("exists", 0, b"no")  # the connection of before goes on
         found.close()

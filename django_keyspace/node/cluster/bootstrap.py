@@ -96,10 +96,10 @@ class State:
             names, is_moved = tuple(fields["names"]), fields.get("is_moved") is True
             state = cls(fields["node"], fields["address"], fields["cluster"], first, now, names, is_moved)
         except (BadMessage, LookupError, TypeError) as error:
-            raise ProtocolError(f"A node has described itself in a way that makes no sense: {error!r:.100}") from error
+            raise ProtocolError(f"A node sent an invalid status: {error!r:.100}") from error
         texts = (state.node, state.address, state.cluster or "", *state.names)
         if not all(type(text) is str for text in texts):
-            raise ProtocolError("A node has described itself in a way that makes no sense.")
+            raise ProtocolError("A node sent an invalid status.")
         return state
 
 
@@ -142,7 +142,7 @@ class _Question:
 
     def link_down(self, link: PeerLink, error: Exception | None) -> None:
         if not self.answer.done():
-            self.answer.set_exception(error or NoConnection("The connection ended before the answer came."))
+            self.answer.set_exception(error or NoConnection("The connection closed before the reply arrived."))
 
 
 async def ask(seeker: Seeker, address: str, frame: tuple[Any, ...], timeout_s: float = ASK_TIMEOUT_S) -> Any:
@@ -174,7 +174,7 @@ async def ask(seeker: Seeker, address: str, frame: tuple[Any, ...], timeout_s: f
         if isinstance(error, NotLeader) and isinstance(answer[-1], str) and len(answer) == 3:
             error.address = answer[2]
         raise error
-    raise ProtocolError("The answer is not one that nodes give.")
+    raise ProtocolError("The reply is not from a keyspace node.")
 
 
 # --- Founding ---------------------------------------------------------------------------------------------------------
@@ -206,7 +206,7 @@ def decide(
     clusters = sorted({state.cluster or "" for state in known})
     if len(clusters) > 1:
         raise ConfigurationError(
-            f"The nodes of --peer are of different clusters: {', '.join(clusters)}. Look at the addresses."
+            f"The nodes in --peer belong to different clusters: {', '.join(clusters)}. Check the addresses."
         )
     for state in known:
         if identity.member_id in state.first.members:
@@ -217,10 +217,10 @@ def decide(
                 continue
             raise _is_no_member(seeker, state)
     if known:
-        raise NotYet(f"It waits for a node that knows the first members of cluster {clusters[0]}.")
+        raise NotYet(f"Waiting for a node that knows the initial members of cluster {clusters[0]}.")
     _require_all(names, answers, states)
     if identity.node != min(names):
-        raise NotYet(f"Node {min(names)} makes the cluster; it waits for that.")
+        raise NotYet(f"Waiting for node {min(names)} to create the cluster.")
     ids = {identity.member_id: (identity.node, seeker.hello.address)}
     ids |= {state.node: (name, state.address) for name, state in states.items()}
     info = {member: member_info(name, address) for member, (name, address) in ids.items()}
@@ -231,13 +231,12 @@ def _is_no_member(seeker: Seeker, state: State) -> PeerRefused:
     identity = seeker.identity
     namesakes = [member for member in state.now.members or state.first.members if name_of(member) == identity.node]
     why = (
-        f"a node {identity.node} with other data is a member of it, and this folder is empty. It must not vote as if it had "
-        "forgotten nothing"
+        f"{identity.node} is a member, but this folder is empty. A member that lost its data must not vote"
         if namesakes
         else f"there is no node {identity.node} among its members"
     )
     return PeerRefused(
-        f"The cluster {state.cluster} is there already, and {why}. Nothing was changed. To let this node join as a fresh "
+        f"The cluster {state.cluster} already exists, and {why}. Nothing was changed. To let this node join as a fresh "
         f"learner:\n  {seeker.rejoin([state.address])}"
     )
 
@@ -248,10 +247,10 @@ def _require_all(
     """All nodes are there, and were told the same."""
     missing = [f"{name} ({answer})" for name, answer in answers.items() if isinstance(answer, KeyspaceError)]
     if missing:
-        raise NotYet(f"It waits until it has reached {'; '.join(missing)}")
+        raise NotYet(f"Waiting to reach {'; '.join(missing)}")
     for name, state in states.items():
         if name_of(state.node) != name:
-            raise NotYet(f"At the address of node {name} answers node {name_of(state.node)}. Look at --peer.")
+            raise NotYet(f"The address given for node {name} belongs to node {name_of(state.node)}. Check --peer.")
         if sorted(state.names) != sorted(names):
             raise NotYet(
                 f"Node {name} was started with the members {', '.join(sorted(state.names)) or 'of another kind'}, and this node "
@@ -292,7 +291,7 @@ class Founding:
             # It is there: perhaps it was the last one.
             self._called.set()
         else:
-            take(NoLeader(f"Node {identity.node} is in no cluster yet itself."))
+            take(NoLeader(f"Node {identity.node} has not joined a cluster yet."))
 
     async def run(self) -> Identity:
         """Ask until there is a cluster.
@@ -311,7 +310,9 @@ class Founding:
                 )
             except NotYet as reason:
                 self._tell(str(reason))
-                self._log.say(logging.WARNING, (), f"Node {self._seeker.identity.node} is in no cluster yet. {reason}")
+                self._log.say(
+                    logging.WARNING, (), f"Node {self._seeker.identity.node} has not joined a cluster yet. {reason}"
+                )
             else:
                 self._store(identity)
                 _tell_founded(identity)
@@ -334,7 +335,7 @@ def _tell_founded(identity: Identity) -> None:
     logger.info("Node %s is part of cluster %s with %s", identity.member_id, identity.cluster, ", ".join(voters))
     if len(voters) % 2 == 0:
         logger.warning(
-            "The cluster has %d voters: it survives the loss of %d, as it would with %d. Take an odd number.",
+            "The cluster has %d voters and tolerates the loss of %d, no more than a cluster of %d. Use an odd number.",
             len(voters),
             (len(voters) - 1) // 2,
             len(voters) - 1,
@@ -364,14 +365,12 @@ async def join(seeker: Seeker, addresses: Sequence[str], store: Callable[[Identi
         try:
             answer = await ask(seeker, address, (JOIN,), JOIN_TIMEOUT_S)
             if not isinstance(answer, dict) or not isinstance(answer.get("cluster"), str):
-                raise ProtocolError("The answer is not one that nodes give.")
+                raise ProtocolError("The reply is not from a keyspace node.")
         except (PeerRefused, ConfigurationError) as error:
-            remedy = f" The command for that:\n  {seeker.remove(addresses)}" if REMOVE_FIRST in str(error) else ""
-            raise type(error)(
-                f"The node at {address} does not take this node into its cluster. {error}{remedy}"
-            ) from error
+            remedy = f" To remove it, run:\n  {seeker.remove(addresses)}" if REMOVE_FIRST in str(error) else ""
+            raise type(error)(f"The node at {address} refused the request to join. {error}{remedy}") from error
         except KeyspaceError as error:
-            log.say(logging.WARNING, (address, type(error)), f"No way into the cluster by {address} yet: {error}")
+            log.say(logging.WARNING, (address, type(error)), f"Cannot join through {address} yet: {error}")
             if isinstance(error, NotLeader) and error.address and error.address != address:
                 hint = error.address
             else:

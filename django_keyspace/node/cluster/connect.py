@@ -26,10 +26,10 @@ async def connect(link: PeerLink, address: str, tls: ssl.SSLContext | None) -> N
                 lambda: link, host, port, ssl=tls, server_hostname=host if tls is not None else None
             )
     except TimeoutError:
-        raise NoConnection(f"Nobody answers within {DIAL_TIMEOUT_S:.0f} seconds.") from None
+        raise NoConnection(f"The connection timed out after {DIAL_TIMEOUT_S:.0f} seconds.") from None
     except ssl.SSLCertVerificationError as error:
         raise AuthenticationFailed(f"Its certificate is not accepted: {error.verify_message}.") from error
     except ssl.SSLError as error:
-        raise ProtocolError(f"No TLS with it: {error.reason or error}.") from error
+        raise ProtocolError(f"The TLS handshake failed: {error.reason or error}.") from error
     except OSError as error:
         raise NoConnection(f"{error.strerror or error}.") from error

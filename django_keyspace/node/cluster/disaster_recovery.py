@@ -115,8 +115,8 @@ class Recovery:
             raise ConfigurationError(f"{path} is not the data folder of a node: it has no node.json.")
         if not identity.cluster or not identity.initialised:
             raise NotSupported(
-                f"Node {identity.node} of {path} was in no cluster that it had begun with: there is nothing to recover. "
-                "If it runs alone, start it as it is."
+                f"Node {identity.node} in {path} has never run in a cluster, so there is nothing to recover. Start it "
+                "normally."
             )
         self._segment_bytes = segment_bytes
         self._stack = contextlib.ExitStack()
@@ -126,7 +126,7 @@ class Recovery:
             self._machine = Machine.open(self._folder.disk, StoreOptions(), boot_id(), Random())
             opening.callback(self._close_machine)
             self._journal, _ = open_state(
-                self._folder.disk, self._machine, None, remedy="take the folder of another node for the recovery"
+                self._folder.disk, self._machine, None, remedy="recover from the folder of another node"
             )
             opening.callback(self._journal.close)
             self.findings = self._look()
@@ -184,9 +184,7 @@ class Recovery:
         """
         target = Path(path).absolute()
         if target.exists() and (not target.is_dir() or any(target.iterdir())):
-            raise ConfigurationError(
-                f"{target} is not empty. Nothing was changed. Give a folder that does not exist yet."
-            )
+            raise ConfigurationError(f"{target} is not empty. Nothing was changed. Choose a new folder.")
         with contextlib.suppress(FileExistsError):
             HostDisk(str(target.parent)).make_folder(target.name)
         disk = HostDisk(str(target))

@@ -35,12 +35,14 @@ class DiskWatch:
             self._looks += 1
             if self._looks == LOOKS:
                 logger.warning(
-                    "The disk of node %s has not finished a write for %.1f seconds. Until it does, the node takes no entries and "
-                    "does not lead; the others go on. Look at the disk.",
+                    "The disk of node %s has not finished a write for %.1f seconds. Until it does, the node cannot "
+                    "accept entries or lead. Check the disk.",
                     self._name,
                     monotonic() - since_s,
                 )
             return
         if self._since_s is not None and self._looks >= LOOKS:
-            logger.warning("The disk of node %s goes on, after %.1f seconds.", self._name, monotonic() - self._since_s)
+            logger.warning(
+                "The disk of node %s has recovered after %.1f seconds.", self._name, monotonic() - self._since_s
+            )
         self._since_s, self._looks = since_s, 0

@@ -90,7 +90,7 @@ def read_place(disk: Disk) -> Place | None:
         starts = tuple(map(str, found["starts"]))
         return Place(str(found["address"]), str(found["host"]), starts, found.get("is_moved") is True)
     except (KeyError, TypeError):
-        logger.warning("%s makes no sense and is written anew", PLACE_FILE)
+        logger.warning("%s is invalid and will be rewritten", PLACE_FILE)
         return None
 
 
@@ -159,7 +159,7 @@ class Fence:
             write_place(disk, place)
         except NoSpace as error:
             # A node has to start on a full disk, to serve reads and deletes: it goes on as the start before.
-            logger.warning("This start is not recorded: %s", error)
+            logger.warning("Could not record this start: %s", error)
             place = replace(before, address=address, is_moved=is_moved)
         return cls(disk, place, save)
 
@@ -186,7 +186,7 @@ class Fence:
             if self._disk is not None:
                 replace_file(self._disk, MET_FILE, content)
         except (NoSpace, DiskFailed) as error:
-            logger.warning("The last starts of the other members are not recorded: %s", error)
+            logger.warning("Could not record the last starts of the other members: %s", error)
 
     def require_newest(self, start: str, own: str, by: str) -> None:
         """Check this node's folder against what another member remembers of it.

@@ -104,11 +104,13 @@ class PeerHello:
             raise refusal
         version, fields = hello_parts(message)
         if fields.get("role") != ROLE:
-            raise ProtocolError("What answers there does not greet as a node of a cluster. Is its release too old?")
+            raise ProtocolError(
+                "The other side did not identify itself as a cluster node. Check the address and its release."
+            )
         if version < PEER_VERSION_OLDEST:
             raise ProtocolError(
-                f"The other node's links have version {version}, and this release speaks {PEER_VERSION_OLDEST} to "
-                f"{PEER_VERSION}. Upgrade the older one first to a release between both."
+                f"The other node uses peer protocol version {version}, but this release supports {PEER_VERSION_OLDEST} to "
+                f"{PEER_VERSION}. Upgrade the older node to an intermediate release first."
             )
         node: str = hello_field(fields, "node", str)
         name, _, incarnation = node.rpartition(".")
@@ -185,23 +187,25 @@ class Dialling:
         if refusal is not None:
             raise refusal
         if type(message) is not tuple or message[:1] != (WELCOME,):
-            raise ProtocolError("The other node neither takes this one nor says why not.")
+            raise ProtocolError("The other node sent an invalid handshake reply.")
         self.done = True
         return []
 
     def _meet(self, peer: PeerHello) -> bytes | None:
         if peer.version > PEER_VERSION:
-            raise ProtocolError(f"The other node answers with version {peer.version} of links, which nobody asked for.")
+            raise ProtocolError(
+                f"The other node replied with peer protocol version {peer.version}, which this node did not offer."
+            )
         secret, own = self._secret, self._own
         if secret is None:
             if peer.nonce is not None:
-                raise AuthenticationFailed(f"Node {peer.name} wants a secret, and this node has none.")
+                raise AuthenticationFailed(f"Node {peer.name} requires a secret, but this node has none.")
             self.peer = peer
             return None
         if own.nonce is None or peer.nonce is None or len(peer.nonce) != NONCE_BYTES:
-            raise AuthenticationFailed(f"Node {peer.name} has no secret, and this node wants one.")
+            raise AuthenticationFailed(f"Node {peer.name} has no secret, but this node requires one.")
         nonces, nodes = (own.nonce, peer.nonce), (own.node, peer.node)
-        sentence = f"The secret of node {peer.name} is another one than this node's."
+        sentence = f"Node {peer.name} has a different secret than this node."
         proofs = (peer.proof, *peer.more_proofs)
         shared = shared_secret(
             secret, proofs, lambda one: peer_proof(one, _ACCEPTOR, nonces, nodes, peer.cluster), sentence
@@ -249,9 +253,9 @@ class Accepting:
         if self.peer is None:
             return [self._meet(PeerHello.parse(message)).message()]
         if type(message) is not tuple or len(message) != 2 or message[0] != PROOF:
-            raise AuthenticationFailed("The node sent something else before its proof.")
+            raise AuthenticationFailed("The other node sent a request before authenticating.")
         if self._expected is not None and self._secret is not None:
-            sentence = f"The node's secret is not that of node {self._own.name}."
+            sentence = f"The connecting node has a different secret than node {self._own.name}."
             shared_secret(self._secret, message[1:], self._expected, sentence)
         self._admit(self.peer)
         self.done = True
@@ -264,10 +268,10 @@ class Accepting:
         self.peer = peer
         if secret is None:
             if peer.nonce is not None:
-                raise AuthenticationFailed(f"Node {own.name} has no secret, and the node that calls wants one.")
+                raise AuthenticationFailed(f"Node {own.name} has no secret, but the connecting node requires one.")
             return own
         if peer.nonce is None or len(peer.nonce) != NONCE_BYTES:
-            raise AuthenticationFailed(f"Node {own.name} takes nodes with its secret only, and this one has none.")
+            raise AuthenticationFailed(f"Node {own.name} requires a secret, but the connecting node has none.")
         nonces, nodes = (peer.nonce, new_nonce()), (peer.node, own.node)
         self._expected = lambda one: peer_proof(one, _DIALLER, nonces, nodes, peer.cluster)
         proof, *more = (peer_proof(one, _ACCEPTOR, nonces, nodes, own.cluster) for one in secrets_of(secret))

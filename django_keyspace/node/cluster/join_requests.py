@@ -65,7 +65,7 @@ class Reception:
             except KeyspaceError as error:
                 take(error)
         else:
-            take(ProtocolError(f"Node {self._identity.node} does not know the question {frame[0]!r:.40}."))
+            take(ProtocolError(f"Node {self._identity.node} does not support the request {frame[0]!r:.40}."))
 
     def _look_at_copy(self, peer: PeerHello, now: Membership) -> None:
         """A member asks from another address than its own: its data folder was moved, or copied."""
@@ -75,7 +75,7 @@ class Reception:
         if peer.node in self._peers.connected():
             self._peers.doubles.note(peer.node, peer.address, peer.host, is_sure=True)
             logger.warning(
-                "A copy of the data folder of %s was started at %s. It takes no part.", peer.node, peer.address
+                "A copy of the data folder of %s was started at %s and was refused.", peer.node, peer.address
             )
         elif self._peers.was_moved and self._told.get(peer.name) == peer.address:
             # The whole cluster was moved, and the leader was told where this member is.
@@ -113,7 +113,7 @@ class Reception:
             add(None)
             return
         self._require_free(namesakes[0], peer, membership)
-        logger.warning("Node %s takes the place of %s, which lost its data", peer.node, namesakes[0])
+        logger.warning("Node %s replaces %s, which lost its data", peer.node, namesakes[0])
         members.change(Change(REMOVE, namesakes[0]), add)
 
     def _require_free(self, member: str, peer: PeerHello, membership: Membership) -> None:
@@ -125,15 +125,16 @@ class Reception:
         known, is_running = address_of(membership, member), member in self._peers.connected()
         running = ", and it is running" if is_running or member == self._identity.member_id else ""
         in_use = (
-            f"A node {peer.name} is a member ({member}){running}. Nothing was changed. Give the new one another name"
+            f"A node named {peer.name} is already a member ({member}){running}. Nothing was changed. Give the new node "
+            "another name"
         )
         if member == self._identity.member_id:
             raise PeerRefused(f"{in_use}.")
         if known is not None and known != peer.address:
-            raise PeerRefused(f"{in_use}. Or, if that one at {known} is lost for ever, {REMOVE_FIRST}.")
+            raise PeerRefused(f"{in_use}. If the member at {known} is permanently lost, {REMOVE_FIRST}.")
         if is_running:
             # Perhaps nobody has noticed yet that its host went down: the new one asks again.
-            raise ChangeRefused(f"{in_use}; or stop that one, if this is to take its place.")
+            raise ChangeRefused(f"{in_use}, or stop the member to replace it.")
 
 
 def move_member(members: Changes, member: str, address: str) -> None:
@@ -141,6 +142,6 @@ def move_member(members: Changes, member: str, address: str) -> None:
 
     def done(error: KeyspaceError | None) -> None:
         if error is None:
-            logger.info("Node %s is at %s from now on", member, address)
+            logger.info("Node %s has moved to %s", member, address)
 
     members.change(Change(MOVE, member, member_info(name_of(member), address)), done)

@@ -44,6 +44,6 @@ class Doorway(asyncio.Protocol):
         if is_peer_hello(message):
             self._peers.accept().take_over(transport, message, self._reader)
         elif bodies:
-            error = NoLeader(f"Node {self._name} waits for the other nodes of its cluster. Nothing was done.")
+            error = NoLeader(f"Node {self._name} is waiting for the other nodes of its cluster. Nothing was done.")
             transport.write(Encoder(HELLO_BYTES_MAX).encode((CONNECTION_ID, error.code, str(error))))
             transport.close()

@@ -121,7 +121,7 @@ class PeerLink(asyncio.Protocol):
     def peer(self) -> PeerHello:
         """Return who is at the other end. Only after the greeting."""
         if self._greeting.peer is None:
-            raise NoConnection("The other node has not said who it is.")
+            raise NoConnection("The other node has not identified itself.")
         return self._greeting.peer
 
     @property
@@ -196,7 +196,7 @@ class PeerLink(asyncio.Protocol):
         """Put a piece to those before it. Returns: the whole frame, if this was the last."""
         pieces = self._pieces
         if len(pieces) + len(body) - 1 > self._frame_bytes_max:
-            raise ProtocolError(f"A frame in pieces is longer than the limit of {self._frame_bytes_max:,} bytes.")
+            raise ProtocolError(f"A fragmented frame exceeds the limit of {self._frame_bytes_max:,} bytes.")
         pieces.feed(memoryview(body)[1:])
         if not is_last:
             return None
@@ -314,7 +314,7 @@ class PeerLink(asyncio.Protocol):
             self._say(answers)
 
     def _nobody_greeted(self) -> None:
-        self.refuse(ProtocolError(f"No greeting within {GREETING_TIMEOUT_S:.0f} seconds."))
+        self.refuse(ProtocolError(f"No handshake within {GREETING_TIMEOUT_S:.0f} seconds."))
 
     def refuse(self, error: KeyspaceError) -> None:
         """Say why, and close. What the other side said first is the reason that counts."""

@@ -62,8 +62,9 @@ def is_clustered(config: NodeConfig, folder: DataFolder) -> bool:
         return True
     if config.seeks_cluster and folder.has_own_store:
         raise ConfigurationError(
-            f"The folder {folder.path} holds the store of a node that ran alone. To make it the first member of a cluster, start "
-            "it without --peer and --join, and use keyspace_members create. To have it join another one, give it an empty folder."
+            f"The folder {folder.path} holds the store of a standalone node. To make it the first member of a cluster, "
+            "start it without --peer and --join, and run keyspace_members create. To join an existing cluster, use an "
+            "empty folder."
         )
     return config.seeks_cluster
 
@@ -130,7 +131,7 @@ class ClusterNode(ServedMember):
             return
         seeker = self._seeker()
         if config.join:
-            self._tell(f"The node waits for {', '.join(config.join)} to take it into the cluster.")
+            self._tell(f"Waiting to join the cluster through {', '.join(config.join)}.")
             await join(seeker, config.join, folder.become)
             return
         founding = Founding(seeker, dict(config.peers), folder.become, self._tell)
@@ -236,7 +237,7 @@ class ClusterNode(ServedMember):
         folder, identity = self._folder, self._folder.identity
         group = group_id(self.config.replica_group)
         known = [address for node, address in self._known_addresses() if name_of(node) != identity.node]
-        remedy = f"move {folder.path} away, and type:\n  {rejoin_command(self.config, known)}"
+        remedy = f"move {folder.path} away and run:\n  {rejoin_command(self.config, known)}"
         self.machine = Machine.open(folder.disk, self.config.store_options(), boot_id(), self._random)
         try:
             self.journal, snapshots = open_state(folder.disk, self.machine, identity.bootstrap, remedy=remedy)
@@ -312,7 +313,7 @@ class ClusterNode(ServedMember):
     def _is_stale(self, error: StaleFolder) -> None:
         """Another member has seen a later start of this one."""
         others = [text for node, text in addresses_of(self.membership()).items() if node != self.runtime.node]
-        remedy = f"move {self._folder.path} away and type:\n  {rejoin_command(self.config, others)}"
+        remedy = f"move {self._folder.path} away and run:\n  {rejoin_command(self.config, others)}"
         self._give_up(StaleFolder(f"{error} To let the node join again as a fresh learner, {remedy}"))
 
     def _warn_about_flags(self) -> None:
@@ -322,7 +323,7 @@ class ClusterNode(ServedMember):
         told = {config.node_id, *(name for name, _ in config.peers)}
         if config.peers and names and names != told:
             logger.warning(
-                "--peer names %s, and the members of the cluster are %s. The cluster is right; change the flags.",
+                "--peer names %s, but the members of the cluster are %s. The flags are ignored; update them.",
                 ", ".join(sorted(told)),
                 ", ".join(sorted(names)),
             )
@@ -331,8 +332,8 @@ class ClusterNode(ServedMember):
             others = [text for node, text in addresses_of(members).items() if node != self._folder.identity.member_id]
             move = ("keyspace_members", "move", config.node_id, config.address)
             logger.warning(
-                "This node is reached at %s, and the cluster knows it at %s: the others cannot connect to it. Give it its old "
-                "address; or, if it was moved, type:\n  %s",
+                "This node is at %s, but the cluster knows it at %s, so other nodes cannot connect to it. Restore its "
+                "old address or, if it was moved, run:\n  %s",
                 config.address,
                 known,
                 management_command(config, *move, members=others or [config.address]),
@@ -377,7 +378,7 @@ class ClusterNode(ServedMember):
             ("durability", "a write is on the disks of a majority"),
             ("cluster", self.runtime.cluster),
             ("member", self.runtime.node),
-            ("members", members or "not known yet: the leader tells them"),
+            ("members", members or "unknown until the leader sends them"),
         ]
 
     def not_ready(self) -> str | None:
@@ -406,7 +407,7 @@ class ClusterNode(ServedMember):
             voters = self.membership().voters
             there = {self.runtime.node, *self.peers.connected()} & set(voters)
             if len(there) <= len(voters) // 2 or self._loop.time() > deadline_s:
-                logger.warning("Node %s ends without a successor: %s", self.config.node_id, error)
+                logger.warning("Node %s is stopping without a successor: %s", self.config.node_id, error)
                 return
             await asyncio.sleep(HAND_OVER_AGAIN_S)
 
@@ -428,7 +429,7 @@ class ClusterNode(ServedMember):
             async with asyncio.timeout(patience_s):
                 return await done
         except TimeoutError:
-            return NoLeader("Nobody took it in time.")
+            return NoLeader("No node took over in time.")
 
     async def stop(self) -> None:
         """Close everything in good order. After the server has answered what was under way."""

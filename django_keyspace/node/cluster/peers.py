@@ -247,17 +247,17 @@ class Peers:
         """Raise what is to be said to somebody who is not taken."""
         own, name = self._hello, peer.name
         if peer.node == own.node:
-            raise PeerRefused(f"Node {own.name} was called by itself: an address of its cluster is wrong.")
+            raise PeerRefused(f"Node {own.name} connected to itself. Check the addresses of the members.")
         if peer.purpose == ASK and self._answer is not None:
             return
         if peer.purpose != LINK:
-            raise ProtocolError(f"Node {own.name} does not know the purpose {peer.purpose!r:.40}.")
+            raise ProtocolError(f"Node {own.name} does not support connections of the kind {peer.purpose!r:.40}.")
         if own.cluster is None:
-            raise NoLeader(f"Node {own.name} is in no cluster yet.")
+            raise NoLeader(f"Node {own.name} has not joined a cluster yet.")
         if peer.cluster != own.cluster:
             raise PeerRefused(
-                f"Node {own.name} is of cluster {own.cluster}, and node {name} of {peer.cluster or 'none'}: they have nothing "
-                "to do with each other. Look at the addresses that both were given."
+                f"Node {own.name} belongs to cluster {own.cluster}, but node {name} belongs to {peer.cluster or 'none'}. "
+                "Check the addresses in their flags."
             )
         if peer.node in self._membership.retired:
             raise self._removed(peer.node)
@@ -287,24 +287,24 @@ class Peers:
             if (other.start, other.address) != (peer.start, peer.address):
                 self.doubles.note(peer.node, peer.address, peer.host)
                 raise NoConnection(
-                    f"Node {peer.name} is connected to node {self._hello.name} from {other.address} already, and another process "
-                    f"with its identity calls from {peer.address}. If both run, one of them has a copy of the data folder: "
-                    "stop that one."
+                    f"Node {peer.name} is already connected to node {self._hello.name} from {other.address}, and another "
+                    f"process with its identity is connecting from {peer.address}. If both are running, stop the one that "
+                    "has a copy of the data folder."
                 )
 
     def lost_its_data(self, name: str, address: str) -> PeerRefused:
         """Return what is said to a node that comes back under the name of a member with another incarnation."""
         others = [text for node, text in self._addresses.items() if name_of(node) != name]
         return PeerRefused(
-            f"Node {name} is a member of cluster {self._hello.cluster} with data that this process does not have. It must not "
-            "vote as if it had forgotten nothing. To let it join again as a fresh learner, start it as before, with an empty "
-            f"data folder{f', at {address}' if address else ''}, and with --join {','.join(others)} instead of --peer."
+            f"Node {name} is a member of cluster {self._hello.cluster}, but this process lacks that member's data and "
+            "must not vote. To let it join again as a fresh learner, start it as before, with an empty data "
+            f"folder{f', at {address}' if address else ''}, and with --join {','.join(others)} instead of --peer."
         )
 
     def _removed(self, node: str) -> NodeRemoved:
         return NodeRemoved(
-            f"Node {name_of(node)} ({node}) was removed from cluster {self._hello.cluster}, and its id is never used again. "
-            "Stop it. To have it back, start it with an empty data folder and --join "
+            f"Node {name_of(node)} ({node}) was removed from cluster {self._hello.cluster}, and its id is never used "
+            "again. Stop it. To add it again, start it with an empty data folder and --join "
             f"{','.join(self._addresses.values())}"
         )
 
@@ -314,7 +314,7 @@ class Peers:
         """Both sides have greeted each other."""
         peer, wants_certificates = link.peer, self._credentials.tls is not None
         if wants_certificates and not link.shows_certificate:
-            raise AuthenticationFailed(f"Node {peer.name} shows no certificate, and nodes of this cluster have to.")
+            raise AuthenticationFailed(f"Node {peer.name} presented no certificate, but this cluster requires one.")
         if link.expected is not None:
             self._require_expected(link.expected, peer)
             self._dialled[link.expected] = link
@@ -338,11 +338,13 @@ class Peers:
     def _require_expected(self, expected: str, peer: PeerHello) -> None:
         if peer.cluster != self._hello.cluster:
             raise PeerRefused(
-                f"Node {peer.name}, which answers there, is of cluster {peer.cluster or 'none'}, not of {self._hello.cluster}."
+                f"Node {peer.name} at that address belongs to cluster {peer.cluster or 'none'}, not to "
+                f"{self._hello.cluster}."
             )
         if peer.node != expected:
             raise PeerRefused(
-                f"Who answers there is {peer.node}, not {expected}. If that node lost its data, let it join again as a learner."
+                f"The node at that address is {peer.node}, not {expected}. If it lost its data, let it join again as a "
+                "learner."
             )
         self.require_same_store(peer)
 
@@ -352,7 +354,7 @@ class Peers:
             self._log.say(
                 logging.WARNING,
                 (peer.node, "store"),
-                f"Node {peer.name} has another max_bytes than node {self._hello.name}. That of the leader counts.",
+                f"Node {peer.name} has a different max_bytes than node {self._hello.name}. The leader's value applies.",
             )
         require_same_store(self._hello, peer)
 
@@ -360,7 +362,7 @@ class Peers:
         """Frames have come. Raises :class:`ProtocolError` if one is not of those that nodes send."""
         peer = link.peer
         if not all(type(frame) is tuple and frame for frame in frames):
-            raise ProtocolError("A frame between nodes is a list that begins with a word.")
+            raise ProtocolError("A peer frame must be a list that starts with a string.")
         if peer.purpose == ASK:
             for frame in frames:
                 self._answer_to(link, frame)
@@ -368,7 +370,7 @@ class Peers:
             try:
                 self._runtime.receive(peer.node, frames)
             except BadMessage as error:
-                raise ProtocolError(f"Node {peer.name} sent what no sound node sends: {error}") from error
+                raise ProtocolError(f"Node {peer.name} sent an invalid message: {error}") from error
 
     def _answer_to(self, link: PeerLink, frame: tuple[Any, ...]) -> None:
         def take(result: Any) -> None:
@@ -400,7 +402,7 @@ class Peers:
             self._log.say(
                 logging.WARNING,
                 (node, "came", type(error)),
-                f"A link that node {name_of(node)} had opened ended: {error}",
+                f"The incoming link from node {name_of(node)} closed: {error}",
             )
 
     def _lost(self, node: str, *, is_gone: bool = False) -> None:
@@ -419,7 +421,7 @@ class Peers:
                 error = await self._dial(node, self._address_of(node))
             except Exception as fault:
                 # Whatever it is, the other node may be needed again in a moment.
-                logger.exception("Dialling node %s failed in a way that it should not", name_of(node))
+                logger.exception("Unexpected error while connecting to node %s", name_of(node))
                 error = NoConnection(f"Dialling failed: {fault!r:.100}")
             if monotonic() - began_s > IDLE_S:
                 delay_s = REDIAL_FIRST_S
@@ -475,7 +477,7 @@ class Peers:
             if was_away:
                 link.heard_s = now_s  # what came meanwhile could not be read
             if now_s - link.heard_s > IDLE_S:
-                link.abort(NoConnection(f"Nothing came for {IDLE_S:.0f} seconds."))
+                link.abort(NoConnection(f"No data received for {IDLE_S:.0f} seconds."))
             elif now_s - link.sent_s >= ALIVE_S:
                 link.keep_alive()
 

@@ -75,8 +75,8 @@ def decide(member: str, address: str, membership: Membership, states: Sequence[S
             f"{name_of(voter)} ({known.get(voter, 'no address')})" for voter in voters if voter not in present
         )
         raise NotYet(
-            f"No member of its cluster answers where it was: {missing}. If all nodes were moved, start each of them with the new "
-            "addresses of the others (--peer NAME=HOST:PORT). They go on once a majority has met."
+            f"No member of its cluster answers at its old address: {missing}. If all nodes were moved, start each with "
+            "the new addresses of the others (--peer NAME=HOST:PORT). They resume once a majority is connected."
         )
     return moved
 
@@ -111,7 +111,7 @@ class Relocation:
                 State(identity.member_id, address, cluster, identity.members, self._membership, is_moved=True).fields()
             )
         else:
-            take(NoLeader(f"Node {identity.node} waits for its cluster itself."))
+            take(NoLeader(f"Node {identity.node} is still waiting for its cluster."))
 
     async def run(self) -> Moved | None:
         """Ask until it is clear. Returns and raises as :func:`decide`, but for :class:`NotYet`."""
@@ -127,7 +127,7 @@ class Relocation:
             except NotYet as reason:
                 self._tell(str(reason))
                 self._log.say(
-                    logging.WARNING, (), f"Node {identity.node} is at a new address, {address}, and waits. {reason}"
+                    logging.WARNING, (), f"Node {identity.node} is waiting at its new address, {address}. {reason}"
                 )
             except KnownElsewhere as reason:
                 self._tell(str(reason))

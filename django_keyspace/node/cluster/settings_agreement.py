@@ -17,14 +17,14 @@ def require_same_store(own: PeerHello, peer: PeerHello) -> None:
     """
     if peer.store[:2] != own.store[:2]:
         raise PeerRefused(
-            f"Node {peer.name} has {_words(peer.store)}, and node {own.name} {_words(own.store)}. They "
-            "have to be equal on all nodes of a cluster. Start one of them with the values of the others."
+            f"Node {peer.name} has {_words(peer.store)}, but node {own.name} has {_words(own.store)}. These settings must "
+            "be equal on all nodes. Restart the node that differs."
         )
     if peer.lease != own.lease:
         raise PeerRefused(
-            f"Node {peer.name} has {_lease_words(peer.lease)}, and node {own.name} "
-            f"{_lease_words(own.lease)}. Reads by lease are only safe if --lease-drift-max and "
-            "--election-timeout-ms are equal on all nodes of a cluster. Start one of them with the values of the others."
+            f"Node {peer.name} has {_lease_words(peer.lease)}, but node {own.name} has {_lease_words(own.lease)}. Lease "
+            "reads require the same --lease-drift-max and --election-timeout-ms on all nodes. Restart the node that "
+            "differs."
         )
 
 

@@ -44,7 +44,7 @@ def _move(runtime: RaftDriver, member: str, address: str, told: Told) -> None:
     core = runtime.status().core
     host, port = parse_listen(address)
     if not port or host in ("0.0.0.0", "::"):
-        raise ChangeRefused(f"Nobody can connect to {address:.80}. Nothing was changed.")
+        raise ChangeRefused(f"Other nodes cannot connect to {address:.80}. Nothing was changed.")
     address = format_address(host, port)
     if core.role == "leader":
         member = find_member(core.membership, member, core.membership.members)
@@ -85,8 +85,8 @@ def find_member(membership: Membership, member: str, among: tuple[str, ...]) -> 
     if not wanted:
         names = ", ".join(sorted({name_of(one) for one in membership.members})) or "none"
         raise ChangeRefused(
-            f"There is no member {member!r:.80}; there are {names}. Nothing was changed. A node becomes a member, as a learner, "
-            "when it is started with an empty folder and --join."
+            f"There is no member {member!r:.80}; the members are {names}. Nothing was changed. To add a node, start it "
+            "with an empty folder and --join."
         )
     return wanted[0]
 
@@ -153,7 +153,7 @@ def why_no_leader(status: RuntimeStatus, connected: Collection[str]) -> str:
     core = status.core
     voters = core.membership.voters
     if not voters:
-        return "It has joined, and waits for the leader to send it the log."
+        return "It has joined and is waiting for the leader to send it the log."
     if core.node in core.membership.retired:
         return "It was removed from the cluster."
     unreachable = [name_of(voter) for voter in voters if voter != core.node and voter not in connected]
@@ -164,8 +164,8 @@ def why_no_leader(status: RuntimeStatus, connected: Collection[str]) -> str:
             f"a majority of {needed}."
         )
     if core.node not in voters:
-        return "It is a learner, and no leader talks to it."
+        return "It is a learner and has not heard from a leader."
     if status.is_full:
-        return "Its own disk is full, so that it does not stand for election, and no other node leads."
+        return "Its disk is full, so it does not stand for election, and there is no other leader."
     vote = f"it voted for {name_of(core.vote)}" if core.vote else "it has not voted"
     return f"An election is under way: in term {core.term}, {vote}."

@@ -107,7 +107,7 @@ class RaftDriver(LogDriver):
         reason = str(error) or type(error).__name__
         is_ours = isinstance(error, KeyspaceError | consensus.RaftError)
         state, trace = self.raft.describe(), None if is_ours else error
-        logger.critical("Node %s stops: %s At that moment: %s", self.node, reason, state, exc_info=trace)
+        logger.critical("Node %s is stopping: %s State: %s", self.node, reason, state, exc_info=trace)
         self.raft.fail(reason)
         self.kill()
         self.parts.give_up(reason)
@@ -331,7 +331,7 @@ class RaftDriver(LogDriver):
             return
         led, self._was = self._was[0] is Role.LEADER, now
         if led:
-            logger.info("Node %s does not lead any more (term %d)", self.node, self.raft.term)
+            logger.info("Node %s is no longer the leader (term %d)", self.node, self.raft.term)
             self._lead_no_more(self.not_leader())
         if now[0] is Role.LEADER:
             logger.info("Node %s leads in term %d", self.node, now[1])
@@ -376,7 +376,7 @@ class RaftDriver(LogDriver):
 
         Nothing that depends on them has left this node. Until there is room, it takes no entries and does not lead.
         """
-        logger.error("%s Node %s takes no writes until there is room.", error, self.node)
+        logger.error("%s Node %s refuses writes until disk space is available.", error, self.node)
         self._set_full(True)
         self._persistence.abandon()
         self._applier.drop()
@@ -401,7 +401,7 @@ class RaftDriver(LogDriver):
     def _store_is_full(self, is_full: bool) -> None:
         """There is no room for what is committed: it waits, and so does whoever reads here; others may lead."""
         if is_full:
-            logger.error("The store of node %s has no room on the disk for what is committed. It waits.", self.node)
+            logger.error("Node %s is waiting for disk space to apply committed entries.", self.node)
         self._set_full(is_full)
         if self._has_core:
             self.raft.set_may_lead(not is_full)
@@ -409,7 +409,7 @@ class RaftDriver(LogDriver):
     def has_room_again(self) -> None:
         """Take writes again if the disk has room again."""
         if not self._applier.is_busy and self.parts.journal.has_room():
-            logger.info("Node %s has room on its disk again", self.node)
+            logger.info("Node %s has disk space again", self.node)
             self.is_full = False
             self.raft.set_may_lead(True)
 

@@ -142,7 +142,7 @@ class Packer:
 
     def _say(self, version: int) -> None:
         self._said_version = version
-        logger.info("Node %s writes entries of version %d: all members read it.", self._core.name, version)
+        logger.info("Node %s writes entries of version %d, which all members support.", self._core.name, version)
 
     def _too_new(
         self, calls: Sequence[Call], readers: Readers, refused: Sequence[KeyspaceError | None]
@@ -152,8 +152,8 @@ class Packer:
         if max(needed, default=readers.version) <= readers.version:
             return refused
         error = NotSupported(
-            f"This operation is newer than some nodes of the cluster: {', '.join(sorted(readers.behind))} did not say that they "
-            "know it. Nothing was changed. Finish the upgrade, and try again."
+            f"This operation is not yet supported by these nodes: {', '.join(sorted(readers.behind))}. Nothing was "
+            "changed. Finish the upgrade, and try again."
         )
         return [
             error if need > readers.version else earlier

@@ -65,9 +65,9 @@ class Directory:
         """The error that says who leads."""
         leader = self._core.raft.leader if self._core.raft.leader != self._core.node else None
         address = self.address_of(leader)
-        where = "no node is known to"
+        where = "the leader is unknown"
         if leader:
-            where = f"node {name_of(leader)} at {address or 'an unknown address'} does"
+            where = f"the leader is {name_of(leader)} at {address or 'an unknown address'}"
         return NotLeader(
             f"Node {self._core.name} does not lead the cluster; {where}. Nothing was done.", leader, address
         )
@@ -81,7 +81,7 @@ class Directory:
     def waits_for_room(self, error: NoSpace) -> None:
         """Something has to be written before this node can go on, and there is no room for it."""
         if not self._core.is_full:
-            logger.error("%s Node %s waits until there is room.", error, self._core.node)
+            logger.error("%s Node %s is waiting for disk space.", error, self._core.node)
         self.set_full(True)
 
     def no_room(self) -> KeyspaceError:
@@ -91,7 +91,7 @@ class Directory:
         is_led = raft.leader not in (None, self._core.node)
         others = len(raft.membership.voters) > 1 and (is_new or is_led)
         if not others:
-            return NoSpace(f"The disk of node {name} is full. Nothing was done. Make room on it.")
+            return NoSpace(f"The disk of node {name} is full. Nothing was done. Free some space on it.")
         refusal = self.not_leader()
         return NotLeader(f"{refusal} Its disk is full.", refusal.leader, refusal.address)
 

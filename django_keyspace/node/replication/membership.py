@@ -94,10 +94,10 @@ class Changes:
     def _not_handed_over(self, told: Told) -> None:
         if told in self._handing_over:
             self._handing_over.remove(told)
-            told(DeadlineExceeded("No other node took over in time. This node leads on."))
+            told(DeadlineExceeded("No other node took over in time. This node remains the leader."))
 
 
 def _overtaken() -> ChangeRefused:
     return ChangeRefused(
-        "The node ceased to lead before it knew whether the change is committed. Look at the members, and try again if need be."
+        "The node lost its leadership before the change was confirmed. Check the members, and retry if necessary."
     )

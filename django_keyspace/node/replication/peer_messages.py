@@ -21,7 +21,7 @@ def core_message(sender: str, frame: tuple[Any, ...]) -> Message:
     """
     message = from_wire(frame[1:])
     if message.sender != sender:
-        raise BadMessage(f"{sender} sent a message of {message.sender}.")
+        raise BadMessage(f"{sender} sent a message that claims to be from {message.sender}.")
     if isinstance(message, SnapshotRequest):
         raise BadMessage(f"{sender} sent a request for a snapshot without the snapshot.")
     return message

@@ -160,7 +160,7 @@ class Persistence:
         place = wanted.index if wanted is not None else 0
         snapshot = next((one for one in self._snapshots.kept if one.place == place), None)
         if snapshot is None:
-            self._core.fail(BrokenInvariant(f"The snapshot of entry {place} is to be installed and is not here."))
+            self._core.fail(BrokenInvariant(f"The snapshot of entry {place} is missing and cannot be installed."))
             return
         self._core.installing(begins=True)
         self._is_replacing = True
@@ -176,7 +176,7 @@ class Persistence:
             if not self._is_over:
                 self._core.no_room(result)
         elif isinstance(result, Exception) or meta is None:
-            self._core.fail(result or BrokenInvariant("A snapshot was installed that nobody asked for."))
+            self._core.fail(result or BrokenInvariant("An unexpected snapshot was installed."))
         else:
             self._restore(meta)
 

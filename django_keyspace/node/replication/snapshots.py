@@ -125,7 +125,7 @@ class SnapshotKeeper:
     def _measured(self, room: Room | Exception) -> None:
         self._is_measuring = False
         if isinstance(room, Exception):
-            self._not_possible("The room on the disk could not be looked at", room)
+            self._not_possible("Could not check the free disk space", room)
             return
         self._is_disk_short = room.is_short
         self._journal.keep_free_bytes = room.keep_free_bytes
@@ -155,7 +155,7 @@ class SnapshotKeeper:
         try:
             copy.__enter__()
         except KeyspaceError as error:
-            logger.warning("No snapshot was made: %s", error)
+            logger.warning("Could not create a snapshot: %s", error)
             return False
         try:
             index = copy.index
@@ -163,7 +163,7 @@ class SnapshotKeeper:
             snapshot = Snapshot(index, self._journal.term(index), membership, copy.log_ms, self._cluster)
         except Refused as error:
             copy.__exit__(None, None, None)
-            logger.info("No snapshot was made: %s", error)
+            logger.info("Could not create a snapshot: %s", error)
             return False
         self.applied_bytes = 0
 
@@ -180,7 +180,7 @@ class SnapshotKeeper:
     def _made(self, snapshot: Snapshot, room: Room | Exception) -> None:
         self._is_making = False
         if isinstance(room, Exception):
-            self._not_possible("No snapshot was made", room)
+            self._not_possible("Could not create a snapshot", room)
             return
         self._measured(room)
         journal, meta = self._journal, snapshot.meta
@@ -221,7 +221,7 @@ class SnapshotKeeper:
     def _not_possible(self, what: str, error: Exception) -> None:
         """A full disk and a copy that was given up pass; a failed disk ends the node."""
         if isinstance(error, KeyspaceError) and not isinstance(error, DiskFailed):
-            logger.warning("%s: %s It is tried again.", what, error)
+            logger.warning("%s: %s Retrying.", what, error)
         else:
             self._core.fail(error)
 
@@ -246,7 +246,7 @@ class SnapshotKeeper:
 
         def begin() -> list[SnapshotBegin | SnapshotChunk]:
             if snapshot not in self._snapshots.kept:
-                raise StorageError(f"The snapshot of entry {snapshot.place} has made room for a newer one.")
+                raise StorageError(f"The snapshot of entry {snapshot.place} was replaced by a newer one.")
             sending.sender = SnapshotSender(self._snapshots, snapshot, sending.number)
             return sending.sender.messages()
 
@@ -258,7 +258,7 @@ class SnapshotKeeper:
         peer = sending.request.to
         if isinstance(found, Exception):
             self._end(peer, arrived=False)
-            self._not_possible(f"No snapshot was sent to {peer}", found)
+            self._not_possible(f"Could not send a snapshot to {peer}", found)
             return
         if self._sendings.get(peer) is not sending or sending.sender is None:
             return
@@ -332,10 +332,10 @@ class SnapshotKeeper:
         if kind == BEGIN:
             request = from_wire(fields[0]) if fields else None
             if not isinstance(request, SnapshotRequest) or request.sender != peer:
-                raise BadMessage(f"A snapshot of {peer} came without its request.")
+                raise BadMessage(f"A snapshot from {peer} arrived without its request.")
             message = SnapshotBegin(*_checked(fields[1:], (int, int, int, str, int)))
             if (message.place, message.term) != (request.snapshot.index, request.snapshot.term):
-                raise BadMessage(f"A snapshot of {peer} is not the one that its request names.")
+                raise BadMessage(f"A snapshot from {peer} does not match its request.")
             self._requests = {message.transfer: request}
         else:
             message = SnapshotChunk(*_checked(fields, (int, int, bytes, int)))
@@ -354,7 +354,7 @@ class SnapshotKeeper:
     def _received(self, peer: str, ack: SnapshotAck) -> None:
         was_short, self._was_short = self._was_short, self.is_short_of_room
         if self._was_short and not was_short:
-            logger.error("%s This node takes no entries until there is room.", ack.reason)
+            logger.error("%s This node refuses entries until disk space is available.", ack.reason)
         request = self._requests.get(ack.transfer)
         if ack.state == DONE and request is not None and not self.is_installing:
             del self._requests[ack.transfer]
@@ -367,5 +367,5 @@ class SnapshotKeeper:
 
 def _checked(fields: tuple[Any, ...], types: tuple[type, ...]) -> tuple[Any, ...]:
     if len(fields) != len(types) or any(type(field) is not kind for field, kind in zip(fields, types, strict=True)):
-        raise BadMessage("A frame about a snapshot has other fields than this version knows.")
+        raise BadMessage("A snapshot frame has unexpected fields.")
     return fields

@@ -86,8 +86,8 @@ def _require_known(entry: Entry) -> None:
     data = entry.data
     if not data or data[0] not in _VERSIONS:
         raise BrokenInvariant(
-            f"Entry {entry.index} is of version {data[0] if data else 'none'}, and this release knows "
-            f"{', '.join(map(str, sorted(_VERSIONS)))}: a newer release leads the cluster. Upgrade this node."
+            f"Entry {entry.index} has version {data[0] if data else 'none'}, but this release supports "
+            f"{', '.join(map(str, sorted(_VERSIONS)))}. The leader runs a newer release. Upgrade this node."
         )
 
 

@@ -146,7 +146,9 @@ class Generations:
         try:
             self._remove_others()
         except NoSpace as error:
-            raise DiskFailed(f"{folder} counts, and what it has replaced could not be removed: {error}") from error
+            raise DiskFailed(
+                f"{folder} is now the current store, but the previous one could not be removed: {error}"
+            ) from error
 
     def _remove_others(self) -> None:
         """Retire and remove the folders of other generations, and what was being made."""
@@ -171,8 +173,8 @@ class Generations:
                 f"{POINTER_FILE} of the node's folder cannot be read: {error}. It was not touched."
             ) from error
         raise ForeignStore(
-            f"{POINTER_FILE} of the node's folder has format {pointer['format']!r:.40}, and this release knows {FORMAT}. It was "
-            "not touched. Use the release that made it, or a newer one."
+            f"{POINTER_FILE} in the node's folder has format {pointer['format']!r:.40}, but this release supports "
+            f"{FORMAT}. It was not touched. Use the release that wrote it, or a newer one."
         )
 
 
@@ -211,7 +213,7 @@ def snapshot_to_start_from(snapshots: SnapshotStore, first_index: int, remedy: s
     place = snapshot.place if snapshot is not None else 0
     if place + 1 < first_index:
         raise DamagedSnapshot(
-            f"The journal of this node begins at entry {first_index}, and no sound snapshot reaches so far: the store cannot be "
-            f"made again. Nothing was changed. To let the node join again as a fresh learner: {remedy}"
+            f"The store cannot be rebuilt: the journal begins at entry {first_index}, and no valid snapshot covers the "
+            f"earlier entries. Nothing was changed. To let the node join again as a fresh learner: {remedy}"
         )
     return snapshot

@@ -80,7 +80,7 @@ def _unpack(data: bytes) -> Snapshot:
         place, term, membership, log_ms, cluster = msgpack.unpackb(data)
         return Snapshot(place, term, membership_from_bytes(membership), log_ms, cluster)
     except (ValueError, TypeError, BadMessage) as error:
-        raise DamagedSnapshot(f"The head of a snapshot cannot be read: {error}.") from error
+        raise DamagedSnapshot(f"The header of a snapshot cannot be read: {error}.") from error
 
 
 class SnapshotWriter:
@@ -168,10 +168,10 @@ class SnapshotReader:
         self._digest = b""
         try:
             if self._file.read_at(0, len(_MAGIC)) != _MAGIC:
-                raise self._damaged("it does not begin as one")
+                raise self._damaged("it is not a snapshot file")
             head = self._chunk()
             if head is None:
-                raise self._damaged("it has no head")
+                raise self._damaged("it has no header")
             self.snapshot = _unpack(head)
         except BaseException:
             self._file.close()

@@ -135,12 +135,12 @@ class SnapshotSender:
         """Nothing was heard for a while: what is not acknowledged is sent again."""
         self._retries += 1
         if self._retries > self._retries_max:
-            self._end(REFUSED, f"the peer took no byte in {self._retries_max} attempts")
+            self._end(REFUSED, f"the peer accepted no data in {self._retries_max} attempts")
         self._sent = -1
 
     def cancel(self) -> None:
         """Give it up: the peer is gone, or this node leads no more."""
-        self._end(REFUSED, "it was given up")
+        self._end(REFUSED, "the transfer was cancelled")
 
     def _end(self, state: str, reason: str) -> None:
         if self.state == MORE:
@@ -210,7 +210,7 @@ class SnapshotReceiver:
             return self._refuse(begin.transfer, f"this node has applied {applied_index} already")
         if self._cluster and begin.cluster != self._cluster:
             return self._refuse(
-                begin.transfer, f"it is of cluster {begin.cluster!r:.80}, and this node of {self._cluster!r:.80}"
+                begin.transfer, f"it belongs to cluster {begin.cluster!r:.80}, and this node to {self._cluster!r:.80}"
             )
         kept = self._snapshots.latest
         if kept is not None and kept.place >= begin.place:
@@ -235,7 +235,7 @@ class SnapshotReceiver:
     def _require_room(self, size_bytes: int) -> None:
         """Room for what has to be written until a snapshot is installed: its file, and the store that is made from it."""
         if size_bytes > self._snapshots.disk.free_bytes():
-            raise NoSpace(f"There is no room for {size_bytes:,} bytes: a snapshot, and the store that is made from it.")
+            raise NoSpace(f"There is no room for the {size_bytes:,} bytes that a snapshot and its store need.")
         self.short_at = None
 
     def _require_room_to_install(self, size_bytes: int) -> None:
@@ -267,7 +267,7 @@ class SnapshotReceiver:
                 snapshot = reader.snapshot
             if (snapshot.place, snapshot.term, snapshot.cluster) != (begin.place, begin.term, begin.cluster):
                 raise DamagedSnapshot(
-                    f"The snapshot is of ({snapshot.place}, {snapshot.term}), not what was announced."
+                    f"The snapshot has index {snapshot.place} and term {snapshot.term}, not what was announced."
                 )
         except DamagedSnapshot as error:
             return self._refuse(begin.transfer, str(error))

@@ -97,8 +97,8 @@ def group_id(name: str | None) -> int | None:
         return grp.getgrnam(name).gr_gid
     except (ImportError, KeyError):
         raise ConfigurationError(
-            f"There is no group {name!r:.80} on this host. Make it, add the node's user and the site's to it, or leave out "
-            "--replica-group."
+            f"There is no group {name!r:.80} on this host. Create it and add the users of the node and the site, or leave "
+            "out --replica-group."
         ) from None
 
 
@@ -213,8 +213,8 @@ class StalenessPublisher:
                 os.unlink(self._file.path)
         except OSError as error:
             raise StorageError(
-                f"{self._file.path} can be neither replaced nor removed ({error.strerror}): who reads the store beside this node "
-                "would believe what an earlier process says there. Mend the permissions of the folder, and start the node again."
+                f"{self._file.path} can be neither replaced nor removed ({error.strerror}), so local replicas could read "
+                "stale data. Fix the folder's permissions and restart the node."
             ) from error
 
     def start(self) -> None:
@@ -275,7 +275,7 @@ class StalenessPublisher:
         self._writing = False
         trouble = str(result) if isinstance(result, Exception) else ""
         if trouble and trouble != self._trouble:
-            logger.warning("%s cannot be written, so nobody reads beside this node: %s", self._file.path, trouble)
+            logger.warning("%s cannot be written, so local reads are disabled: %s", self._file.path, trouble)
         self._trouble = trouble
 
 

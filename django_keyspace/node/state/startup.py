@@ -63,10 +63,10 @@ def _bring_together(machine: Machine, journal: Journal, snapshots: SnapshotStore
     if not machine.is_trustworthy or machine.applied_index + 1 < journal.first_index():
         snapshot = snapshot_to_start_from(snapshots, journal.first_index(), remedy)
         if snapshot is None:
-            logger.info("The store is made again from the journal")
+            logger.info("Rebuilding the store from the journal")
             machine.begin()
         else:
-            logger.info("The store is made again from the snapshot of entry %d", snapshot.place)
+            logger.info("Rebuilding the store from the snapshot of entry %d", snapshot.place)
             machine.install(snapshots, snapshot)
             _take_over(snapshot.place, journal, snapshots)
     journal.require_reaches(machine.applied_index)

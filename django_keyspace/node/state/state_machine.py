@@ -67,7 +67,7 @@ class MachineCopy:
         self._copy.__enter__()
         if self._copy.facts is None:
             self._copy.__exit__()
-            raise StorageError("The copy was given up, because the store needed its quiet. Copy it again.")
+            raise StorageError("The copy was cancelled because the store needed exclusive access. Try again.")
         self.index, self.log_ms = self._copy.facts
         return self
 
@@ -132,7 +132,7 @@ class Machine:
             try:
                 machine._open_store()
             except (DamagedStore, UncleanStore) as error:
-                logger.warning("The store will be made again from a snapshot and the journal: %s", error)
+                logger.warning("The store will be rebuilt from a snapshot and the journal: %s", error)
                 machine.is_trustworthy = False
         return machine
 
@@ -141,7 +141,7 @@ class Machine:
         """The store that counts now. Whoever keeps it meets a :class:`StorageError` after it was replaced."""
         if self._store is None:
             raise StorageError(
-                "This node has no store yet: it is made from a snapshot and the journal. Try again later."
+                "This node has no store yet: it is being rebuilt from a snapshot and the journal. Try again later."
             )
         return self._store
 
@@ -267,7 +267,7 @@ class Machine:
     def _store_in(self, path: str) -> ReplicatedStore:
         store = open_store(path, self._options, self._make)
         if not isinstance(store, ReplicatedStore):
-            raise StorageError(f"The store {path} is used in this process by others than its node. Let them end first.")
+            raise StorageError(f"The store {path} is already open elsewhere in this process. Close it first.")
         return store
 
     def _open_store(self) -> None:
