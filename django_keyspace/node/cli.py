@@ -45,7 +45,7 @@ LISTEN_DEFAULT: Final = f"127.0.0.1:{PORT_DEFAULT}"
 
 @dataclass(frozen=True, slots=True)
 class Flag:
-    """One row of the table.
+    """A command-line flag and the setting of the same name.
 
     Attributes:
         word: its name in a TOML file and, in capitals, in the settings; ``--word`` with dashes on the command line.

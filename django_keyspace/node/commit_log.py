@@ -149,7 +149,7 @@ class ReplicatedLog(Protocol):
 
 
 class WriterStore(Protocol):
-    """What a log needs of a store."""
+    """The store's interface for a log."""
 
     def write_many(self, calls: Sequence[Call], *, wait_s: float | None = None) -> list[Any]:
         """Do operations in one transaction on this thread; :class:`LockTimeout` if that has to wait for longer."""

@@ -33,7 +33,7 @@ _ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """Everything that a node is told. Making one checks it.
+    """A node's configuration, validated on creation.
 
     Attributes:
         node_id: its name, 1 to 64 letters, digits, dots, dashes and underscores; stays with the data folder.

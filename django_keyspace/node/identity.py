@@ -34,7 +34,7 @@ _CLUSTER_BYTES: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What ``node.json`` says.
+    """The contents of ``node.json``.
 
     Attributes:
         node: the node's name.

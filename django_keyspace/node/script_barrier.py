@@ -22,7 +22,7 @@ class Hold:
 
 
 class ScriptBarrier:
-    """Turns, one after the other.
+    """Grants scripts exclusive write access, one at a time.
 
     Arguments:
         is_quiet: whether nobody's write is under way.

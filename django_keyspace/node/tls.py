@@ -25,7 +25,7 @@ WARN_PART: Final = 0.2
 
 @dataclass(frozen=True, slots=True)
 class _Contexts:
-    """What connections from now on use.
+    """The TLS contexts for new connections.
 
     Attributes:
         accepting: for connections to this node.

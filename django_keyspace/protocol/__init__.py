@@ -1,1 +1,1 @@
-"""What client and node say to each other: frames, addresses, the shared secret and TLS. Sans-IO."""
+"""The protocol between clients and nodes: frames, addresses, the shared secret and TLS. Sans-IO."""

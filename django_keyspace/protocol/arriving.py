@@ -73,7 +73,7 @@ def skip_parts(body: bytes | bytearray, at: int, number: int) -> int:
 
 
 class ArrivingBody:
-    """A long message in msgpack, of which some has come.
+    """A long msgpack message that has partly arrived.
 
     Attributes:
         small: all but the large values.

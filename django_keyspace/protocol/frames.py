@@ -1,4 +1,4 @@
-"""What client and node say to each other, as bytes. Sans-IO: no socket, no clock, no thread.
+"""The wire format between clients and nodes. Sans-IO: no socket, no clock, no thread.
 
 A frame is a length of four bytes (big-endian, of what follows) and a msgpack body. The length is checked against a
 limit before anything is kept or decoded. The bodies:

@@ -1,4 +1,4 @@
-"""What Kyoto Tycoon and Tokyo Tyrant say of themselves, for their clients: their names where a figure has one."""
+"""Status reports with the field names of Kyoto Tycoon and Tokyo Tyrant."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a client shows to nodes and wants to see of them: the shared secret, and TLS."""
+"""A client's credentials: the shared secret and TLS."""
 
 from __future__ import annotations
 

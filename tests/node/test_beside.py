@@ -15,8 +15,8 @@ from django_keyspace.node.commit_log import UNKNOWN_AGE_MS
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.state.staleness_publisher import (
     FreshnessFile,
-    Seen,
     StalenessPublisher,
+    StorePosition,
     beside_alone,
     group_id,
 )
@@ -67,7 +67,7 @@ class Node:
 
     def __init__(self, folder: Path, interval_ms: int = 40, group: int | None = None) -> None:
         self.turns = Turns()
-        self.seen: Seen | None = Seen(3, 17, 1_000_000, 12)
+        self.seen: StorePosition | None = StorePosition(3, 17, 1_000_000, 12)
         self.now_ms = 5_000
         self.path = folder / FRESHNESS_FILE
         self.beside = StalenessPublisher(
@@ -98,7 +98,7 @@ def test_it_is_told_at_once_and_then_again_and_again(node: Node) -> None:
     node.beside.start()
     node.turns.thread()
     assert node.told == Freshness(READABLE, os.getpid(), 3, 17, 1_000_000, 12, 5_000, node.life)
-    node.now_ms, node.seen = 5_040, Seen(3, 20, 1_000_040, 0)
+    node.now_ms, node.seen = 5_040, StorePosition(3, 20, 1_000_040, 0)
     node.turns.tick()
     node.turns.thread()
     assert node.told == Freshness(READABLE, os.getpid(), 3, 20, 1_000_040, 0, 5_040, node.life)
@@ -127,7 +127,7 @@ def test_a_store_that_is_not_to_be_shown(node: Node) -> None:
     node.beside.start()
     node.turns.thread()
     assert node.told == Freshness(0, os.getpid(), 0, 0, 0, UNKNOWN_AGE_MS, 5_000, node.life)
-    node.seen = Seen(3, 17, 1_000_000, None)
+    node.seen = StorePosition(3, 17, 1_000_000, None)
     node.turns.tick()
     node.turns.thread()
     assert node.told is not None and (node.told.flags, node.told.age_ms) == (READABLE, UNKNOWN_AGE_MS)

@@ -21,9 +21,9 @@ from django_keyspace.exceptions import (
     PeerRefused,
 )
 from django_keyspace.node.cluster import bootstrap
-from django_keyspace.node.cluster.bootstrap import Founding, NotYet, Seeker, State, decide, join
+from django_keyspace.node.cluster.bootstrap import Applicant, Bootstrap, NotYet, State, decide, join
 from django_keyspace.node.cluster.handshake import ASK, LINK, PeerHello
-from django_keyspace.node.cluster.join_requests import Reception
+from django_keyspace.node.cluster.join_requests import JoinHandler
 from django_keyspace.node.cluster.node import is_clustered, rejoin_command
 from django_keyspace.node.cluster.peers import Credentials
 from django_keyspace.node.config import NodeConfig
@@ -39,11 +39,11 @@ IDS = {"n1": "n1.aaaaaaaa", "n2": "n2.bbbbbbbb", "n3": "n3.cccccccc"}
 FIRST = make_membership(IDS.values(), info={node: member_info(name, ADDRESSES[name]) for name, node in IDS.items()})
 
 
-def seeker(name: str = "n1", node: str = "") -> Seeker:
+def seeker(name: str = "n1", node: str = "") -> Applicant:
     node = node or IDS[name]
     hello = PeerHello(node, None, ASK, ADDRESSES[name], 1, (16, 1000))
     identity = Identity(name, node.rpartition(".")[2])
-    return Seeker(identity, hello, Credentials(), lambda members: f"start it with --join {','.join(members)}")
+    return Applicant(identity, hello, Credentials(), lambda members: f"start it with --join {','.join(members)}")
 
 
 def empty(name: str, **options: Any) -> State:
@@ -61,7 +61,7 @@ def decided(by: str, node: str = "", **answers: Any) -> Identity:
     return decide(seeker(by, node), NAMES, answers, lambda: "c0ffee")
 
 
-# --- Founding, as a decision
+# --- Bootstrap, as a decision
 
 
 def test_the_smallest_name_draws_the_id_when_all_are_there_and_empty() -> None:
@@ -115,7 +115,7 @@ def test_a_wiped_node_is_told_how_to_join(asked: dict[str, Any]) -> None:
 
 
 def test_a_stranger_is_told_how_to_join() -> None:
-    stranger = Seeker(Identity("n4", "dddddddd"), seeker().hello, Credentials(), seeker().rejoin)
+    stranger = Applicant(Identity("n4", "dddddddd"), seeker().hello, Credentials(), seeker().rejoin)
     with pytest.raises(PeerRefused, match="there is no node n4 among its members"):
         decide(stranger, ("n1", "n4"), {"n1": member("n1")}, lambda: "x")
 
@@ -125,7 +125,7 @@ def test_peers_of_two_clusters_are_a_mistake() -> None:
         decided("n3", n1=member("n1"), n2=member("n2", cluster="c2"))
 
 
-# --- Founding, over sockets
+# --- Bootstrap, over sockets
 
 
 class Founder:
@@ -147,8 +147,8 @@ class Founder:
 
     async def found(self, others: list[Founder]) -> Identity:
         addresses = {other.identity.node: other.node.address for other in others if other is not self}
-        found = Seeker(self.identity, self.node.hello, self.node.credentials, lambda members: "rejoin")
-        self.founding = Founding(found, addresses, self.store)
+        found = Applicant(self.identity, self.node.hello, self.node.credentials, lambda members: "rejoin")
+        self.founding = Bootstrap(found, addresses, self.store)
         if not hasattr(self.node, "server"):
             await self.node.listen()
         return await self.founding.run()
@@ -273,15 +273,15 @@ async def receiving(members: FakeMembers, name: str = "a") -> Node:
     """A member of the cluster that takes others in."""
     node = Node(name)
     identity = Identity(name, node.node.rpartition(".")[2], "c0ffee", FIRST, True)
-    reception = Reception(identity, node.address, members, node.peers)
+    reception = JoinHandler(identity, node.address, members, node.peers)
     node.peers._answer = reception.answer
     await node.listen()
     return node
 
 
-def joiner(name: str = "n9", incarnation: str = "99999999") -> tuple[Seeker, list[Identity]]:
+def joiner(name: str = "n9", incarnation: str = "99999999") -> tuple[Applicant, list[Identity]]:
     hello = PeerHello(f"{name}.{incarnation}", None, ASK, "10.0.0.9:7080", 1, (16, 1000))
-    return Seeker(Identity(name, incarnation), hello, Credentials(), lambda members: "rejoin"), []
+    return Applicant(Identity(name, incarnation), hello, Credentials(), lambda members: "rejoin"), []
 
 
 async def joined(members: FakeMembers, *nodes: Node, **options: Any) -> Identity:

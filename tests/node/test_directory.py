@@ -10,7 +10,7 @@ import pytest
 
 from django_keyspace.exceptions import NoSpace, NotLeader
 from django_keyspace.node.raft import Membership
-from django_keyspace.node.replication.member_addresses import Directory
+from django_keyspace.node.replication.member_addresses import MemberDirectory
 
 PATIENCE_MS = 2_000
 
@@ -22,7 +22,7 @@ class Bench:
         self.now_ms = 0
         raft = SimpleNamespace(membership=Membership(("n1.a", "n2.b", "n3.c")), leader=None)
         self.core: Any = SimpleNamespace(node="n1.a", name="n1", cluster="c", raft=raft, is_full=False)
-        self.directory = Directory(self.core, self, PATIENCE_MS)
+        self.directory = MemberDirectory(self.core, self, PATIENCE_MS)
 
     def monotonic_ms(self) -> int:
         return self.now_ms

@@ -11,7 +11,7 @@ from django_keyspace.exceptions import NoSpace
 from django_keyspace.node.cluster import fencing
 from django_keyspace.node.cluster.fencing import (
     STARTS_KEPT,
-    Doubles,
+    DuplicateMembers,
     Fence,
     Place,
     StaleFolder,
@@ -87,7 +87,7 @@ def test_a_damaged_record_is_written_anew(content: str, tmp_path: Path) -> None:
 def test_a_second_place_is_reported_while_it_lasts(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [1000.0]
     monkeypatch.setattr(fencing, "monotonic", lambda: now[0])
-    doubles = Doubles()
+    doubles = DuplicateMembers()
     doubles.note("n1.a", "10.0.0.1:1", "one")
     doubles.note("n2.a", "10.0.0.2:1", "", is_sure=True)
     assert doubles.recent() == {"n2.a": "10.0.0.2:1"}  # the first process of n1 may just have ended without a word

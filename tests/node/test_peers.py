@@ -16,9 +16,9 @@ import pytest
 from django_keyspace.exceptions import KeyspaceError, PeerRefused
 from django_keyspace.node.cluster import link as links
 from django_keyspace.node.cluster import peers
-from django_keyspace.node.cluster.bootstrap import Seeker, ask
+from django_keyspace.node.cluster.bootstrap import Applicant, ask
 from django_keyspace.node.cluster.handshake import ASK, LINK, PEER_VERSION, PeerHello
-from django_keyspace.node.cluster.joining_listener import Doorway
+from django_keyspace.node.cluster.joining_listener import JoiningConnection
 from django_keyspace.node.cluster.peers import Credentials, Peers, kind_of
 from django_keyspace.node.identity import Identity, member_info
 from django_keyspace.node.raft import AppendRequest, BadMessage, Entry, Heartbeat, Membership, make_membership, to_wire
@@ -69,7 +69,9 @@ class Node:
 
     async def listen(self) -> None:
         self.server = await asyncio.get_running_loop().create_server(
-            lambda: Doorway(self.peers, self.node), sock=self.socket, ssl=self.tls.context if self.tls else None
+            lambda: JoiningConnection(self.peers, self.node),
+            sock=self.socket,
+            ssl=self.tls.context if self.tls else None,
         )
 
     async def begin(self, membership: Membership) -> None:
@@ -400,7 +402,7 @@ async def test_questions_are_answered_and_refused(started: Any) -> None:
     a = Node("a", answer=answer)
     await started(a)
     other = Node("z", cluster=None, purpose=ASK)
-    seeker = Seeker(Identity("z", "00000009"), other.hello, other.credentials, lambda members: "")
+    seeker = Applicant(Identity("z", "00000009"), other.hello, other.credentials, lambda members: "")
     assert await ask(seeker, a.address, ("good", 1)) == {"node": "z.00000009", "frame": ("good", 1)}
     with pytest.raises(PeerRefused, match=r"^No\.$"):
         await ask(seeker, a.address, ("bad",))

@@ -14,7 +14,7 @@ import pytest
 import trustme
 
 from django_keyspace.exceptions import AuthenticationFailed
-from django_keyspace.node.cluster.handshake import ASK, Accepting, Dialling, PeerHello
+from django_keyspace.node.cluster.handshake import ASK, IncomingHandshake, OutgoingHandshake, PeerHello
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.credential_reload import CredentialReloader
 from django_keyspace.node.tls import ServerTls
@@ -113,7 +113,7 @@ def test_two_lines_are_two_secrets(content: bytes, number: int) -> None:
 def greet(dialler: bytes, acceptor: bytes) -> bool:
     """Whether two nodes with these secrets take each other."""
     hellos = [PeerHello(f"{name}.00000001", "c1", ASK, "", 1, (16, 1000)) for name in "ab"]
-    calls, called = Dialling(hellos[0], dialler), Accepting(hellos[1], acceptor, lambda peer: None)
+    calls, called = OutgoingHandshake(hellos[0], dialler), IncomingHandshake(hellos[1], acceptor, lambda peer: None)
     messages: list[Any] = calls.first()
     try:
         while not calls.done:

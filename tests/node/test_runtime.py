@@ -28,7 +28,7 @@ from django_keyspace.node.raft import (
     to_wire,
 )
 from django_keyspace.node.raft.messages import code_of
-from django_keyspace.node.replication.member_addresses import Directory
+from django_keyspace.node.replication.member_addresses import MemberDirectory
 from tests.node.replicas import ELECTION_MS, Cluster, Node, entries_of, incr, once, put, session_of
 
 Make = Callable[..., Cluster]
@@ -404,7 +404,7 @@ def test_rule_53_a_rolling_restart_loses_nothing(cluster: Cluster) -> None:
 
 def test_what_the_core_refuses_is_said_in_the_words_of_the_package(cluster: Cluster) -> None:
     runtime = cluster.followers()[0].runtime
-    directory = Directory(runtime, runtime.parts.clock, 1_000)
+    directory = MemberDirectory(runtime, runtime.parts.clock, 1_000)
     kept = ChangeRefused("as it is")
     assert directory.public(kept) is kept
     assert isinstance(directory.public(consensus.NotLeader(None)), NotLeader)

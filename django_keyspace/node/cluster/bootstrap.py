@@ -1,6 +1,6 @@
 """Founds a cluster with the nodes of ``--peer``, or joins an existing one.
 
-**Founding** happens once. When every node that ``--peer`` names is reachable and in no cluster, and all of them were given the
+**Bootstrap** happens once. When every node that ``--peer`` names is reachable and in no cluster, and all of them were given the
 same names, the one with the smallest name draws the cluster's id and writes it down together with the member ids of all. From
 that moment the cluster exists: the others learn of it by asking, and write the same down. So:
 
@@ -34,7 +34,7 @@ from django_keyspace.exceptions import (
     error_from_code,
 )
 from django_keyspace.node.cluster.connect import connect
-from django_keyspace.node.cluster.handshake import Dialling, PeerHello
+from django_keyspace.node.cluster.handshake import OutgoingHandshake, PeerHello
 from django_keyspace.node.cluster.link import PeerLink
 from django_keyspace.node.cluster.peers import Answer, Credentials
 from django_keyspace.node.identity import Identity, member_info, name_of, new_cluster_id
@@ -56,7 +56,7 @@ ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """What a node says of itself to one that looks for its cluster.
+    """A node's reply to a status request during discovery.
 
     Attributes:
         node: its member id.
@@ -104,8 +104,8 @@ class State:
 
 
 @dataclass(frozen=True, slots=True)
-class Seeker:
-    """A node that looks for its cluster.
+class Applicant:
+    """The identity and credentials with which a node looks for its cluster.
 
     Attributes:
         identity: who it is.
@@ -125,8 +125,8 @@ class Seeker:
 # --- Asking -----------------------------------------------------------------------------------------------------------
 
 
-class _Question:
-    """The owner of a link that asks one question."""
+class _Request:
+    """Owns a link that sends a single request."""
 
     def __init__(self, frame: tuple[Any, ...]) -> None:
         self._frame = frame
@@ -145,7 +145,7 @@ class _Question:
             self.answer.set_exception(error or NoConnection("The connection closed before the reply arrived."))
 
 
-async def ask(seeker: Seeker, address: str, frame: tuple[Any, ...], timeout_s: float = ASK_TIMEOUT_S) -> Any:
+async def ask(seeker: Applicant, address: str, frame: tuple[Any, ...], timeout_s: float = ASK_TIMEOUT_S) -> Any:
     """Ask a node something.
 
     Arguments:
@@ -156,8 +156,8 @@ async def ask(seeker: Seeker, address: str, frame: tuple[Any, ...], timeout_s: f
     Raises:
         KeyspaceError: there is no answer, or the answer is this error.
     """
-    question = _Question(frame)
-    link = PeerLink(question, Dialling(seeker.hello, seeker.credentials.secret), ANSWER_BYTES_MAX)
+    question = _Request(frame)
+    link = PeerLink(question, OutgoingHandshake(seeker.hello, seeker.credentials.secret), ANSWER_BYTES_MAX)
     try:
         async with asyncio.timeout(timeout_s):
             await connect(link, address, seeker.credentials.tls)
@@ -177,15 +177,15 @@ async def ask(seeker: Seeker, address: str, frame: tuple[Any, ...], timeout_s: f
     raise ProtocolError("The reply is not from a keyspace node.")
 
 
-# --- Founding ---------------------------------------------------------------------------------------------------------
+# --- Bootstrap ---------------------------------------------------------------------------------------------------------
 
 
 class NotYet(Exception):
-    """The cluster cannot be founded or found now; the sentence says what is missing."""
+    """The cluster cannot be created or found yet. The message says what is missing."""
 
 
 def decide(
-    seeker: Seeker, names: Sequence[str], answers: Mapping[str, State | KeyspaceError], draw: Callable[[], str]
+    seeker: Applicant, names: Sequence[str], answers: Mapping[str, State | KeyspaceError], draw: Callable[[], str]
 ) -> Identity:
     """Return what a node that was started with ``--peer`` is to write down.
 
@@ -227,7 +227,7 @@ def decide(
     return identity.in_cluster(draw(), make_membership(ids, info=info))
 
 
-def _is_no_member(seeker: Seeker, state: State) -> PeerRefused:
+def _is_no_member(seeker: Applicant, state: State) -> PeerRefused:
     identity = seeker.identity
     namesakes = [member for member in state.now.members or state.first.members if name_of(member) == identity.node]
     why = (
@@ -258,8 +258,8 @@ def _require_all(
             )
 
 
-class Founding:
-    """A node that was started with ``--peer``, until it has a cluster.
+class Bootstrap:
+    """Forms a cluster with the nodes named by ``--peer``.
 
     Arguments:
         seeker: the node.
@@ -270,7 +270,7 @@ class Founding:
 
     def __init__(
         self,
-        seeker: Seeker,
+        seeker: Applicant,
         others: Mapping[str, str],
         store: Callable[[Identity], None],
         tell: Callable[[str], None] = lambda reason: None,
@@ -345,7 +345,7 @@ def _tell_founded(identity: Identity) -> None:
 # --- Joining ----------------------------------------------------------------------------------------------------------
 
 
-async def join(seeker: Seeker, addresses: Sequence[str], store: Callable[[Identity], None]) -> Identity:
+async def join(seeker: Applicant, addresses: Sequence[str], store: Callable[[Identity], None]) -> Identity:
     """Join a cluster as a learner: ask until its leader has added this node.
 
     Arguments:
@@ -384,3 +384,7 @@ async def join(seeker: Seeker, addresses: Sequence[str], store: Callable[[Identi
             identity.cluster,
         )
         return identity
+
+
+Seeker = Applicant  # former name
+Founding = Bootstrap  # former name

@@ -56,7 +56,7 @@ CHUNK_BYTES: Final = 4 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """What a node's folder has.
+    """The state found in a node's data folder.
 
     Attributes:
         identity: whose it is.
@@ -93,7 +93,7 @@ class Findings:
 
 
 class Recovery:
-    """A node's folder, held and opened in a ``with``.
+    """Context manager that locks and opens a data folder for recovery.
 
     Arguments:
         path: the folder.

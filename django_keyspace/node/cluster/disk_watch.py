@@ -15,7 +15,7 @@ LOOKS: Final = 10
 
 
 class DiskWatch:
-    """Looks at a writer now and then.
+    """Logs when the journal's writer stalls.
 
     Arguments:
         name: of the node.

@@ -46,7 +46,7 @@ class StaleFolder(PeerRefused):
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where a folder's node ran last, and the starts that the folder has seen.
+    """The node's last address, and the starts that its folder has recorded.
 
     Attributes:
         address: where other nodes reached it.
@@ -205,8 +205,8 @@ class Fence:
             )
 
 
-class Doubles:
-    """Members that were seen in a second place: two processes with one identity."""
+class DuplicateMembers:
+    """Tracks members whose identity is used by two processes."""
 
     def __init__(self) -> None:
         self._seen: dict[str, tuple[str, float, float]] = {}
@@ -235,3 +235,6 @@ class Doubles:
             for member, (place, since_s, last_s) in self._seen.items()
             if now_s - last_s < DOUBLE_S and last_s - since_s > SILENCE_S
         }
+
+
+Doubles = DuplicateMembers  # former name

@@ -38,7 +38,7 @@ _ACCEPTOR: Final = "acceptor"
 
 @dataclass(frozen=True, slots=True)
 class PeerHello:
-    """What a node says of itself to another one.
+    """The first message between two nodes.
 
     Attributes:
         node: its member id: name and incarnation, with a dot between them.
@@ -146,8 +146,8 @@ def is_peer_hello(message: Any) -> bool:
         return False
 
 
-class Dialling:
-    """The side that has opened the connection.
+class OutgoingHandshake:
+    """The handshake of the node that opened the connection.
 
     Arguments:
         own: what this node says of itself.
@@ -214,8 +214,8 @@ class Dialling:
         return peer_proof(shared, _DIALLER, nonces, nodes, own.cluster)
 
 
-class Accepting:
-    """The side that was called.
+class IncomingHandshake:
+    """The handshake of the node that accepted the connection.
 
     Arguments:
         own: what this node says of itself.
@@ -249,7 +249,7 @@ class Accepting:
         return []
 
     def take(self, message: Any) -> list[Any]:
-        """See :meth:`Dialling.take`."""
+        """See :meth:`OutgoingHandshake.take`."""
         if self.peer is None:
             return [self._meet(PeerHello.parse(message)).message()]
         if type(message) is not tuple or len(message) != 2 or message[0] != PROOF:
@@ -276,3 +276,7 @@ class Accepting:
         self._expected = lambda one: peer_proof(one, _DIALLER, nonces, nodes, peer.cluster)
         proof, *more = (peer_proof(one, _ACCEPTOR, nonces, nodes, own.cluster) for one in secrets_of(secret))
         return replace(own, nonce=nonces[1], proof=proof, more_proofs=tuple(more))
+
+
+Dialling = OutgoingHandshake  # former name
+Accepting = IncomingHandshake  # former name

@@ -18,7 +18,7 @@ logger = logging.getLogger("django_keyspace.node")
 
 
 class Changes(Protocol):
-    """What is needed of the runtime."""
+    """The membership operations that a join needs."""
 
     def membership(self) -> Membership:
         """The members."""
@@ -30,8 +30,8 @@ class Changes(Protocol):
         """Raise :class:`NotLeader` if another node leads."""
 
 
-class Reception:
-    """Answers nodes that are in no cluster.
+class JoinHandler:
+    """Handles status and join requests from new nodes.
 
     Arguments:
         identity: who this node is.
@@ -145,3 +145,6 @@ def move_member(members: Changes, member: str, address: str) -> None:
             logger.info("Node %s has moved to %s", member, address)
 
     members.change(Change(MOVE, member, member_info(name_of(member), address)), done)
+
+
+Reception = JoinHandler  # former name

@@ -11,8 +11,8 @@ from django_keyspace.node.cluster.peers import Peers
 from django_keyspace.protocol.frames import CONNECTION_ID, HELLO_BYTES_MAX, Decoder, Encoder, FrameReader
 
 
-class Doorway(asyncio.Protocol):
-    """A connection to a node that takes no part in a cluster yet: other nodes may ask, clients are sent away.
+class JoiningConnection(asyncio.Protocol):
+    """A connection to a node that has no cluster yet. It serves peers and refuses clients.
 
     Arguments:
         peers: takes over the connections of nodes.
@@ -47,3 +47,6 @@ class Doorway(asyncio.Protocol):
             error = NoLeader(f"Node {self._name} is waiting for the other nodes of its cluster. Nothing was done.")
             transport.write(Encoder(HELLO_BYTES_MAX).encode((CONNECTION_ID, error.code, str(error))))
             transport.close()
+
+
+Doorway = JoiningConnection  # former name

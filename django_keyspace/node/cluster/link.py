@@ -25,7 +25,7 @@ from time import monotonic
 from typing import Any, Final, Protocol, cast
 
 from django_keyspace.exceptions import KeyspaceError, NoConnection, ProtocolError
-from django_keyspace.node.cluster.handshake import Accepting, Dialling, PeerHello
+from django_keyspace.node.cluster.handshake import IncomingHandshake, OutgoingHandshake, PeerHello
 from django_keyspace.protocol.arriving import ArrivingBody
 from django_keyspace.protocol.frames import (
     CONNECTION_ID,
@@ -61,7 +61,7 @@ _ALIVE_FRAME: Final = b"\0\0\0\1" + bytes((ALIVE,))
 
 
 class LinkOwner(Protocol):
-    """Who has links."""
+    """Receives the events of a link."""
 
     def link_up(self, link: PeerLink) -> None:
         """Both sides have greeted each other. Raises :class:`KeyspaceError` to close it."""
@@ -92,7 +92,11 @@ class PeerLink(asyncio.Protocol):
     """
 
     def __init__(
-        self, owner: LinkOwner, greeting: Dialling | Accepting, frame_bytes_max: int, expected: str | None = None
+        self,
+        owner: LinkOwner,
+        greeting: OutgoingHandshake | IncomingHandshake,
+        frame_bytes_max: int,
+        expected: str | None = None,
     ) -> None:
         self.expected = expected
         self._owner = owner

@@ -12,12 +12,12 @@ from typing import Any, Final
 
 from django_keyspace import __version__
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoLeader
-from django_keyspace.node.cluster.bootstrap import Founding, Seeker, join
+from django_keyspace.node.cluster.bootstrap import Applicant, Bootstrap, join
 from django_keyspace.node.cluster.disk_watch import DiskWatch
 from django_keyspace.node.cluster.fencing import Fence, StaleFolder, read_place
 from django_keyspace.node.cluster.handshake import ASK, LINK, PeerHello
-from django_keyspace.node.cluster.join_requests import Reception, move_member
-from django_keyspace.node.cluster.joining_listener import Doorway
+from django_keyspace.node.cluster.join_requests import JoinHandler, move_member
+from django_keyspace.node.cluster.joining_listener import JoiningConnection
 from django_keyspace.node.cluster.link import PeerLink
 from django_keyspace.node.cluster.peers import Answer, Credentials, Peers
 from django_keyspace.node.cluster.relocation import KnownElsewhere, Moved, Relocation
@@ -70,10 +70,10 @@ def is_clustered(config: NodeConfig, folder: DataFolder) -> bool:
 
 
 class ClusterNode(ServedMember):
-    """What a node of a cluster has beside its server.
+    """The store, journal and peer links of a Raft member.
 
     Arguments:
-        config: what it was told.
+        config: the node's configuration.
         folder: its data folder, held by this process.
         tls: its certificate, None without TLS.
         loop: the event loop.
@@ -103,7 +103,7 @@ class ClusterNode(ServedMember):
         self._watch: asyncio.TimerHandle | None = None
         self._dialled: Membership | None = None
         self._register_at_s = 0.0
-        self._reception: Reception | None = None
+        self._reception: JoinHandler | None = None
 
     def renew(self, secret: bytes | None) -> None:
         """Show and accept what the files say now: a secret, and the certificates of the node's TLS side."""
@@ -134,7 +134,7 @@ class ClusterNode(ServedMember):
             self._tell(f"Waiting to join the cluster through {', '.join(config.join)}.")
             await join(seeker, config.join, folder.become)
             return
-        founding = Founding(seeker, dict(config.peers), folder.become, self._tell)
+        founding = Bootstrap(seeker, dict(config.peers), folder.become, self._tell)
         async with self._answering(listening, seeker.hello, founding.answer):
             await founding.run()
 
@@ -179,10 +179,10 @@ class ClusterNode(ServedMember):
             others = [text for node, text in addresses_of(membership).items() if node != seeker.identity.member_id]
             raise KnownElsewhere(moved_or_copied(config, others, str(error))) from None
 
-    def _seeker(self) -> Seeker:
+    def _seeker(self) -> Applicant:
         """This node as one that asks others."""
         identity, config = self._folder.identity, self.config
-        return Seeker(
+        return Applicant(
             identity,
             self._hello(ASK),
             self._credentials,
@@ -198,7 +198,7 @@ class ClusterNode(ServedMember):
         peers = Peers(hello, self._credentials, self._frame_bytes_max, self._random, answer)
         # The socket itself goes on to listen when this server is closed: nobody is sent away in between.
         server = await self._loop.create_server(
-            lambda: Doorway(peers, self.config.node_id),
+            lambda: JoiningConnection(peers, self.config.node_id),
             sock=listening.dup(),
             ssl=self._tls.context if self._tls is not None else None,
         )
@@ -270,7 +270,7 @@ class ClusterNode(ServedMember):
             give_up=self._give_up,
         )
         self.runtime = RaftDriver(identity.member_id, identity.cluster, parts)
-        self._reception = Reception(identity, self.config.address, self, self.peers, dict(self.config.peers))
+        self._reception = JoinHandler(identity, self.config.address, self, self.peers, dict(self.config.peers))
         self.peers.on_stale = self._is_stale
         self.beside = StalenessPublisher(
             folder.path, self.seen, self._scheduler, self.settings.tick_ms, self.store_facts, group

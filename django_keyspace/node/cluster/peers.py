@@ -35,8 +35,8 @@ from django_keyspace.exceptions import (
     ProtocolError,
 )
 from django_keyspace.node.cluster.connect import connect
-from django_keyspace.node.cluster.fencing import Doubles, Fence, StaleFolder
-from django_keyspace.node.cluster.handshake import ASK, LINK, Accepting, Dialling, PeerHello
+from django_keyspace.node.cluster.fencing import DuplicateMembers, Fence, StaleFolder
+from django_keyspace.node.cluster.handshake import ASK, LINK, IncomingHandshake, OutgoingHandshake, PeerHello
 from django_keyspace.node.cluster.link import APPENDS, SNAPSHOTS, URGENT, PeerLink
 from django_keyspace.node.cluster.settings_agreement import require_same_store
 from django_keyspace.node.identity import addresses_of, name_of
@@ -58,7 +58,7 @@ IDLE_S: Final = 3.0
 
 
 class PeerRuntime(Protocol):
-    """What the links need of the runtime."""
+    """The driver's interface for peer links."""
 
     def receive(self, sender: str, frames: Sequence[tuple[Any, ...]]) -> None:
         """Frames have come. Raises :class:`BadMessage`."""
@@ -75,7 +75,7 @@ Answer = Callable[[Any], None]
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """How nodes show each other who they are.
+    """The secret and TLS context with which a node authenticates to its peers.
 
     Attributes:
         secret: what all of them know, None for none.
@@ -129,7 +129,7 @@ class Peers:
         """What a member said when it did not take this node because it was removed from the cluster."""
         self.fence = Fence()
         self._moved: Mapping[str, tuple[str, str]] = {}
-        self.doubles = Doubles()
+        self.doubles = DuplicateMembers()
         self.on_stale: Callable[[StaleFolder], None] = lambda error: None
         """Called when another member remembers a later start of this one."""
 
@@ -238,7 +238,7 @@ class Peers:
 
     def accept(self) -> PeerLink:
         """The protocol object for a connection on which a node has begun to greet; give it the connection."""
-        greeting = Accepting(self._hello, self._credentials.secret, self._admit, self.fence.last_start)
+        greeting = IncomingHandshake(self._hello, self._credentials.secret, self._admit, self.fence.last_start)
         link = PeerLink(self, greeting, self._frame_bytes_max)
         self._guests.add(link)
         return link
@@ -422,7 +422,7 @@ class Peers:
             except Exception as fault:
                 # Whatever it is, the other node may be needed again in a moment.
                 logger.exception("Unexpected error while connecting to node %s", name_of(node))
-                error = NoConnection(f"Dialling failed: {fault!r:.100}")
+                error = NoConnection(f"OutgoingHandshake failed: {fault!r:.100}")
             if monotonic() - began_s > IDLE_S:
                 delay_s = REDIAL_FIRST_S
             self._tell(node, error)
@@ -454,7 +454,7 @@ class Peers:
         """One attempt. Returns when the link is gone, with the reason."""
         ended = asyncio.Event()
         hello = replace(self._hello, expected=node, last_start=self.fence.last_start(node))
-        greeting = Dialling(hello, self._credentials.secret, self._require_newest)
+        greeting = OutgoingHandshake(hello, self._credentials.secret, self._require_newest)
         link = PeerLink(self, greeting, self._frame_bytes_max, node)
         self._ends[link] = ended
         try:

@@ -18,7 +18,7 @@ from time import monotonic
 from typing import Any, Final
 
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NodeRemoved, NoLeader
-from django_keyspace.node.cluster.bootstrap import STATE, NotYet, Seeker, State, ask
+from django_keyspace.node.cluster.bootstrap import STATE, Applicant, NotYet, State, ask
 from django_keyspace.node.cluster.handshake import PeerHello
 from django_keyspace.node.cluster.peers import Answer
 from django_keyspace.node.identity import address_of, addresses_of, name_of
@@ -92,7 +92,7 @@ class Relocation:
     """
 
     def __init__(
-        self, seeker: Seeker, membership: Membership, addresses: Sequence[str], tell: Callable[[str], None]
+        self, seeker: Applicant, membership: Membership, addresses: Sequence[str], tell: Callable[[str], None]
     ) -> None:
         self._seeker = seeker
         self._membership = membership

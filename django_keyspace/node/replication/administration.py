@@ -1,4 +1,4 @@
-"""What operators ask of a member of a bundled cluster: its state, and changes of the members and of the leader."""
+"""Operator requests to a Raft member: status, membership changes and leadership transfer."""
 
 from __future__ import annotations
 

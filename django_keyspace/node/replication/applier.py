@@ -25,7 +25,7 @@ Applied = Callable[[Sequence[Entry], list[list[Any]]], None]
 
 
 class Applies(Protocol):
-    """What the applier needs of the state machine."""
+    """The state machine's interface for the applier."""
 
     def apply(self, entries: Sequence[LoggedCalls]) -> list[list[Any]]:
         """Apply consecutive entries in one transaction. Returns: for each, the results of its operations."""

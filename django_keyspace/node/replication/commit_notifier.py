@@ -15,7 +15,7 @@ NOTICE_MS: Final = 5
 
 
 class CommitNotifier:
-    """Tells commits once nothing else does.
+    """Sends followers the commit index when no other message carries it.
 
     Arguments:
         scheduler: the node's loop.

@@ -37,7 +37,7 @@ SPARE_SEGMENTS: Final = 4
 
 
 class Room(NamedTuple):
-    """What was found on the disk.
+    """A measurement of the disk space.
 
     Attributes:
         is_short: there is hardly room for another snapshot, or none.

@@ -23,7 +23,7 @@ from django_keyspace.node.replication.commit_notifier import CommitNotifier
 from django_keyspace.node.replication.entry_versions import MemberVersions
 from django_keyspace.node.replication.fail_stop import fail_stop
 from django_keyspace.node.replication.log_driver import LogDriver, Readers
-from django_keyspace.node.replication.member_addresses import Directory
+from django_keyspace.node.replication.member_addresses import MemberDirectory
 from django_keyspace.node.replication.membership import Changes, Told
 from django_keyspace.node.replication.parts import Parts, RuntimeStatus
 from django_keyspace.node.replication.peer_messages import RAFT, core_message, needs_room
@@ -60,7 +60,7 @@ class RaftDriver(LogDriver):
         self.on_ready: Callable[[consensus.Ready], None] | None = None
         settings, scheduler, machine = parts.settings, parts.scheduler, parts.machine
         self._versions = MemberVersions(self, parts)
-        directory = Directory(self, parts.clock, 2 * settings.election_timeout_ms)
+        directory = MemberDirectory(self, parts.clock, 2 * settings.election_timeout_ms)
         self._directory, self.membership_at = directory, directory.membership_at
         self.address_of = directory.address_of
         self.not_leader, self.public, self._no_room = directory.not_leader, directory.public, directory.no_room

@@ -31,8 +31,8 @@ logger = logging.getLogger("django_keyspace.node")
 THREAD: Final = "packer"
 
 
-class Packer:
-    """Makes the entries of one node.
+class EntryBuilder:
+    """Packs proposed writes into log entries.
 
     Arguments:
         core: the runtime.
@@ -164,3 +164,6 @@ class Packer:
         """Nothing of a group was logged."""
         self._core.answered(count)
         self._proposals.fail(group, error)
+
+
+Packer = EntryBuilder  # former name

@@ -18,7 +18,7 @@ _LOOK_BACK: Final = 256
 
 
 class MemberVersions:
-    """What the members of a bundled cluster read, by what they said when they met, and by the log.
+    """The entry versions that Raft members support, from their handshakes and the log.
 
     Arguments:
         core: the runtime.

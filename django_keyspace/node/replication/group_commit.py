@@ -23,7 +23,7 @@ ENOUGH_BYTES: Final = 64 * 1024
 
 
 class GroupCommitDelay:
-    """Tells when it is time.
+    """Decides whether to propose queued writes now or to wait for more.
 
     Arguments:
         proposals: what waits, and what is under way.

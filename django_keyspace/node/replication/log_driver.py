@@ -1,4 +1,4 @@
-"""What a node does with writes whoever orders them: the bundled Raft, or etcd.
+"""The write path that Raft and etcd logs share.
 
 The way of a write: :meth:`LogDriver.propose` queues it, the next turn of the loop packs what has come together into an entry
 with the log time (``entry_builder.py``), :meth:`LogDriver.append` gives the entry its place among all others, ``applier.py``
@@ -19,7 +19,7 @@ from django_keyspace.node.identity import name_of
 from django_keyspace.node.io.clock import LogClock
 from django_keyspace.node.raft import Entry
 from django_keyspace.node.replication.applier import Applier
-from django_keyspace.node.replication.entry_builder import Packer
+from django_keyspace.node.replication.entry_builder import EntryBuilder
 from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.node.replication.proposals import Proposals
 from django_keyspace.node.script_barrier import Granted, Hold, ScriptBarrier
@@ -28,7 +28,7 @@ from django_keyspace.operations import Call
 
 
 class Readers(NamedTuple):
-    """Who reads which entries.
+    """Reports which entry versions the members support.
 
     Attributes:
         version: the newest version of entries that all nodes are known to read.
@@ -69,7 +69,7 @@ class LogDriver(ABC):
         self._proposals = Proposals(parts.settings)
         self._barrier = ScriptBarrier(self._is_quiet, self._flush)
         self.let_go = self._barrier.let_go
-        self._packer = Packer(self, parts, self._proposals, self._barrier, self._log_clock)
+        self._packer = EntryBuilder(self, parts, self._proposals, self._barrier, self._log_clock)
         self._applier = Applier(
             parts.machine, parts.scheduler, parts.settings, self._applied, self.fail, self._store_is_full
         )

@@ -1,4 +1,4 @@
-"""What the reads of a node have in common whoever orders the writes; see ``reads.py`` and ``node/etcd/reads.py`` for the rest."""
+"""The read path that Raft (``reads.py``) and etcd (``node/etcd/reads.py``) share."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LEASE: Final = "lease"
 
 
 class ReadingCore(Protocol):
-    """What reads need of the runtime."""
+    """The driver's interface for reads."""
 
     name: str
 

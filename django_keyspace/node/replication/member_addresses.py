@@ -21,7 +21,7 @@ logger = logging.getLogger("django_keyspace.node")
 
 
 class HasCore(Protocol):
-    """Whoever has the consensus core, which may be another one tomorrow."""
+    """The owner of the consensus core, which it may replace."""
 
     node: str
     name: str
@@ -30,8 +30,8 @@ class HasCore(Protocol):
     is_full: bool
 
 
-class Directory:
-    """The members of a node's cluster, by what its log says.
+class MemberDirectory:
+    """The members and their addresses, according to the log.
 
     Arguments:
         core: the runtime.
@@ -113,3 +113,4 @@ _PUBLIC: Final[tuple[tuple[type[Exception], type[KeyspaceError]], ...]] = (
     (consensus.ChangeRefused, ChangeRefused),
     (consensus.TransferRefused, ChangeRefused),
 )
+Directory = MemberDirectory  # former name

@@ -17,7 +17,7 @@ from django_keyspace.node.state.state_machine import Machine
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeParts:
-    """What every runtime is made of; see ``node/io/interfaces.py``."""
+    """The dependencies of every log driver; see ``node/io/interfaces.py``."""
 
     clock: NodeClock
     scheduler: Scheduler
@@ -30,7 +30,7 @@ class NodeParts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Parts(NodeParts):
-    """What one with the bundled consensus has besides: a journal, and links to the other nodes."""
+    """The additional dependencies of the Raft driver: a journal and peer links."""
 
     writer: Writer
     journal: Journal

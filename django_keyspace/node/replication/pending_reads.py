@@ -13,7 +13,7 @@ from django_keyspace.store.queries import carry_out
 
 
 class Readable(Protocol):
-    """What a view needs of the state machine."""
+    """The state machine's interface for views."""
 
     @property
     def applied_index(self) -> int:

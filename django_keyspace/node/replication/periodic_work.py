@@ -13,14 +13,14 @@ SWEEPS_MAX: Final = 3
 
 
 class Keeper(Protocol):
-    """Who makes snapshots."""
+    """The interface for creating snapshots."""
 
     def look(self) -> None:
         """Make one, if it is time."""
 
 
 class Upkeep:
-    """The looking after of one node.
+    """Runs a node's periodic maintenance.
 
     Arguments:
         core: the runtime.

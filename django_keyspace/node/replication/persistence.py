@@ -20,18 +20,18 @@ from django_keyspace.node.replication.parts import Parts
 
 
 class Core(Protocol):
-    """What persistence needs of the runtime."""
+    """The driver's interface for persistence."""
 
     raft: consensus.Raft
 
     def persisted(self, number: int) -> None:
-        """What the core's `Ready` of that number wanted is durable."""
+        """Called when the `Ready` with this number is durable."""
 
     def no_room(self, error: NoSpace) -> None:
         """Nothing of what was wanted could be written, for want of room."""
 
     def waits_for_room(self, error: NoSpace) -> None:
-        """What has to be written now could not be. It is tried again until there is room."""
+        """Called when the disk is full. The write is retried until it succeeds."""
 
     def installing(self, *, begins: bool) -> None:
         """A snapshot begins to be installed, or is."""
@@ -41,7 +41,7 @@ class Core(Protocol):
 
 
 class Persistence:
-    """The way to the disk of one core.
+    """Writes the output of a consensus core to disk.
 
     Arguments:
         core: the runtime.
@@ -91,7 +91,7 @@ class Persistence:
             self._write(ready.number, batch)
 
     def abandon(self) -> None:
-        """What is under way means nothing any more: its core is gone."""
+        """Discard pending work, because its core is gone."""
         self._is_over = True
 
     # --- Batches ------------------------------------------------------------------------------------------------------

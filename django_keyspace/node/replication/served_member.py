@@ -9,7 +9,7 @@ from typing import Any
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.replication.log_driver import LogDriver
-from django_keyspace.node.state.staleness_publisher import Seen, StalenessPublisher
+from django_keyspace.node.state.staleness_publisher import StalenessPublisher, StorePosition
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.store.options import Counters
 
@@ -87,11 +87,11 @@ class ServedMember(ABC):
     def may_be_read(self) -> bool:
         """Return whether the store may be shown to those who read it beside this node."""
 
-    def seen(self) -> Seen | None:
+    def seen(self) -> StorePosition | None:
         """Return what the store is as of, for them; None while it is not to be shown."""
         if not self.may_be_read:
             return None
-        return Seen(self.machine.generation, self.machine.applied_index, self.log_time_ms(), self.age_ms)
+        return StorePosition(self.machine.generation, self.machine.applied_index, self.log_time_ms(), self.age_ms)
 
     def store_facts(self) -> dict[str, Any]:
         """Return where the store is and whose, for them."""

@@ -54,7 +54,7 @@ class _Sending:
 
 
 class SnapshotKeeper:
-    """Makes, compacts, sends and receives.
+    """Creates, sends and receives snapshots, and compacts the journal.
 
     Arguments:
         cluster: the cluster's id.

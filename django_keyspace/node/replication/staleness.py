@@ -21,7 +21,7 @@ class _Note(NamedTuple):
 
 
 class Freshness:
-    """The age of a copy that follows.
+    """Tracks how stale a follower's store may be.
 
     That a leader was heard says nothing about a copy that is far behind it: what counts is the last moment at which a leader had
     committed no more than is applied here. And a heartbeat that was on its way for long, or waited here while the process was

@@ -42,7 +42,7 @@ FILE_NAME: Final = re.compile(r"(\d{20})-(\d{20})\.snapshot")
 
 
 class Snapshot(NamedTuple):
-    """What a snapshot's head says.
+    """The header of a snapshot.
 
     Attributes:
         place: the index of the last entry that it covers.

@@ -122,8 +122,8 @@ def share(folder: Path, store: Path, group: int) -> None:
         os.chmod(path, mode)
 
 
-class Seen(NamedTuple):
-    """What the store is as of, at the moment of asking.
+class StorePosition(NamedTuple):
+    """The generation, applied index, log time and age of a store.
 
     Attributes:
         generation: number of the store folder that counts.
@@ -139,7 +139,7 @@ class Seen(NamedTuple):
 
 
 class StalenessPublisher:
-    """Tells those who read beside a node.
+    """Publishes the store's position to local replicas.
 
     Arguments:
         folder: the node's data folder.
@@ -154,7 +154,7 @@ class StalenessPublisher:
     def __init__(
         self,
         folder: Path,
-        look: Callable[[], Seen | None],
+        look: Callable[[], StorePosition | None],
         scheduler: Scheduler,
         interval_ms: int,
         facts: Callable[[], dict[str, Any]],
@@ -280,7 +280,7 @@ class StalenessPublisher:
 
 
 class LoneStore(Protocol):
-    """What is asked of the store of a node that runs alone."""
+    """The interface of a standalone node's store."""
 
     def file_number(self) -> int:
         """Return what tells its data file from others."""
@@ -295,7 +295,7 @@ def beside_alone(
     """Tells those who read beside a node that runs alone. Its store has whatever was answered, so they may read safely there.
 
     Arguments:
-        config: what the node was told.
+        config: the node's configuration.
         folder: its data folder.
         path: the store's folder in it.
         store: the store.
@@ -305,9 +305,9 @@ def beside_alone(
     """
     options = config.store_options()
 
-    def seen() -> Seen | None:
+    def seen() -> StorePosition | None:
         try:
-            return Seen(store.file_number(), 0, store.log_time_ms(), 0)
+            return StorePosition(store.file_number(), 0, store.log_time_ms(), 0)
         except KeyspaceError:
             return None
 
@@ -324,3 +324,6 @@ def beside_alone(
         }
 
     return StalenessPublisher(folder, seen, scheduler, ALONE_INTERVAL_MS, facts, group_id(config.replica_group))
+
+
+Seen = StorePosition  # former name

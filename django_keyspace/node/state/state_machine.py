@@ -40,7 +40,7 @@ class MachineDisk(Disk, Protocol):
 
 
 class Plan(NamedTuple):
-    """What has to be logged with operations that are about to be.
+    """The decisions that must be logged together with a group of operations.
 
     Attributes:
         evict: for an ``evict`` before them; may be empty.
