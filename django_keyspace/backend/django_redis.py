@@ -69,12 +69,22 @@ def _methods(
     return twins(guarded, getattr(KeyspaceCache, steps.__name__.removeprefix("_redis_")).__name__)
 
 
+class _NoClient:
+    """Stands in for ``cache.client``, so that code can test its type. Any other use is refused."""
+
+    def __getattr__(self, name: str) -> object:
+        raise AttributeError(
+            f"cache.client.{name} needs Redis. Use the cache's own methods; cache.batch() replaces pipelines."
+        )
+
+
 class DjangoRedisCache(KeyspaceCache):
     """A replacement for ``django_redis.cache.RedisCache`` that shares its records with ``KeyspaceCache``.
 
     Methods that django-redis does not have are inherited unchanged. Every ``client`` argument must be None.
     """
 
+    client = _NoClient()
     _translate_options = staticmethod(translate_options)
 
     def __init__(self, server: Any, params: dict[str, Any]) -> None:
@@ -230,6 +240,9 @@ class DjangoRedisCache(KeyspaceCache):
         if type(delta) is int and INT64_MIN <= delta <= INT64_MAX:
             with contextlib.suppress(NotANumber, NumberOverflow):
                 return (yield from self._incr(key, delta, version, default=default, timeout=timeout))
+        else:
+            with contextlib.suppress(NotANumber, MissingKey):
+                yield from self._incr(key, 0, version)  # a write, so that an ignored outage invalidates the key
         # The store counts only 64-bit integers. Other sums are computed here and swapped in.
         full = self._key(key, version)
         record = (yield "at", "safe", 0, None, ("get", self._database, full))[0]
@@ -391,11 +404,7 @@ class DjangoRedisCache(KeyspaceCache):
         """Delete the keys that match a Redis pattern, and return their number. ``prefix`` replaces ``KEY_PREFIX``."""
         _refuse_client(client)
         stored = self._with_prefix(prefix)._pattern(pattern, version)
-        deleted, scan = 0, RangeScan(self._database, stored.prefix)
-        for call in scan:
-            if keys := stored.filter(scan.take((yield call))):
-                deleted += yield "delete_many", self._database, keys
-        return deleted
+        return (yield from self._delete_matching(stored.prefix, None if stored.is_prefix else stored.matches))
 
     delete_pattern, adelete_pattern = _methods(_redis_delete_pattern)
 

@@ -15,7 +15,7 @@ from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.management.diagnosis import Answers, why_no_leader
-from django_keyspace.management.node_client import Place, ask_all, endpoint_of
+from django_keyspace.management.node_client import NodeGroup, ask_all, endpoint_of
 from django_keyspace.node_process import (
     STOP_TIMEOUT_S,
     NodeProcess,
@@ -143,7 +143,7 @@ class LocalCluster:
         self.plan = plan
         self.nodes = [LocalNode(plan, name, flags) for name in plan.addresses]
         endpoints = tuple(endpoint_of(address) for address in plan.addresses.values())
-        self.place = Place(endpoints, make_security(uses_tls=False), self.location)
+        self.place = NodeGroup(endpoints, make_security(uses_tls=False), self.location)
 
     @property
     def location(self) -> str:
@@ -189,7 +189,7 @@ class LocalCluster:
         for node in self.nodes:
             if node.exit_code is not None:
                 words = f"The last lines of {node.log_file}:\n{node.last_words()}"
-                raise CommandError(f"Node {node.name} exited with code {node.exit_code}. {words}")
+                raise CommandError(f"Node {node.name} ended with {node.exit_code}. {words}")
 
     def stop(self) -> None:
         """Shut all nodes down and wait for them."""

@@ -39,7 +39,7 @@ def test_the_leader_writes_and_the_others_name_it(cluster: RunningCluster) -> No
     for follower in cluster.followers():
         await_copy(cluster, follower.node_id, "written")
         for call in (("set", 0, b"refused", value("x"), None, "always"), ("get", 0, b"written")):
-            with pytest.raises(NotLeader, match=f"node {leader.node_id} at {leader.address} does"):
+            with pytest.raises(NotLeader, match=f"the leader is {leader.node_id} at {leader.address}"):
                 cluster.ask(follower.node_id, *call)
     assert do(cluster, "exists", 0, b"refused") is False
 
@@ -135,7 +135,7 @@ def test_a_node_of_another_cluster_is_refused(cluster: RunningCluster) -> None:
     node.start()
     await_log(cluster, node.node_id, "Check the addresses in their flags")
     leader = cluster.leader()
-    await_log(cluster, leader.node_id, "is of cluster 0123456789abcdef")
+    await_log(cluster, leader.node_id, "belongs to 0123456789abcdef")
     put(cluster, "without it", "x")
     assert not has(cluster, node.node_id, "without it")
     node.stop()

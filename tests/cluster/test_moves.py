@@ -84,7 +84,7 @@ def test_a_copy_takes_no_part_until_somebody_says_what_it_is(cluster: RunningClu
         await_true(lambda: len(cluster.followers()) == 2, "the member is back")
         copy.launch()
         assert copy.wait(30) == 2
-        assert f"{name} is there twice" in status(cluster)
+        assert f"{name} is running twice" in status(cluster)
         # A new cluster of the copy.
         assert "is in" in typed(copy, "keyspace_recover")
         new = at(address, tmp_path / "copy-new", name)
@@ -196,7 +196,7 @@ def test_a_second_machine_with_the_configuration_of_a_member(cluster: RunningClu
                 node.stop()
             twin.launch()
             assert twin.wait(30) == 2
-            assert f"A node {name} is a member" in twin.errors()
+            assert f"A node named {name} is already a member" in twin.errors()
         node.start()
         put(cluster, "after", "x")
         await_copy(cluster, name, "after")

@@ -152,9 +152,9 @@ def test_a_rolling_upgrade_shows_in_no_answer_and_a_downgrade_is_refused(next_re
         restart(cluster, first, next_release)
         await_true(lambda: versions(cluster, first) == {leader: 1, second: 1, first: 2}, "they have not met")
         assert {cluster.ask(name, "node_status")["release"] for name in cluster.nodes} == {__version__, "99.1"}
-        await_refusal(cluster, first, double, f": {min(leader, second)}, {max(leader, second)} did not say")
+        await_refusal(cluster, first, double, f": {min(leader, second)}, {max(leader, second)}. Nothing")
         restart(cluster, leader, next_release)
-        await_refusal(cluster, first, double, f": {second} did not say")
+        await_refusal(cluster, first, double, f": {second}. Nothing")
         await_refusal(cluster, first, ("atomic", (), (("delete", 0, b"number"), double)), "Finish the upgrade")
         assert do(cluster, "exists", 0, b"number")
         assert "entries of version 2" not in "".join(node.errors() for node in cluster.nodes.values())

@@ -388,7 +388,7 @@ def test_two_incarnations_are_never_the_same() -> None:
 @pytest.mark.parametrize("left", ["journal", "snapshots"])
 def test_promises_without_a_name_are_nobodys(tmp_path: Path, left: str) -> None:
     (tmp_path / left).mkdir()
-    with pytest.raises(ForeignStore, match=f"has {left}, and no node.json.*--join"):
+    with pytest.raises(ForeignStore, match=f"has {left} but no node.json.*--join"):
         DataFolder(str(tmp_path), "n1")
     assert not (tmp_path / "node.json").exists()
 

@@ -126,7 +126,7 @@ async def test_a_member_is_promoted_and_removed(cluster: Cluster, tmp_path: Path
         await ask(control, "change_member", "promote", "n4")
     assert await ask(control, "change_member", "remove", learner.id, cluster=cluster) is None
     assert leader.runtime.raft.membership.members == cluster.membership.voters
-    with pytest.raises(ChangeRefused, match="There is no member 'n4'; there are n1, n2, n3"):
+    with pytest.raises(ChangeRefused, match="There is no member 'n4'; the members are n1, n2, n3"):
         await ask(control, "change_member", "remove", "n4")
 
 

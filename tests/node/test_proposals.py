@@ -129,7 +129,9 @@ def test_a_write_that_fails_is_in_the_log_and_answered_with_its_error(cluster: C
 def test_followers_refuse_with_the_leaders_address(cluster: Cluster) -> None:
     leader = cluster.leader()
     for follower in cluster.followers():
-        with pytest.raises(NotLeader, match=f"node {leader.name} at {leader.name}:1 does. Nothing was done") as caught:
+        with pytest.raises(
+            NotLeader, match=f"the leader is {leader.name} at {leader.name}:1. Nothing was done"
+        ) as caught:
             follower.propose(incr())
         assert (caught.value.leader, caught.value.address) == (leader.id, f"{leader.name}:1")
         with pytest.raises(NotLeader):

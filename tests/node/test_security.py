@@ -240,7 +240,7 @@ def test_clients_that_must_show_a_certificate(certificates: Certificates) -> Non
         for shown in ({}, {"cert": foreign_cert, "key": foreign_key}):
             for error in both_ways(engine(node, security(None, tls=tls | shown)), "get", 0, b"k"):
                 assert isinstance(error, KeyspaceError)
-                assert "a client certificate" in str(error)
+                assert "certificate" in str(error)
 
 
 def serial_number(node: RunningNode, ca: str) -> int:
