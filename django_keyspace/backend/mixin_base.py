@@ -22,7 +22,7 @@ class Methods(Steppable):
         _runtime: AliasState
         _database: int
         _encode: Callable[[Any], Value]
-        _decode: Callable[[bytes], Any]
+        _decode: Callable[..., Any]
 
         def _key(self, key: Any, version: Any) -> bytes: ...
 
