@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
-from typing import Final
+from typing import Any, Final
 
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.quoting import shown
@@ -27,7 +27,7 @@ _TEXTS: Final = ("DURABILITY", "MODEL_PREFIX")
 _URL_WORDS: Final = {"true": True, "false": False, "none": None}
 
 
-def restore_case(options: Mapping[str, object], known: Collection[str]) -> dict[str, object]:
+def restore_case(options: Mapping[str, object], known: Collection[str]) -> dict[str, Any]:
     """Return the options with the upper-cased names of a ``CACHE_URL`` spelled as in ``known``.
 
     Raises:

@@ -138,7 +138,7 @@ class StandaloneNode(Node):
 class MemberNode(Node):
     """A member of a cluster. Subclasses choose the log."""
 
-    member: ServedMember
+    member: ClusterNode | EtcdNode
     _links: Callable[[], PeerLink] | None = None
 
     async def prepare(self, listening: socket.socket) -> None:
