@@ -42,7 +42,7 @@ def redis_errors() -> Iterator[None]:
         raise as_redis_error(error) from error.__cause__
 
 
-def _instance(ours: type[KeyspaceError], name: str, message: str) -> KeyspaceError:
+def _instance(ours: type, name: str, message: str) -> KeyspaceError:
     return _combined_class(ours, name)(message)
 
 
