@@ -17,14 +17,14 @@ from typing import Any, Final
 
 from django.utils.module_loading import import_string
 
+from django_keyspace._utils.quoting import shown
+from django_keyspace._utils.units import checked_integer, duration_s, meant_duration, meant_size
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.foreign_options import advice, restore_case
 from django_keyspace.locations import EMBEDDED_SCHEME, find_place
 from django_keyspace.operations import LEVELS
 from django_keyspace.protocol.security import NO_SECURITY, Security, Tls, make_security
-from django_keyspace.quoting import shown
 from django_keyspace.store.options import StoreOptions
-from django_keyspace.units import checked_integer, duration_s, meant_duration, meant_size
 
 logger = logging.getLogger("django_keyspace.conf")
 

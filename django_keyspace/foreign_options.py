@@ -6,9 +6,9 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
+from django_keyspace._utils.quoting import shown
+from django_keyspace._utils.units import duration_s
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.quoting import shown
-from django_keyspace.units import duration_s
 
 _TIMEOUTS: Final = ("SOCKET_TIMEOUT", "SOCKET_CONNECT_TIMEOUT")
 _CLASSES: Final = ("SERIALIZER", "COMPRESSOR")

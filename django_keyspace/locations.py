@@ -11,9 +11,9 @@ import os
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
+from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.protocol.addresses import SCHEMES, is_remote, parse_addresses, parse_location, tidy_url
-from django_keyspace.quoting import shown
 
 EMBEDDED_SCHEME: Final = "embedded:"
 _STORE_FILES: Final = ("data.mdb", "keyspace.json")

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
+from django_keyspace._utils.quoting import printable, shown
+from django_keyspace._utils.textfiles import decode_text, plain_secret, read_text
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.locations import find_place
-from django_keyspace.management.output_files import writing
+from django_keyspace.management.output.files import writing
 from django_keyspace.protocol.addresses import Endpoint, parse_address
-from django_keyspace.quoting import printable, shown
-from django_keyspace.textfiles import decode_text, plain_secret, read_text
 
 # --- Text files
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from django_keyspace._utils.units import checked_int64, checked_integer
 from django_keyspace.exceptions import ConfigurationError, InvalidArgument
-from django_keyspace.units import checked_int64, checked_integer
 
 
 class Size(IntEnum):

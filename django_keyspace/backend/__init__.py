@@ -3,6 +3,6 @@
 from __future__ import annotations
 
 from django_keyspace.backend.cache import KeyspaceCache
-from django_keyspace.backend.django_redis import DjangoRedisCache
+from django_keyspace.backend.django_redis.cache import DjangoRedisCache
 
 __all__ = ["DjangoRedisCache", "KeyspaceCache"]

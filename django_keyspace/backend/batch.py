@@ -16,7 +16,7 @@ from django_keyspace.operations import BATCH_OPERATIONS_MAX, Call
 from django_keyspace.status_codes import Status, status_of_error
 
 if TYPE_CHECKING:
-    from django_keyspace.backend.mixin_base import Methods
+    from django_keyspace.backend.mixins.base import Methods
     from django_keyspace.operations.steps import Steps
 
 METHODS: Final = frozenset(

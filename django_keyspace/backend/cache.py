@@ -27,18 +27,19 @@ from typing import Any, ClassVar, Final
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 
+from django_keyspace._utils.units import checked_int64
 from django_keyspace.backend.alias import get_runtime
-from django_keyspace.backend.bulk_commands import BulkMethods
 from django_keyspace.backend.codec import Unreadable
-from django_keyspace.backend.commands import ExtraMethods
-from django_keyspace.backend.dirty_reads import DirtyMethods
-from django_keyspace.backend.django_redis_names import REPLACED, RedisNames
 from django_keyspace.backend.fallbacks import MISS_ANSWERS, OUTAGES
-from django_keyspace.backend.key_search import SearchMethods
 from django_keyspace.backend.keys import KeyMethods
+from django_keyspace.backend.mixins.bulk_commands import BulkMethods
+from django_keyspace.backend.mixins.commands import ExtraMethods
+from django_keyspace.backend.mixins.dirty_reads import DirtyMethods
+from django_keyspace.backend.mixins.django_redis_names import REPLACED, RedisNames
+from django_keyspace.backend.mixins.key_search import SearchMethods
+from django_keyspace.backend.mixins.scripts import ScriptMethods
 from django_keyspace.backend.overridden_methods import adapt
 from django_keyspace.backend.planner import PLANNED, Planner
-from django_keyspace.backend.scripts import ScriptMethods
 from django_keyspace.backend.settings import list_addresses, runs_checks
 from django_keyspace.backend.single_flight import FlightMethods
 from django_keyspace.backend.timeouts import Timeout, expire_of_backend_timeout, make_deadline, make_expire
@@ -49,7 +50,6 @@ from django_keyspace.operations import INT64_MAX, INT64_MIN, UNCHANGED, Call, Ex
 from django_keyspace.operations.steps import Steps, arun_steps, run_steps
 from django_keyspace.status_codes import Status, status_of_answer, status_of_error
 from django_keyspace.store.record import FINGERPRINT_BYTES
-from django_keyspace.units import checked_int64
 
 _SUCCESS, _FAILED = Status.SUCCESS, Status.FAILED
 _OLD_NODE_RETRY_S: Final = 600

@@ -14,8 +14,8 @@ from functools import partial
 from itertools import count
 from typing import Any, Final
 
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.exceptions import KeyspaceError, MissingKey, StorageError, TransportError, UnknownOutcome
-from django_keyspace.rate_limited_log import RateLimitedLog
 
 logger = logging.getLogger("django_keyspace.backend")
 

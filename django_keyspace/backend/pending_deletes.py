@@ -15,6 +15,8 @@ from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any, Final
 from weakref import ref
 
+from django_keyspace._utils.process_id import process_id
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.waiting_steps import PAUSE, apause, pauses_s
 from django_keyspace.client.embedded import Engine
 from django_keyspace.conf import Config
@@ -22,8 +24,6 @@ from django_keyspace.exceptions import KeyspaceError, LocalError, NoConnection
 from django_keyspace.operations import BLOCKS, Call
 from django_keyspace.operations.range_scans import SLICE_KEYS, delete_range
 from django_keyspace.operations.steps import Steppable, Steps
-from django_keyspace.process_id import process_id
-from django_keyspace.rate_limited_log import RateLimitedLog
 
 if TYPE_CHECKING:
     from django_keyspace.client.remote import RemoteEngine

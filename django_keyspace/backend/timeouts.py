@@ -11,10 +11,10 @@ from typing import Any, Final
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django.utils import timezone
 
+from django_keyspace._utils.quoting import shown
+from django_keyspace._utils.units import duration_s, meant_duration
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.operations import DEADLINE_MS_MAX, Expire
-from django_keyspace.quoting import shown
-from django_keyspace.units import duration_s, meant_duration
 
 Timeout = Any
 """Seconds (int or float), a timedelta, None for no expiry, or Django's ``DEFAULT_TIMEOUT``. Zero or less: expired."""

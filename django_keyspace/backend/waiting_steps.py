@@ -25,10 +25,10 @@ from typing import TYPE_CHECKING, Any, Final
 from asgiref.sync import sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
 
+from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import CannotSerialize, InvalidArgument, KeyspaceError
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steppable
-from django_keyspace.quoting import shown
 from django_keyspace.status_codes import Status, status_of_error
 
 if TYPE_CHECKING:

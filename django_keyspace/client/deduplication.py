@@ -21,6 +21,7 @@ from time import monotonic
 from typing import Any, Final
 from weakref import ref
 
+from django_keyspace._utils.process_id import process_id
 from django_keyspace.client.session_protocol import Failure
 from django_keyspace.exceptions import (
     KeyspaceError,
@@ -35,7 +36,6 @@ from django_keyspace.exceptions import (
     error_from_code,
 )
 from django_keyspace.operations import CHANGES, SESSION_WINDOW
-from django_keyspace.process_id import process_id
 
 _ASK_AGAIN: Final = (Overloaded, SessionExpired, NotLeader, NoLeader, LeadershipLost, TooStale)
 """Refusals that do not end a call: the same node later, or another one, may do it."""

@@ -14,10 +14,10 @@ from weakref import WeakKeyDictionary
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.operations import RUNS, WRITES, Call
 from django_keyspace.store import Store, StoreOptions, open_store
-from django_keyspace.store.clearing import clear_evictable
+from django_keyspace.store.retention.clearing import clear_evictable
 from django_keyspace.store.scripting import ScriptRunner
 from django_keyspace.store.scripting.threads import threads
-from django_keyspace.store.slow_calls import SLOW_S, note_in_folder
+from django_keyspace.store.stats.slow_calls import SLOW_S, note_in_folder
 
 
 class Engine(Protocol):

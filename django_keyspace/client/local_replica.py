@@ -20,15 +20,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from time import monotonic, time_ns
 from typing import Any, Final
 
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.client.remote import RemoteEngine, ask_node
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoConnection, StorageError, TooStale
 from django_keyspace.protocol.addresses import SOCKET_FILE, Endpoint
 from django_keyspace.protocol.security import Security
-from django_keyspace.rate_limited_log import RateLimitedLog
 from django_keyspace.store import StoreOptions, clock, forget_store, open_store
-from django_keyspace.store.folder import boot_id, process_space
-from django_keyspace.store.read_only import ReadOnlyStore
-from django_keyspace.store.staleness_record import (
+from django_keyspace.store.files.folder import boot_id, process_space
+from django_keyspace.store.files.staleness_record import (
     ENDED,
     FRESHNESS_FILE,
     LOOK_MS,
@@ -37,6 +36,7 @@ from django_keyspace.store.staleness_record import (
     Freshness,
     unpack,
 )
+from django_keyspace.store.read_only import ReadOnlyStore
 
 logger = logging.getLogger("django_keyspace.replica")
 

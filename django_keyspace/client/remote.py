@@ -12,6 +12,7 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
+from django_keyspace._utils.units import checked_integer
 from django_keyspace.client.async_pool import LoopConnections
 from django_keyspace.client.cluster_calls import BlockingCluster, LoopCluster
 from django_keyspace.client.deduplication import Sessions, error_of_answer
@@ -28,7 +29,6 @@ from django_keyspace.operations.steps import Steppable
 from django_keyspace.protocol.addresses import Endpoint, check_endpoints, parse_location
 from django_keyspace.protocol.frames import OK, NodeHello
 from django_keyspace.protocol.security import NO_SECURITY, Security, make_security
-from django_keyspace.units import checked_integer
 
 TIMEOUT_MS_MOST = 24 * 3600 * 1000
 _Ways = tuple[Cluster, BlockingCluster, LoopCluster]

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from time import monotonic
 from typing import Any, Final
 
+from django_keyspace._utils.process_id import process_id
 from django_keyspace.client.errors import closed_before_hello, connection_broke, socket_error, socket_errors
 from django_keyspace.client.session_protocol import Answer, Failure, Link
 from django_keyspace.exceptions import (
@@ -26,7 +27,6 @@ from django_keyspace.exceptions import (
     Overloaded,
     ProtocolError,
 )
-from django_keyspace.process_id import process_id
 from django_keyspace.protocol.frames import HEADER_BYTES, OK
 from django_keyspace.protocol.security import Security
 

@@ -14,13 +14,13 @@ from collections.abc import Callable, Sequence
 from time import monotonic, sleep
 from typing import Any, Final
 
+from django_keyspace._utils.process_id import process_id
 from django_keyspace.client.deduplication import Request, Sessions
 from django_keyspace.client.retries import Ask, Pause, SingleNode, Steps
 from django_keyspace.client.session_protocol import Answer, Failure, Link, shape_result
 from django_keyspace.client.sync_connection import BlockingConnection as BlockingConnection
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import CHANGES
-from django_keyspace.process_id import process_id
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import OK
 from django_keyspace.protocol.security import Security

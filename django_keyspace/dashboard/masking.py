@@ -8,7 +8,7 @@ from typing import Final
 
 from django.conf import settings
 
-from django_keyspace.management.tables import plain
+from django_keyspace.management.output.tables import plain
 
 MASK: Final = "*" * 8
 _VISIBLE: Final = 4

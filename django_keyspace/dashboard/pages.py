@@ -24,8 +24,8 @@ from django_keyspace.dashboard.browsing import find_page, reference, resolve
 from django_keyspace.dashboard.masking import display
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.keys import Keys
-from django_keyspace.management.tables import plain, size
-from django_keyspace.management.value_display import DisplayedValue
+from django_keyspace.management.output.tables import plain, size
+from django_keyspace.management.output.value_display import DisplayedValue
 
 VALUE_CHARACTERS: Final = 10_000
 SHORT_CHARACTERS: Final = 80

@@ -14,17 +14,17 @@ from django_keyspace.aliases import keyspace_aliases
 from django_keyspace.dashboard.charts import Chart, fill, hit_ratio, polylines
 from django_keyspace.dashboard.masking import display
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.cluster.diagnosis import lag_of
+from django_keyspace.management.cluster.health import Verdict, health_of_nodes, health_of_store
+from django_keyspace.management.cluster.node_client import ask_all
+from django_keyspace.management.cluster.node_reports import ask_reports
 from django_keyspace.management.commands.keyspace_slowlog import slow_calls
 from django_keyspace.management.commands.keyspace_status import figures_of
-from django_keyspace.management.diagnosis import lag_of
-from django_keyspace.management.health import Verdict, health_of_nodes, health_of_store
-from django_keyspace.management.node_client import ask_all
-from django_keyspace.management.node_reports import ask_reports
-from django_keyspace.management.tables import duration, plain, size
+from django_keyspace.management.output.tables import duration, plain, size
 from django_keyspace.management.targets import Target, target_from
 from django_keyspace.management.top import look
-from django_keyspace.store import fill_history
-from django_keyspace.store.slow_calls import KEY_BYTES_KEPT
+from django_keyspace.store.stats import fill_history
+from django_keyspace.store.stats.slow_calls import KEY_BYTES_KEPT
 
 SURVEY_MS: Final = 500
 """How long the page counts calls."""

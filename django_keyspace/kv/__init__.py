@@ -8,7 +8,6 @@ from django.db.models.signals import post_migrate
 
 from django_keyspace.kv import checks as checks
 from django_keyspace.kv.aggregates import Avg, Count, Max, Min, Sum
-from django_keyspace.kv.cursor import ScanWarning
 from django_keyspace.kv.errors import (
     Conflict,
     DuplicateValue,
@@ -24,6 +23,7 @@ from django_keyspace.kv.forms import ModelForm, modelform_factory
 from django_keyspace.kv.manager import Manager
 from django_keyspace.kv.model import Model
 from django_keyspace.kv.permissions import create_permissions
+from django_keyspace.kv.queries.cursor import ScanWarning
 from django_keyspace.kv.queryset import QuerySet
 from django_keyspace.kv.registry import get_model, get_models
 from django_keyspace.kv.signals import post_delete, post_save, pre_delete, pre_save

@@ -11,7 +11,7 @@ from decimal import Context, Decimal
 from typing import Any, ClassVar, Final
 
 from django_keyspace.kv.errors import QueryError
-from django_keyspace.kv.terms import NUMBERS, Json, Row, Term, identity
+from django_keyspace.kv.queries.terms import NUMBERS, Json, Row, Term, identity
 
 ANY: Final = "*"
 """The name that stands for the object itself: ``Count("*")``."""

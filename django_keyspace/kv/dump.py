@@ -18,14 +18,14 @@ from django.core.exceptions import ValidationError
 from django.core.serializers.json import DjangoJSONEncoder
 from django.utils.encoding import is_protected_type
 
+from django_keyspace._utils.quoting import shown
+from django_keyspace._utils.units import checked_integer
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.errors import DuplicateValue, UnknownField, nearest, unknown_field
+from django_keyspace.kv.persistence.storage import Storage, storage_of
 from django_keyspace.kv.registry import get_model
-from django_keyspace.kv.storage import Storage, storage_of
 from django_keyspace.operations import INT64_MAX
-from django_keyspace.quoting import shown
 from django_keyspace.store.clock import wall_ms
-from django_keyspace.units import checked_integer
 
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model

@@ -9,8 +9,8 @@ from typing import Any, ClassVar
 from django.core.exceptions import AppRegistryNotReady, FieldError, ValidationError
 from django.db import IntegrityError, NotSupportedError
 
+from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import InvalidArgument, LocalError
-from django_keyspace.quoting import shown
 
 
 class Conflict(LocalError):

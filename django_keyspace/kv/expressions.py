@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.aggregates import Aggregate
-from django_keyspace.kv.terms import Term
+from django_keyspace.kv.queries.terms import Term
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "+": operator.add,

@@ -38,12 +38,12 @@ from django.db import models
 from django.utils import timezone
 from django.utils.functional import Promise
 
+from django_keyspace._utils.quoting import shown
 from django_keyspace.kv.errors import ConstraintViolation, InvalidValue, MalformedValue, ModelChanged
 from django_keyspace.kv.expressions import is_expression
-from django_keyspace.kv.functions import text_of
-from django_keyspace.kv.terms import Json
+from django_keyspace.kv.queries.functions import text_of
+from django_keyspace.kv.queries.terms import Json
 from django_keyspace.operations import INT64_MAX, INT64_MIN
-from django_keyspace.quoting import shown
 
 Function = Callable[[Any], Any]
 

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
 from django.db import models
 
 from django_keyspace.exceptions import InvalidArgument, KeyTooLong
+from django_keyspace.kv.persistence.storage import storage_of
 from django_keyspace.kv.queryset import QuerySet
-from django_keyspace.kv.storage import storage_of
 
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
-    from django_keyspace.kv.storage import Storage
+    from django_keyspace.kv.persistence.storage import Storage
 
 _HIDDEN: Final = frozenset({"as_manager", "delete", "adelete"})
 """Public methods of query sets that managers do not have: ``Visitor.objects.delete()`` is written too easily."""

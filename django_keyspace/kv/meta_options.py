@@ -15,17 +15,17 @@ from django.utils.functional import cached_property
 from django.utils.text import camel_case_to_spaces, format_lazy
 from django.utils.translation import gettext, override
 
+from django_keyspace._utils.quoting import shown
+from django_keyspace._utils.units import checked_integer
 from django_keyspace.backend.timeouts import make_expire
 from django_keyspace.exceptions import ConfigurationError, InvalidArgument
 from django_keyspace.kv.django_internals import OptionsBase, mark_unique
 from django_keyspace.kv.errors import UnknownField, nearest, unknown_field
 from django_keyspace.kv.expressions import is_expression
 from django_keyspace.kv.fields import REFUSED, Plan
-from django_keyspace.kv.key_layout import PREFIX_BYTES_MAX, Index, key_encoder, ordered_of
-from django_keyspace.kv.terms import Json
+from django_keyspace.kv.persistence.key_layout import PREFIX_BYTES_MAX, Index, key_encoder, ordered_of
+from django_keyspace.kv.queries.terms import Json
 from django_keyspace.operations import Expire
-from django_keyspace.quoting import shown
-from django_keyspace.units import checked_integer
 
 if TYPE_CHECKING:
     Field = models.Field[Any, Any]

@@ -13,19 +13,19 @@ from django.core.exceptions import NON_FIELD_ERRORS, MultipleObjectsReturned, Ob
 from django.db.models import Q
 from django.utils.text import capfirst
 
+from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.django_internals import ModelHooks
 from django_keyspace.kv.errors import unknown_field
 from django_keyspace.kv.expressions import F, is_expression
-from django_keyspace.kv.indexed_writes import UNSET
 from django_keyspace.kv.manager import Manager
 from django_keyspace.kv.meta_options import Options
 from django_keyspace.kv.metaclass import ModelBase
+from django_keyspace.kv.persistence.indexed_writes import UNSET
+from django_keyspace.kv.persistence.storage import Storage, storage_of
 from django_keyspace.kv.records import Data, ModelState
 from django_keyspace.kv.steps import CALL, twins
-from django_keyspace.kv.storage import Storage, storage_of
 from django_keyspace.operations.steps import Steps
-from django_keyspace.quoting import shown
 
 
 class Model(ModelHooks, metaclass=ModelBase):

@@ -11,24 +11,25 @@ from django.db import models
 from django.db.models import Q
 from django.db.models.functions import Trunc
 
-from django_keyspace.kv import bulk_writes, functions
+from django_keyspace._utils.units import checked_integer
 from django_keyspace.kv.django_internals import QuerySetBase
 from django_keyspace.kv.errors import Conflict, DuplicateValue, QueryError
-from django_keyspace.kv.indexed_writes import DELETE, UNSET, attempts
-from django_keyspace.kv.lookups import NOTHING, SEPARATOR, joined
-from django_keyspace.kv.query import Query
-from django_keyspace.kv.results import Results
+from django_keyspace.kv.persistence import bulk_writes
+from django_keyspace.kv.persistence.indexed_writes import DELETE, UNSET, attempts
+from django_keyspace.kv.queries import functions
+from django_keyspace.kv.queries.lookups import NOTHING, SEPARATOR, joined
+from django_keyspace.kv.queries.query import Query
+from django_keyspace.kv.queries.results import Results
+from django_keyspace.kv.queries.terms import Function
 from django_keyspace.kv.signals import post_delete, pre_delete
 from django_keyspace.kv.steps import CALL, twins
-from django_keyspace.kv.terms import Function
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steppable, Steps
-from django_keyspace.units import checked_integer
 
 if TYPE_CHECKING:
     from django_keyspace.kv.manager import Manager
     from django_keyspace.kv.model import Model
-    from django_keyspace.kv.storage import Storage
+    from django_keyspace.kv.persistence.storage import Storage
 
 T = TypeVar("T")
 REPR_ANSWERS_MAX: Final = 20

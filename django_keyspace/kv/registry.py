@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 from django.apps import apps
 from django.core.exceptions import AppRegistryNotReady
 
+from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kv.django_internals import expose_models
 from django_keyspace.kv.errors import ModelsNotReady, nearest
-from django_keyspace.quoting import shown
 
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model

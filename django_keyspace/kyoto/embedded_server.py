@@ -20,6 +20,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
+from django_keyspace._utils.process_id import process_id
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kyoto.base_client import Client
 from django_keyspace.kyoto.errors import ImproperlyConfigured, KyotoTycoonError
@@ -28,7 +29,6 @@ from django_keyspace.kyoto.tycoon import KyotoTycoon
 from django_keyspace.kyoto.tyrant import TokyoTyrant
 from django_keyspace.node_process import NodeDidNotStart, RunningNode, is_free
 from django_keyspace.operations import DATABASES_DEFAULT, VALUE_BYTES_MAX_DEFAULT
-from django_keyspace.process_id import process_id
 
 logger = logging.getLogger("django_keyspace.kyoto")
 

@@ -7,6 +7,7 @@ import os
 from dataclasses import dataclass
 from typing import Any, Final
 
+from django_keyspace._utils.units import checked_integer
 from django_keyspace.client.embedded import EmbeddedEngine, Engine, open_for_records
 from django_keyspace.client.remote import remote_engine
 from django_keyspace.client.session_protocol import TIMEOUT_MS_DEFAULT
@@ -16,7 +17,6 @@ from django_keyspace.locations import EMBEDDED_SCHEME, folder_path
 from django_keyspace.operations import MODELS_BASE, VALUE_BYTES_MAX_DEFAULT
 from django_keyspace.protocol.addresses import is_remote, parse_location
 from django_keyspace.protocol.security import make_security
-from django_keyspace.units import checked_integer
 
 HOST_DEFAULT: Final = "127.0.0.1"
 PORT_DEFAULT: Final = 1978

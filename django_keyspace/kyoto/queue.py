@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
+from django_keyspace._utils.units import checked_integer
 from django_keyspace.exceptions import KeyTooLong, NotANumber
 from django_keyspace.kyoto.arguments import check_positive, encode_key
 from django_keyspace.kyoto.errors import as_kt_error
@@ -19,7 +20,6 @@ from django_keyspace.operations import KEY_BYTES_MAX, Call
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.store.kyoto.records import Row
 from django_keyspace.store.record import Tag, unchanged, unpack_header
-from django_keyspace.units import checked_integer
 
 if TYPE_CHECKING:
     from django_keyspace.kyoto.tycoon import KyotoTycoon

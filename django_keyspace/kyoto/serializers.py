@@ -23,9 +23,9 @@ import msgpack
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured as DjangoImproperlyConfigured
 
+from django_keyspace._utils.checksum import crc32
 from django_keyspace.backend.codec import Codec, Unreadable, keys_of_secrets, signing_keys
 from django_keyspace.backend.plain_pickles import is_plain, load_plain
-from django_keyspace.checksum import crc32
 from django_keyspace.conf import Config
 from django_keyspace.exceptions import CannotSerialize, DamagedStore, WrongType
 from django_keyspace.kyoto.errors import ImproperlyConfigured, as_kt_error

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import inf
 from typing import Any, Final
 
+from django_keyspace._utils.units import checked_integer
 from django_keyspace.exceptions import InvalidArgument, NotANumber, NumberOverflow, WrongType
 from django_keyspace.kyoto.arguments import (
     check_limit,
@@ -29,7 +30,6 @@ from django_keyspace.store.kyoto.misc import MiscCommands, pairs_of
 from django_keyspace.store.kyoto.records import Encoding, Refused
 from django_keyspace.store.plain_values import text_tag_of
 from django_keyspace.store.record import Tag
-from django_keyspace.units import checked_integer
 
 MATCHES_DEFAULT: Final = 1024
 """The default limit of ``match_prefix`` and ``match_regex``."""

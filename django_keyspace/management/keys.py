@@ -13,9 +13,9 @@ from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.codec import Codec, Unreadable
 from django_keyspace.conf import Config, make_config
 from django_keyspace.exceptions import InvalidArgument, InvalidKey
-from django_keyspace.management.record_pages import Database
+from django_keyspace.management.output.value_display import NOT_READ, DisplayedValue, show
 from django_keyspace.management.targets import Target, target_from
-from django_keyspace.management.value_display import NOT_READ, DisplayedValue, show
+from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.operations import Value, check_key
 from django_keyspace.operations.range_scans import RangeCount
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from django_keyspace.exceptions import NotSupported
-from django_keyspace.store.folder import DATA_FILE
+from django_keyspace.store.files.folder import DATA_FILE
 
 _PROC: Final = Path("/proc")
 _SITE: Final = b"DJANGO_SETTINGS_MODULE="

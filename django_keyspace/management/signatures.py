@@ -11,9 +11,9 @@ from django.core.cache.backends.base import default_key_func
 
 from django_keyspace.aliases import keyspace_cache
 from django_keyspace.backend.codec import resigned_payload, signing_key_index
-from django_keyspace.management.record_pages import Database, write_all
-from django_keyspace.management.tables import counted
+from django_keyspace.management.output.tables import counted
 from django_keyspace.management.targets import UnusedStore, target_from
+from django_keyspace.management.transfer.record_pages import Database, write_all
 from django_keyspace.operations import KEEP, Call
 from django_keyspace.store.record import Flag, unchanged
 

@@ -16,14 +16,14 @@ from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.client.remote import remote_engine
 from django_keyspace.conf import EMBEDDED_SCHEME
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoConnection
-from django_keyspace.management.node_client import NodeGroup, add_security_arguments, config_from, place_from
+from django_keyspace.management.cluster.node_client import NodeGroup, add_security_arguments, config_from, place_from
 from django_keyspace.node.data_folder import STORE_FOLDER
 from django_keyspace.node.identity import IDENTITY_FILE
 from django_keyspace.operations import DATABASES_DEFAULT
 from django_keyspace.protocol.addresses import SOCKET_FILE, is_remote, parse_location
 from django_keyspace.store import Store, StoreOptions, forget_store, open_store
 from django_keyspace.store.environment import Environment
-from django_keyspace.store.folder import DATA_FILE, STATE_FILE
+from django_keyspace.store.files.folder import DATA_FILE, STATE_FILE
 
 TIMEOUT_MS: Final = 10_000
 """How long an operation of a command may take, retries included."""

@@ -7,14 +7,14 @@ from dataclasses import dataclass, field
 from time import sleep
 from typing import Any, Final
 
-from django_keyspace.management.node_reports import ask_reports
-from django_keyspace.management.tables import counted, duration, size
+from django_keyspace.management.cluster.node_reports import ask_reports
+from django_keyspace.management.output.tables import counted, duration, size
 from django_keyspace.management.targets import Target
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store
-from django_keyspace.store.call_counts import between, report, watch_folder
 from django_keyspace.store.clock import steady_s
-from django_keyspace.store.size_by_prefix import survey
+from django_keyspace.store.stats.call_counts import between, report, watch_folder
+from django_keyspace.store.stats.size_by_prefix import survey
 
 SHORT_IDLE_S: Final = 3_600
 """Records that are evicted after so short a time are worth a hint."""

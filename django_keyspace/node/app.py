@@ -26,10 +26,10 @@ from django_keyspace.node.lifecycle import EtcdMember, Node, RaftMember, Standal
 from django_keyspace.node.log_format import json_line
 from django_keyspace.node.redis.connection import redis_factory
 from django_keyspace.node.server.client_limit import limit_connections
-from django_keyspace.node.server.http import HttpServer
+from django_keyspace.node.server.monitoring.http import HttpServer
+from django_keyspace.node.server.monitoring.startup_probes import StartingPages
+from django_keyspace.node.server.monitoring.status_pages import pages_of, watch_lag
 from django_keyspace.node.server.server import Server, listening_socket
-from django_keyspace.node.server.startup_probes import StartingPages
-from django_keyspace.node.server.status_pages import pages_of, watch_lag
 from django_keyspace.node.single_to_cluster import admit_waiting
 from django_keyspace.protocol.frames import PROTOCOL_VERSION
 from django_keyspace.protocol.security import is_loopback

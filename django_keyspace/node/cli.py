@@ -16,6 +16,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from django_keyspace._utils.quoting import shown
+from django_keyspace._utils.textfiles import read_text
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.node.config import (
     CONNECTIONS_MAX_DEFAULT,
@@ -35,9 +37,7 @@ from django_keyspace.node.runtime_settings import ELECTION_TIMEOUT_MS
 from django_keyspace.node.tls import check_key
 from django_keyspace.operations import DATABASES_DEFAULT, VALUE_BYTES_MAX_DEFAULT
 from django_keyspace.protocol.shared_secret import find_secret, secret_file
-from django_keyspace.quoting import shown
 from django_keyspace.store.options import DURABILITIES, MAX_BYTES_DEFAULT
-from django_keyspace.textfiles import read_text
 
 ETCD_PASSWORD_VARIABLE: Final = "KEYSPACE_ETCD_PASSWORD"
 LISTEN_DEFAULT: Final = f"127.0.0.1:{PORT_DEFAULT}"

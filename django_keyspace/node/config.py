@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
+from django_keyspace._utils.units import parse_size
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.node.etcd.address import EtcdAddress
 from django_keyspace.node.etcd.options import EtcdOptions
@@ -17,7 +18,6 @@ from django_keyspace.operations import DATABASES_DEFAULT, VALUE_BYTES_MAX_DEFAUL
 from django_keyspace.protocol.addresses import PORT_DEFAULT, parse_listen
 from django_keyspace.protocol.security import is_loopback
 from django_keyspace.store.options import MAX_BYTES_DEFAULT, StoreOptions
-from django_keyspace.units import parse_size
 
 __all__ = ["PORT_DEFAULT", "NodeConfig", "format_address", "parse_listen", "parse_peer", "parse_size"]
 

@@ -24,8 +24,8 @@ from django_keyspace.exceptions import ConfigurationError, ForeignStore, NoSpace
 from django_keyspace.node.identity import IDENTITY_FILE, Identity, read_identity, write_identity
 from django_keyspace.node.io.disk import HostDisk
 from django_keyspace.protocol.addresses import SOCKET_FILE
-from django_keyspace.store.file_ownership import create_file, make_folders
-from django_keyspace.store.folder import STATE_FILE
+from django_keyspace.store.files.file_ownership import create_file, make_folders
+from django_keyspace.store.files.folder import STATE_FILE
 
 try:
     import fcntl

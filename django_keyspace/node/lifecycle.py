@@ -20,7 +20,7 @@ from django_keyspace.node.etcd.node import EtcdNode
 from django_keyspace.node.io.scheduler import LoopScheduler
 from django_keyspace.node.replication.served_member import ServedMember
 from django_keyspace.node.server.leader_forwarding import Forwarder
-from django_keyspace.node.server.metrics import Metrics
+from django_keyspace.node.server.monitoring.metrics import Metrics
 from django_keyspace.node.server.scripts import ScriptService, load_sources
 from django_keyspace.node.server.server import Server, tls_of
 from django_keyspace.node.server.shared_uses import SharedUses

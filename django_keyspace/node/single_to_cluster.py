@@ -32,7 +32,7 @@ from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.operations import Call
 from django_keyspace.store import Store
-from django_keyspace.store.folder import boot_id
+from django_keyspace.store.files.folder import boot_id
 
 logger = logging.getLogger("django_keyspace.node")
 

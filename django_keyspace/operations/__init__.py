@@ -30,8 +30,8 @@ Vocabulary of the arguments:
 Two columns say what an operation does to deadlines. ``record_deadline`` is about the deadline in the record: ``keep`` leaves
 it, ``set`` replaces it by the ``expire`` argument, ``none`` means that the operation has nothing to do with one. A
 ``keep`` operation that creates a record uses its ``expire`` argument for it, and ``("set", expire)`` makes it a ``set``.
-``overlay`` is about the deadlines that hang on names (``store/expiry_by_name.py``): ``keep`` leaves them, ``set`` makes one,
-``drop`` takes them away. Of a record that has both, the earlier deadline counts.
+``overlay`` is about the deadlines that hang on names (``store/retention/expiry_by_name.py``): ``keep`` leaves them,
+``set`` makes one, ``drop`` takes them away. Of a record that has both, the earlier deadline counts.
 """
 
 from __future__ import annotations

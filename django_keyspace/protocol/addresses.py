@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 from urllib.parse import parse_qs, unquote, urlsplit
 
+from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.operations import DATABASES_DEFAULT
-from django_keyspace.quoting import shown
 
 SCHEMES: Final = ("keyspace", "keyspaces", "keyspace+unix")
 PORT_DEFAULT: Final = 7080

@@ -20,8 +20,8 @@ import stat
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from django_keyspace._utils.textfiles import plain_secret
 from django_keyspace.exceptions import AuthenticationFailed, ConfigurationError
-from django_keyspace.textfiles import plain_secret
 
 NONCE_BYTES: Final = 32
 SECRET_BYTES_MIN: Final = 16

@@ -19,7 +19,7 @@ from sys import getrefcount
 from traceback import clear_frames
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace.checksum import crc32
+from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import KeyspaceError, MissingKey, NotANumber, NumberOverflow, WrongType
 from django_keyspace.operations import (
     INT64_MAX,
@@ -31,9 +31,7 @@ from django_keyspace.operations import (
     created_keys,
     value_too_large,
 )
-from django_keyspace.store import deduplication, expiry, expiry_by_name
-from django_keyspace.store.expiry import BUCKET_SHIFT
-from django_keyspace.store.page_density import close_ranks
+from django_keyspace.store import deduplication
 from django_keyspace.store.queries import READS, end_of_prefix, range_digest
 from django_keyspace.store.record import (
     HEADER_BYTES,
@@ -46,6 +44,9 @@ from django_keyspace.store.record import (
     payload_of,
     unpack_header,
 )
+from django_keyspace.store.retention import expiry, expiry_by_name
+from django_keyspace.store.retention.expiry import BUCKET_SHIFT
+from django_keyspace.store.retention.page_density import close_ranks
 
 if TYPE_CHECKING:
     from django_keyspace.store.write_transaction import WriteContext

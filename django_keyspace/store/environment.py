@@ -21,17 +21,17 @@ import lmdb
 from django_keyspace.exceptions import ForeignStore, NoSpace
 from django_keyspace.operations import MODELS_BASE, Limits
 from django_keyspace.store import clock
-from django_keyspace.store.access_frequency import Usage
-from django_keyspace.store.checkpoints import STAMP, STAMP_KEY, Checkpoints
-from django_keyspace.store.closed_descriptors import find_descriptors, lowest_free, protect_strangers
-from django_keyspace.store.disk_space import create_with_room, fill_holes
+from django_keyspace.store.concurrency.reader_table import ReaderTable
 from django_keyspace.store.errors import LostDescriptors, MissingDatabases, OutgrownFile, free_disk_bytes
-from django_keyspace.store.file_ownership import give_to_owner, occupy_standard_files
-from django_keyspace.store.folder import DATA_FILE, READERS_FILE, Folder, FolderState
+from django_keyspace.store.files.checkpoints import STAMP, STAMP_KEY, Checkpoints
+from django_keyspace.store.files.closed_descriptors import find_descriptors, lowest_free, protect_strangers
+from django_keyspace.store.files.disk_space import create_with_room, fill_holes
+from django_keyspace.store.files.file_ownership import give_to_owner, occupy_standard_files
+from django_keyspace.store.files.folder import DATA_FILE, READERS_FILE, Folder, FolderState
+from django_keyspace.store.files.page_check import LmdbFile
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
-from django_keyspace.store.page_check import LmdbFile
-from django_keyspace.store.reader_table import ReaderTable
 from django_keyspace.store.record import META_KEY as META_KEY
+from django_keyspace.store.retention.access_frequency import Usage
 
 logger = logging.getLogger("django_keyspace.store")
 

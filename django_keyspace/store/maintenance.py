@@ -11,9 +11,9 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.store.background_thread import BackgroundThread
-from django_keyspace.store.fill_history import History
-from django_keyspace.store.long_readers import ReaderWatch
+from django_keyspace.store.concurrency.background_thread import BackgroundThread
+from django_keyspace.store.concurrency.long_readers import ReaderWatch
+from django_keyspace.store.stats.fill_history import History
 
 if TYPE_CHECKING:
     from django_keyspace.store.store import Store

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
+from django_keyspace._utils.quoting import shown
+from django_keyspace._utils.units import checked_integer
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.operations import DATABASES_DEFAULT, MODELS_BASE, VALUE_BYTES_MAX_DEFAULT, Limits
-from django_keyspace.quoting import shown
-from django_keyspace.units import checked_integer
 
 DURABILITIES: Final = ("commit", "interval", "none")
 MAP_BYTES_DEFAULT: Final = 64 * 2**30

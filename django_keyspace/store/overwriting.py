@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace.checksum import crc32
+from django_keyspace._utils.checksum import crc32
 from django_keyspace.operations import Call
-from django_keyspace.store.expiry import BUCKET_SHIFT
 from django_keyspace.store.record import Flag, flags_and_bucket, pack_header
+from django_keyspace.store.retention.expiry import BUCKET_SHIFT
 
 if TYPE_CHECKING:
     from django_keyspace.store.deduplication import Sessions

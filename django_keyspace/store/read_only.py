@@ -12,12 +12,12 @@ from typing import Any, Final, NoReturn
 
 import lmdb
 
+from django_keyspace._utils.process_id import process_id
 from django_keyspace.exceptions import StorageError, TooStale
 from django_keyspace.operations import Call
-from django_keyspace.process_id import process_id
+from django_keyspace.store.concurrency.locking import WriterLock
 from django_keyspace.store.environment import META_KEY, META_RETIRED, Environment, unpack_meta
 from django_keyspace.store.errors import DAMAGE, explain
-from django_keyspace.store.locking import WriterLock
 from django_keyspace.store.queries import READS, carry_out
 from django_keyspace.store.store import LOOK_INTERVAL_MS, Store
 

@@ -8,7 +8,7 @@ flags       1      bits of :class:`Flag`
 checksum    4      CRC-32 of the payload
 revision    8      number of the write that made this record: the log index, or the store's own write counter
 deadline    8      milliseconds since the epoch by the log clock; 0 for none
-bucket      4      where the deadline index has its entry for this key (see ``store/expiry.py``); 0 for none
+bucket      4      where the deadline index has its entry for this key (see ``store/retention/expiry.py``); 0 for none
 ==========  =====  ==============================================================================================
 
 Little-endian, no padding. The store looks at the header and, to count and to append, at payloads of the native tags; it
@@ -21,7 +21,7 @@ import struct
 from enum import IntEnum, IntFlag
 from typing import Any, Final
 
-from django_keyspace.checksum import crc32
+from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import DamagedStore
 
 try:

@@ -19,17 +19,18 @@ import lmdb
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
 from django_keyspace.operations import Call
-from django_keyspace.store import clock, deduplication, expiry
+from django_keyspace.store import clock, deduplication
 from django_keyspace.store.apply import apply
-from django_keyspace.store.capacity import grows
+from django_keyspace.store.concurrency.locking import LockClosed, WriterLock
 from django_keyspace.store.digest import digest
 from django_keyspace.store.environment import META_OVERLAY, Environment
 from django_keyspace.store.errors import DAMAGE, explain
-from django_keyspace.store.eviction import Address
-from django_keyspace.store.locking import LockClosed, WriterLock
 from django_keyspace.store.maintenance import SESSIONS_AT_A_TIME, SWEEP_RECORDS
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
 from django_keyspace.store.queries import READS
+from django_keyspace.store.retention import expiry
+from django_keyspace.store.retention.capacity import grows
+from django_keyspace.store.retention.eviction import Address
 from django_keyspace.store.store import ATTEMPTS_MAX, Store
 from django_keyspace.store.write_transaction import WriteContext
 

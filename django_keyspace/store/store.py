@@ -27,17 +27,16 @@ from typing import Any, Final, TypeVar
 
 import lmdb
 
+from django_keyspace._utils.process_id import process_id
 from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoSpace, StorageError, UnsafeFork
 from django_keyspace.operations import Call
-from django_keyspace.process_id import process_id
-from django_keyspace.store import clock, deduplication, expiry
+from django_keyspace.store import clock, deduplication
 from django_keyspace.store.apply import apply
-from django_keyspace.store.backup import StoreCopy
-from django_keyspace.store.call_counts import Reads, count_writes, reads_for
-from django_keyspace.store.capacity import COMMIT_FIRST, Admission, grows, written_keys
-from django_keyspace.store.checkpoints import Checkpoints
-from django_keyspace.store.compaction import renew
-from django_keyspace.store.disk_space import DiskLimit
+from django_keyspace.store.concurrency.exclusive_writes import ExclusiveWrites
+from django_keyspace.store.concurrency.locking import LockClosed, WriterLock
+from django_keyspace.store.concurrency.signal_safe_thread import run_apart
+from django_keyspace.store.concurrency.transaction_gate import TransactionGate
+from django_keyspace.store.concurrency.writer_thread import Done, WriterThread
 from django_keyspace.store.environment import (
     META_CLEAN,
     META_KEY,
@@ -56,19 +55,21 @@ from django_keyspace.store.errors import (
     advice,
     explain,
 )
-from django_keyspace.store.exclusive_writes import ExclusiveWrites
-from django_keyspace.store.folder import LOCK_FILE, Folder
-from django_keyspace.store.locking import LockClosed, WriterLock
+from django_keyspace.store.files.backup import StoreCopy
+from django_keyspace.store.files.checkpoints import Checkpoints
+from django_keyspace.store.files.compaction import renew
+from django_keyspace.store.files.disk_space import DiskLimit
+from django_keyspace.store.files.folder import LOCK_FILE, Folder
+from django_keyspace.store.files.open_elsewhere import Presence
+from django_keyspace.store.files.startup import open_beside_writer, open_environment
 from django_keyspace.store.maintenance import Maintenance
-from django_keyspace.store.open_elsewhere import Presence
 from django_keyspace.store.options import Counters, StoreOptions
 from django_keyspace.store.queries import READS
-from django_keyspace.store.signal_safe_thread import run_apart
-from django_keyspace.store.slow_calls import SLOW_S, note_in_folder
-from django_keyspace.store.startup import open_beside_writer, open_environment
-from django_keyspace.store.transaction_gate import TransactionGate
+from django_keyspace.store.retention import expiry
+from django_keyspace.store.retention.capacity import COMMIT_FIRST, Admission, grows, written_keys
+from django_keyspace.store.stats.call_counts import Reads, count_writes, reads_for
+from django_keyspace.store.stats.slow_calls import SLOW_S, note_in_folder
 from django_keyspace.store.write_transaction import WriteContext
-from django_keyspace.store.writer_thread import Done, WriterThread
 
 logger = logging.getLogger("django_keyspace.store")
 

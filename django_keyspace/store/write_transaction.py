@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from django_keyspace.checksum import crc32
+from django_keyspace._utils.checksum import crc32
 from django_keyspace.operations import KEEP, MODELS_BASE, Expire
-from django_keyspace.store import expiry, expiry_by_name
-from django_keyspace.store.expiry import BUCKET_SHIFT
 from django_keyspace.store.record import Flag, deadline_of, flags_and_bucket, pack_header
+from django_keyspace.store.retention import expiry, expiry_by_name
+from django_keyspace.store.retention.expiry import BUCKET_SHIFT
 from django_keyspace.store.sequences import enters_block
 
 if TYPE_CHECKING:
     from django_keyspace.store.deduplication import Sessions
     from django_keyspace.store.environment import Environment
-    from django_keyspace.store.eviction import Evictor
+    from django_keyspace.store.retention.eviction import Evictor
 
 _EVICTABLE = int(Flag.EVICTABLE)
 

@@ -11,9 +11,9 @@ from typing import Any
 
 from django.core.cache import cache
 
-from django_keyspace.management.diagnosis import Answer, Answers, lag_of, warnings_of, why_no_leader
-from django_keyspace.management.node_client import ask_all, place_from
-from django_keyspace.management.tables import duration, size
+from django_keyspace.management.cluster.diagnosis import Answer, Answers, lag_of, warnings_of, why_no_leader
+from django_keyspace.management.cluster.node_client import ask_all, place_from
+from django_keyspace.management.output.tables import duration, size
 from reader.cluster import KILL, START
 from reader.place import node_count
 

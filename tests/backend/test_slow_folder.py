@@ -11,7 +11,7 @@ from django_keyspace.client import embedded
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.store import forget_store, open_store
 from django_keyspace.store import store as store_module
-from django_keyspace.store.slow_calls import read_folder
+from django_keyspace.store.stats.slow_calls import read_folder
 
 
 def test_slow_calls_are_noted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

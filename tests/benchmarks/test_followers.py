@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.etcd.servers import needs_etcd
+from tests.node.etcd.servers import needs_etcd
 
 PROGRAM = Path(__file__).resolve().parents[2] / "benchmarks" / "followers.py"
 

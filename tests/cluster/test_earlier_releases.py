@@ -13,7 +13,7 @@ from django_keyspace import __version__, node_process
 from django_keyspace.testing import running_cluster
 from django_keyspace.testing.cluster import await_found
 from tests.earlier_releases import RELEASES, release_source
-from tests.operators.conftest import run
+from tests.management.conftest import run
 
 from .conftest import SECRET
 from .releases import OURS

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.etcd.servers import needs_etcd
+from tests.node.etcd.servers import needs_etcd
 from tests.sim.history import Event
 from tests.sim.model import pack_record
 

@@ -25,7 +25,7 @@ from django_keyspace.store import StoreOptions, open_store
 from django_keyspace.testing import running_node
 from django_keyspace.testing.cluster import RunningCluster, await_found, running_cluster
 from tests.certificates import Certificates
-from tests.etcd.servers import RealEtcd
+from tests.node.etcd.servers import RealEtcd
 
 DATABASES = 16
 VALUE_BYTES_MAX = 2**22

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from django_keyspace import rate_limited_log
+from django_keyspace._utils import rate_limited_log
 from django_keyspace.backend import KeyspaceCache, fallbacks
 from django_keyspace.exceptions import MissingKey, NoConnection, NoSpace, StorageError, UnknownOutcome
 from django_keyspace.operations import OPERATIONS

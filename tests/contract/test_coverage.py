@@ -11,7 +11,7 @@ import pytest
 from django.core.cache.backends.base import BaseCache
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.backend.django_redis_names import REPLACED
+from django_keyspace.backend.mixins.django_redis_names import REPLACED
 from django_keyspace.operations import CHANGES, OPERATIONS, WRITES
 from django_keyspace.store import apply, queries
 from tests import contract

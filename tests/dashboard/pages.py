@@ -18,9 +18,9 @@ from django.test import Client, override_settings
 from django.urls import reverse
 from django.utils.safestring import mark_safe
 
-from django_keyspace.store import fill_history
-from django_keyspace.store.slow_calls import note_in_folder
-from tests.operators.conftest import KINDS, Place, one_node, place_of, three_nodes
+from django_keyspace.store.stats import fill_history
+from django_keyspace.store.stats.slow_calls import note_in_folder
+from tests.management.conftest import KINDS, Place, one_node, place_of, three_nodes
 
 __all__ = ["one_node", "three_nodes"]
 pytestmark = [

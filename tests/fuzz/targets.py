@@ -28,7 +28,7 @@ from django_keyspace.node.server.base_connection import (
     OUTPUT_BYTES_HIGH,
 )
 from django_keyspace.node.server.connection import ClientConnection
-from django_keyspace.node.server.metrics import Metrics
+from django_keyspace.node.server.monitoring.metrics import Metrics
 from django_keyspace.node.server.output_memory import OutputBudget
 from django_keyspace.node.server.unauthenticated import UnauthenticatedConnections
 from django_keyspace.operations import Limits

@@ -57,7 +57,7 @@ from django_keyspace.node.raft import (
     SnapshotRequest,
     membership_from_bytes,
 )
-from tests.raft.cluster import Cluster, Letter
+from tests.node.raft.cluster import Cluster, Letter
 
 INDENT = "    "
 STAGGER_TICKS = 2

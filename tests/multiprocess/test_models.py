@@ -14,7 +14,7 @@ from django_keyspace.client.remote import remote_engine
 from django_keyspace.store import forget_store, open_store
 from django_keyspace.testing import running_node
 from tests.contract.engines import EmbeddedPlace
-from tests.models.drift import drift
+from tests.kv.drift import drift
 from tests.multiprocess.actors.modelling import NAMES, SEATS, define
 
 pytestmark = pytest.mark.stress

@@ -12,10 +12,10 @@ from typing import Any
 from . import changes
 from .changes import always
 
-ELECTIONS = "tests.raft.test_rules_elections"
-LOG = "tests.raft.test_rules_log"
-READS = "tests.raft.test_rules_reads"
-MEMBERS = "tests.raft.test_rules_members"
+ELECTIONS = "tests.node.raft.test_rules_elections"
+LOG = "tests.node.raft.test_rules_log"
+READS = "tests.node.raft.test_rules_reads"
+MEMBERS = "tests.node.raft.test_rules_members"
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.raft.schedules import Schedule
+from tests.node.raft.schedules import Schedule
 
 from .table import TABLE, Mutation
 from .tool import complaint, complaint_of_test, find_test, first_seed

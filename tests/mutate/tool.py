@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Protocol
 
-from tests.raft.schedules import Schedule
+from tests.node.raft.schedules import Schedule
 
 from .table import Mutation
 

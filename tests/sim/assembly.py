@@ -32,7 +32,7 @@ TICK_MS = 100
 
 
 class PlainCopy:
-    """A copy of a store as it is now, without a thread: see :class:`~django_keyspace.store.backup.StoreCopy`."""
+    """A copy of a store as it is now, without a thread: see :class:`~django_keyspace.store.files.backup.StoreCopy`."""
 
     def __init__(self, store: Any, read: Callable[[Any], Any]) -> None:
         self.facts: Any = None

@@ -19,7 +19,7 @@ import lmdb
 from django_keyspace.exceptions import DamagedJournal, DamagedSnapshot, DiskFailed, KeyspaceError, NoSpace
 from django_keyspace.node.io.disk import DiskFile, HostDisk
 from django_keyspace.node.raft import BadMessage, Membership, SnapshotMeta
-from django_keyspace.store.folder import STATE_FILE
+from django_keyspace.store.files.folder import STATE_FILE
 from django_keyspace.store.record import Tag, pack_header
 from tests.sim.clock import SimClock
 from tests.sim.disk import PowerCut, SimDisk

@@ -18,8 +18,8 @@ from django_keyspace.operations import OPERATIONS, WRITES
 from django_keyspace.store import Store, StoreOptions, clock
 from django_keyspace.store import store as store_module
 from django_keyspace.store.environment import META_OVERLAY
-from django_keyspace.store.expiry import bucket_of
 from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, unpack_header
+from django_keyspace.store.retention.expiry import bucket_of
 from tests.store.model import Model
 
 START_MS = 1_800_000_000_000

@@ -12,6 +12,7 @@ import pytest
 from django_keyspace.exceptions import ConfigurationError, DamagedStore
 from django_keyspace.store import Store, StoreOptions, clock
 from django_keyspace.store import store as store_module
+from django_keyspace.store.concurrency.transaction_gate import TransactionGate
 from django_keyspace.store.queries import end_of_prefix
 from django_keyspace.store.record import (
     HEADER_BYTES,
@@ -23,7 +24,6 @@ from django_keyspace.store.record import (
     unpack_header,
     with_deadline,
 )
-from django_keyspace.store.transaction_gate import TransactionGate
 from tests.store.helpers import got, put, small_options
 from tests.waiting import await_condition
 

@@ -15,12 +15,12 @@ from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.aliases import keyspace_aliases
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.management.backup import Backup, make_backup, source_of
-from django_keyspace.management.backup_file import SUFFIX, Description, content_of
-from django_keyspace.management.progress import Progress
-from django_keyspace.management.tables import size
+from django_keyspace.management.output.progress import Progress
+from django_keyspace.management.output.tables import size
 from django_keyspace.management.targets import Target, UnusedStore, add_target_arguments, target_from
-from django_keyspace.store.file_ownership import make_folders
+from django_keyspace.management.transfer.backup import Backup, make_backup, source_of
+from django_keyspace.management.transfer.backup_file import SUFFIX, Description, content_of
+from django_keyspace.store.files.file_ownership import make_folders
 
 
 class Command(BaseCommand):

@@ -9,9 +9,9 @@ from typing import Any, Final
 from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.management.node_reports import ask_reports
+from django_keyspace.management.cluster.node_reports import ask_reports
+from django_keyspace.management.output.tables import duration, plain, table
 from django_keyspace.management.processes import users_of
-from django_keyspace.management.tables import duration, plain, table
 from django_keyspace.management.targets import add_target_arguments, target_from
 from django_keyspace.protocol.process_name import process_name
 

@@ -15,10 +15,10 @@ from typing import Any, Final
 from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.cluster.local_cluster import ASK_TIMEOUT_MS, LocalCluster, make_plan
+from django_keyspace.management.cluster.node_client import ask_all
 from django_keyspace.management.commands.keyspace_status import as_json, status_lines
-from django_keyspace.management.live_table import LiveTable
-from django_keyspace.management.local_cluster import ASK_TIMEOUT_MS, LocalCluster, make_plan
-from django_keyspace.management.node_client import ask_all
+from django_keyspace.management.output.live_table import LiveTable
 
 DATA_DEFAULT: Final = "keyspace-cluster"
 INTERVAL_S: Final = 1.0

@@ -11,13 +11,13 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
-from django_keyspace.management.confirmation import add_yes_argument, confirm
-from django_keyspace.management.copy_plan import CopyPlan, choose_databases, plan_warnings, records_at_risk
-from django_keyspace.management.node_client import add_security_arguments
-from django_keyspace.management.progress import Progress
-from django_keyspace.management.record_copy import MarkFile, RecordCopy
-from django_keyspace.management.tables import counted, plain
+from django_keyspace.management.cluster.node_client import add_security_arguments
+from django_keyspace.management.output.confirmation import add_yes_argument, confirm
+from django_keyspace.management.output.progress import Progress
+from django_keyspace.management.output.tables import counted, plain
 from django_keyspace.management.targets import Target, set_example, target_from
+from django_keyspace.management.transfer.copy_plan import CopyPlan, choose_databases, plan_warnings, records_at_risk
+from django_keyspace.management.transfer.record_copy import MarkFile, RecordCopy
 
 
 class Command(BaseCommand):

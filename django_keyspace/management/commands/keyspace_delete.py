@@ -9,9 +9,9 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.management.confirmation import add_yes_argument, confirm
 from django_keyspace.management.keys import add_database_argument, keys_from
-from django_keyspace.management.tables import counted, plain
+from django_keyspace.management.output.confirmation import add_yes_argument, confirm
+from django_keyspace.management.output.tables import counted, plain
 from django_keyspace.management.targets import add_target_arguments
 
 

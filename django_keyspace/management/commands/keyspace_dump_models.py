@@ -12,8 +12,8 @@ from django.core.management.base import BaseCommand, CommandError
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.dump import dumped
 from django_keyspace.management.models import storages
-from django_keyspace.management.output_files import writing
-from django_keyspace.management.progress import Progress
+from django_keyspace.management.output.files import writing
+from django_keyspace.management.output.progress import Progress
 
 
 class Command(BaseCommand):

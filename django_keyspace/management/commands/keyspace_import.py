@@ -13,18 +13,18 @@ from typing import Any, Final
 from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError
 
+from django_keyspace._utils.quoting import printable, without_passwords
 from django_keyspace.aliases import keyspace_cache
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.locations import find_place, holds_store
-from django_keyspace.management.import_sources import Page, Source, open_source
-from django_keyspace.management.import_values import PICKLED, VALUES
-from django_keyspace.management.import_writer import Importer, ImportOptions, common_head
-from django_keyspace.management.progress import Progress
-from django_keyspace.management.resume_files import NoteFile
-from django_keyspace.management.tables import counted
+from django_keyspace.management.importers.sources import Page, Source, open_source
+from django_keyspace.management.importers.values import PICKLED, VALUES
+from django_keyspace.management.importers.writer import Importer, ImportOptions, common_head
+from django_keyspace.management.output.progress import Progress
+from django_keyspace.management.output.tables import counted
+from django_keyspace.management.transfer.resume_files import NoteFile
 from django_keyspace.protocol.addresses import is_remote
-from django_keyspace.quoting import printable, without_passwords
 
 _FLAGS: Final = {
     "strip": "--strip",

@@ -11,7 +11,7 @@ from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.keys import Row, add_database_argument, keys_from
-from django_keyspace.management.tables import csv_line, size, table
+from django_keyspace.management.output.tables import csv_line, size, table
 from django_keyspace.management.targets import add_target_arguments
 
 HEADS: Final = ("key", "type", "size", "expires", "value")

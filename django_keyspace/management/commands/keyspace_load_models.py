@@ -11,14 +11,14 @@ from typing import Any, BinaryIO
 
 from django.core.management.base import BaseCommand, CommandError
 
+from django_keyspace._utils.quoting import printable
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.dump import EXPIRED, KEPT, LOADED
-from django_keyspace.management.model_loading import Loader, Refused, entries_of
 from django_keyspace.management.models import check_alias
-from django_keyspace.management.progress import Progress
-from django_keyspace.management.resume_files import NoteFile
-from django_keyspace.management.tables import counted
-from django_keyspace.quoting import printable
+from django_keyspace.management.output.progress import Progress
+from django_keyspace.management.output.tables import counted
+from django_keyspace.management.transfer.model_loading import Loader, Refused, entries_of
+from django_keyspace.management.transfer.resume_files import NoteFile
 
 
 class Command(BaseCommand):

@@ -21,10 +21,16 @@ from django_keyspace.exceptions import (
     KeyspaceError,
     UnknownOperation,
 )
-from django_keyspace.management.diagnosis import Answers, warnings_of, why_no_leader
-from django_keyspace.management.node_client import NodeGroup, add_place_arguments, ask_all, ask_leader, place_from
-from django_keyspace.management.progress import Progress
-from django_keyspace.management.tables import table
+from django_keyspace.management.cluster.diagnosis import Answers, warnings_of, why_no_leader
+from django_keyspace.management.cluster.node_client import (
+    NodeGroup,
+    add_place_arguments,
+    ask_all,
+    ask_leader,
+    place_from,
+)
+from django_keyspace.management.output.progress import Progress
+from django_keyspace.management.output.tables import table
 from django_keyspace.node.cluster.fencing import Place as FolderPlace
 from django_keyspace.node.cluster.fencing import read_place, write_place
 from django_keyspace.node.config import format_address, parse_listen

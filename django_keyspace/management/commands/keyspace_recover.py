@@ -14,9 +14,9 @@ from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.client.remote import ask_node
 from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, NoConnection
-from django_keyspace.management.diagnosis import Answer
-from django_keyspace.management.node_client import ASK_TIMEOUT_MS, endpoint_of
-from django_keyspace.management.tables import duration
+from django_keyspace.management.cluster.diagnosis import Answer
+from django_keyspace.management.cluster.node_client import ASK_TIMEOUT_MS, endpoint_of
+from django_keyspace.management.output.tables import duration
 from django_keyspace.node.cluster.disaster_recovery import Findings, Recovery
 from django_keyspace.node.config import format_address, parse_listen
 from django_keyspace.node.identity import Identity

@@ -8,12 +8,12 @@ from typing import Any, Final
 from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.kv import index_repair, key_migration
-from django_keyspace.kv.index_repair import DUPLICATE, Drift
-from django_keyspace.kv.storage import Storage
+from django_keyspace.kv.persistence import index_repair, key_migration
+from django_keyspace.kv.persistence.index_repair import DUPLICATE, Drift
+from django_keyspace.kv.persistence.storage import Storage
 from django_keyspace.management.models import key_text, storages
-from django_keyspace.management.progress import Progress
-from django_keyspace.management.resume_files import NoteFile
+from django_keyspace.management.output.progress import Progress
+from django_keyspace.management.transfer.resume_files import NoteFile
 from django_keyspace.store.record import revision_of
 
 _NAMED_MAX: Final = 10

@@ -10,8 +10,8 @@ from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.aliases import keyspace_aliases
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.output.tables import counted
 from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, resign
-from django_keyspace.management.tables import counted
 
 
 class Command(BaseCommand):

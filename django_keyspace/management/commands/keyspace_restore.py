@@ -16,12 +16,14 @@ from django.core.management.base import BaseCommand, CommandError
 from django_keyspace.aliases import keyspace_aliases
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.exceptions import DamagedStore, KeyspaceError, UncleanStore
-from django_keyspace.management.backup_file import SUFFIX, Description, content_of, open_backup
-from django_keyspace.management.confirmation import add_yes_argument, confirm
-from django_keyspace.management.copy_plan import CopyPlan, choose_databases, plan_warnings, records_at_risk
-from django_keyspace.management.progress import Progress
-from django_keyspace.management.record_copy import MarkFile, RecordCopy
-from django_keyspace.management.restore import (
+from django_keyspace.management.output.confirmation import add_yes_argument, confirm
+from django_keyspace.management.output.progress import Progress
+from django_keyspace.management.output.tables import counted, plain
+from django_keyspace.management.targets import Target, add_target_arguments, folder_of, target_from
+from django_keyspace.management.transfer.backup_file import SUFFIX, Description, content_of, open_backup
+from django_keyspace.management.transfer.copy_plan import CopyPlan, choose_databases, plan_warnings, records_at_risk
+from django_keyspace.management.transfer.record_copy import MarkFile, RecordCopy
+from django_keyspace.management.transfer.restore import (
     SKIP_IDS_DEFAULT,
     describe,
     replacement_advice,
@@ -29,8 +31,6 @@ from django_keyspace.management.restore import (
     restore_member,
     unpacked,
 )
-from django_keyspace.management.tables import counted, plain
-from django_keyspace.management.targets import Target, add_target_arguments, folder_of, target_from
 from django_keyspace.node.config import format_address, parse_listen
 from django_keyspace.node.suggested_commands import NODE_MODULE, adding_command
 from django_keyspace.protocol.security import is_loopback

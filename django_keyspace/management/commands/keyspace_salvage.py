@@ -12,9 +12,9 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.management.tables import counted
+from django_keyspace.management.output.tables import counted
 from django_keyspace.node.data_folder import STORE_FOLDER
-from django_keyspace.store.salvage import Report, salvage
+from django_keyspace.store.files.salvage import Report, salvage
 
 
 class Command(BaseCommand):

@@ -10,10 +10,10 @@ from typing import Any, Final
 from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.management.node_reports import ask_reports
-from django_keyspace.management.tables import plain, table
+from django_keyspace.management.cluster.node_reports import ask_reports
+from django_keyspace.management.output.tables import plain, table
 from django_keyspace.management.targets import Target, add_target_arguments, target_from
-from django_keyspace.store.slow_calls import SLOW_S, read_folder
+from django_keyspace.store.stats.slow_calls import SLOW_S, read_folder
 
 HEADS: Final = ("when (UTC)", "ms", "operation", "keys", "client", "node")
 

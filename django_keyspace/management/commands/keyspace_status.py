@@ -11,11 +11,11 @@ from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.aliases import keyspace_aliases
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.management.diagnosis import ETCD, Answer, Answers, lag_of, warnings_of, why_no_leader
-from django_keyspace.management.health import Health, Verdict, health_of_nodes, health_of_store
-from django_keyspace.management.node_client import add_timeout_argument, ask_all
+from django_keyspace.management.cluster.diagnosis import ETCD, Answer, Answers, lag_of, warnings_of, why_no_leader
+from django_keyspace.management.cluster.health import Health, Verdict, health_of_nodes, health_of_store
+from django_keyspace.management.cluster.node_client import add_timeout_argument, ask_all
+from django_keyspace.management.output.tables import counted, duration, plain, size, table
 from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, count_signatures
-from django_keyspace.management.tables import counted, duration, plain, size, table
 from django_keyspace.management.targets import Target, add_target_arguments, target_from
 from django_keyspace.management.top import cache_sentences
 from django_keyspace.store.errors import free_disk_bytes

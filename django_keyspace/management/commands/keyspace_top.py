@@ -10,7 +10,7 @@ from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.commands.keyspace_clients import window_of
-from django_keyspace.management.tables import plain, size, table
+from django_keyspace.management.output.tables import plain, size, table
 from django_keyspace.management.targets import add_target_arguments, target_from
 from django_keyspace.management.top import Top, look
 

@@ -10,7 +10,7 @@ from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.keys import add_database_argument, keys_from
-from django_keyspace.management.tables import duration, plain
+from django_keyspace.management.output.tables import duration, plain
 from django_keyspace.management.targets import add_target_arguments
 
 

@@ -23,6 +23,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.exceptions import (
     ConfigurationError,
     KeyspaceError,
@@ -39,7 +40,6 @@ from django_keyspace.node.cluster.link import PeerLink
 from django_keyspace.node.cluster.peers import Answer, Credentials
 from django_keyspace.node.identity import Identity, member_info, name_of, new_cluster_id
 from django_keyspace.node.raft import BadMessage, Membership, make_membership, membership_from_bytes
-from django_keyspace.rate_limited_log import RateLimitedLog
 
 logger = logging.getLogger("django_keyspace.node")
 

@@ -49,7 +49,7 @@ from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.store import StoreOptions
-from django_keyspace.store.folder import boot_id
+from django_keyspace.store.files.folder import boot_id
 
 CHUNK_BYTES: Final = 4 * 1024 * 1024
 

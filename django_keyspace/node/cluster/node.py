@@ -37,7 +37,7 @@ from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.node.suggested_commands import management_command, moved_or_copied, rejoin_command
 from django_keyspace.node.tls import ServerTls
-from django_keyspace.store.folder import boot_id
+from django_keyspace.store.files.folder import boot_id
 
 logger = logging.getLogger("django_keyspace.node")
 

@@ -24,6 +24,7 @@ from random import Random
 from time import monotonic
 from typing import Any, Final, Protocol
 
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.exceptions import (
     AuthenticationFailed,
     KeyspaceError,
@@ -44,7 +45,6 @@ from django_keyspace.node.raft import AppendRequest, BadMessage, Membership
 from django_keyspace.node.raft.messages import code_of
 from django_keyspace.node.replication.peer_messages import RAFT
 from django_keyspace.node.replication.snapshots import CHUNK
-from django_keyspace.rate_limited_log import RateLimitedLog
 
 logger = logging.getLogger("django_keyspace.node")
 

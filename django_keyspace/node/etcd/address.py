@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urlsplit
 
+from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.protocol.addresses import Endpoint, parse_address, tidy_url
-from django_keyspace.quoting import shown
 
 SCHEMES: Final = ("etcd", "etcds")
 PORT_DEFAULT: Final = 2379

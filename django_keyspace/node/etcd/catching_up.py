@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Final, Protocol
 from zlib import crc32
 
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.exceptions import DiskFailed, KeyspaceError, NoConnection, NoSpace, ProtocolError
 from django_keyspace.node.etcd.nodes import Directory
 from django_keyspace.node.etcd.shared_snapshots import SharedSnapshots
@@ -22,7 +23,6 @@ from django_keyspace.node.replication.applier import THREAD as APPLIER
 from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore, SnapshotWriter
 from django_keyspace.operations import Call
-from django_keyspace.rate_limited_log import RateLimitedLog
 
 logger = logging.getLogger("django_keyspace.node")
 

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.node.etcd.interfaces import (
     Compare,
     Delete,
@@ -24,7 +25,6 @@ from django_keyspace.node.etcd.interfaces import (
     Watch,
 )
 from django_keyspace.node.io.clock import NodeClock
-from django_keyspace.rate_limited_log import RateLimitedLog
 
 logger = logging.getLogger("django_keyspace.node")
 

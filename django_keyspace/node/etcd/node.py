@@ -51,7 +51,7 @@ from django_keyspace.node.state.staleness_publisher import StalenessPublisher, g
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.node.suggested_commands import management_command
 from django_keyspace.node.tls import ServerTls
-from django_keyspace.store.folder import boot_id
+from django_keyspace.store.files.folder import boot_id
 
 logger = logging.getLogger("django_keyspace.node")
 

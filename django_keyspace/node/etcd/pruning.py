@@ -7,13 +7,13 @@ from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node.etcd.interfaces import Compare, Delete, Done, Etcd, EtcdError
 from django_keyspace.node.etcd.keys import Keys
 from django_keyspace.node.etcd.shared_snapshots import SharedSnapshots
 from django_keyspace.node.raft import Entry
 from django_keyspace.node.replication.parts import NodeParts
-from django_keyspace.rate_limited_log import RateLimitedLog
 
 if TYPE_CHECKING:
     from django_keyspace.node.etcd.driver import EtcdDriver

@@ -19,9 +19,9 @@ from django_keyspace.node.etcd.interfaces import Done, Etcd, EtcdError, Read
 from django_keyspace.node.etcd.keys import Head, Keys, Published, read_head, read_published, value_of
 from django_keyspace.node.io.clock import LogClock, NodeClock
 from django_keyspace.node.io.interfaces import Scheduler
-from django_keyspace.node.replication.log_reads import LogReads, ReadingCore
-from django_keyspace.node.replication.pending_reads import Batch, Readable
-from django_keyspace.node.replication.staleness import Freshness
+from django_keyspace.node.replication.reading.log_reads import LogReads, ReadingCore
+from django_keyspace.node.replication.reading.pending_reads import Batch, Readable
+from django_keyspace.node.replication.reading.staleness import Freshness
 from django_keyspace.node.runtime_settings import RuntimeSettings
 
 

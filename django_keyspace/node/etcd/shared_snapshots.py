@@ -13,6 +13,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterator
 
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.exceptions import DamagedSnapshot, DiskFailed, NoSpace, StorageError
 from django_keyspace.node.etcd.keys import PLACE_DIGITS
 from django_keyspace.node.io.disk import Disk
@@ -24,7 +25,6 @@ from django_keyspace.node.state.snapshot_files import (
     SnapshotStore,
     write_snapshot,
 )
-from django_keyspace.rate_limited_log import RateLimitedLog
 
 logger = logging.getLogger("django_keyspace.node")
 

@@ -19,7 +19,7 @@ from typing import Final, Protocol
 
 from django_keyspace.exceptions import DiskFailed, NoSpace
 from django_keyspace.store.errors import free_disk_bytes
-from django_keyspace.store.file_ownership import create_file, make_folders, sync_folder
+from django_keyspace.store.files.file_ownership import create_file, make_folders, sync_folder
 
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 _ZEROS: Final = bytes(1 << 20)

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from django_keyspace.checksum import crc32
+from django_keyspace._utils.checksum import crc32
 
 ALIGNMENT: Final = 32
 SECTOR_BYTES: Final = 512

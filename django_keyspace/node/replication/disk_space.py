@@ -19,8 +19,8 @@ import logging
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.node.replication.parts import NodeParts, Parts
-from django_keyspace.rate_limited_log import RateLimitedLog
 
 logger = logging.getLogger("django_keyspace.node")
 

@@ -29,7 +29,7 @@ from django_keyspace.node.replication.parts import Parts, RuntimeStatus
 from django_keyspace.node.replication.peer_messages import RAFT, core_message, needs_room
 from django_keyspace.node.replication.periodic_work import Upkeep
 from django_keyspace.node.replication.persistence import Persistence
-from django_keyspace.node.replication.reads import NodeReads
+from django_keyspace.node.replication.reading.reads import NodeReads
 from django_keyspace.node.replication.snapshots import KINDS as SNAPSHOT_KINDS
 from django_keyspace.node.replication.snapshots import SnapshotKeeper
 from django_keyspace.node.replication.ticks import Ticks

@@ -21,7 +21,7 @@ from django_keyspace.node.state.entries import ENTRY_VERSION_OLDEST, pack_calls,
 from django_keyspace.node.write_queue import Done, Proposal, bytes_of, calls_of
 from django_keyspace.operations import Call
 from django_keyspace.protocol.arriving import LONG_BYTES
-from django_keyspace.store.capacity import culls
+from django_keyspace.store.retention.capacity import culls
 
 if TYPE_CHECKING:
     from django_keyspace.node.replication.log_driver import LogDriver, Readers

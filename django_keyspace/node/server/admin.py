@@ -17,7 +17,7 @@ from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.replication.administration import REMOVED
 from django_keyspace.node.replication.log_driver import LogDriver
 from django_keyspace.node.server.interfaces import ReadStore
-from django_keyspace.node.server.metrics import Metrics
+from django_keyspace.node.server.monitoring.metrics import Metrics
 from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.node.state.staleness_publisher import StalenessPublisher
 from django_keyspace.node.write_queue import Done

@@ -1,6 +1,6 @@
 """Streams consistent copies of a running node's store to clients, for backups.
 
-A copy is the state of one read transaction: see ``store/backup.py``. It keeps old pages alive for as long as it takes, so a
+A copy is the state of one read transaction: see ``store/files/backup.py``. It keeps old pages alive for as long as it takes, so a
 client that stops reading loses it, and so does every client when the store needs its quiet: then it begins anew.
 """
 
@@ -11,11 +11,11 @@ import itertools
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from django_keyspace.checksum import crc32
+from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError, Overloaded, StorageError
 from django_keyspace.operations import Call
 from django_keyspace.store import Store
-from django_keyspace.store.backup import StoreCopy
+from django_keyspace.store.files.backup import StoreCopy
 
 PIECE_BYTES: Final = 1024 * 1024
 IDLE_S: Final = 30.0

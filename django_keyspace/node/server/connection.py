@@ -24,7 +24,7 @@ from django_keyspace.node.server.base_connection import (
 )
 from django_keyspace.node.server.client_handshake import ClientHandshake
 from django_keyspace.node.server.interfaces import Service
-from django_keyspace.node.server.metrics import GETS_PER_TIMED_ONE
+from django_keyspace.node.server.monitoring.metrics import GETS_PER_TIMED_ONE
 from django_keyspace.operations import CONTROLS, RUNS, WRITES, check_call
 from django_keyspace.operations.fast_check import is_ordinary
 from django_keyspace.protocol.frames import (

@@ -9,7 +9,7 @@ from django_keyspace.exceptions import KeyspaceError, Overloaded
 from django_keyspace.node.cluster.link import PeerLink
 from django_keyspace.node.commit_log import ReplicatedLog
 from django_keyspace.node.server.leader_forwarding import Forwarder
-from django_keyspace.node.server.metrics import Metrics
+from django_keyspace.node.server.monitoring.metrics import Metrics
 from django_keyspace.node.server.output_memory import OutputBudget
 from django_keyspace.node.server.scripts import ScriptService
 from django_keyspace.node.server.unauthenticated import UnauthenticatedConnections

@@ -22,8 +22,8 @@ from django_keyspace.node.script_barrier import Hold
 from django_keyspace.node.write_queue import Done
 from django_keyspace.operations import Call
 from django_keyspace.store import Store
-from django_keyspace.store.capacity import incoming_bytes
-from django_keyspace.store.clearing import delete_evictable
+from django_keyspace.store.retention.capacity import incoming_bytes
+from django_keyspace.store.retention.clearing import delete_evictable
 from django_keyspace.store.scripting import ScriptRunner, Source, read_sources, script_call
 from django_keyspace.store.scripting.threads import ScriptThreads, threads
 

@@ -24,7 +24,7 @@ from django_keyspace.node.server.admin import Control
 from django_keyspace.node.server.connection import connection_factory
 from django_keyspace.node.server.interfaces import Client, ReadStore
 from django_keyspace.node.server.leader_forwarding import Forwarder
-from django_keyspace.node.server.metrics import Metrics
+from django_keyspace.node.server.monitoring.metrics import Metrics
 from django_keyspace.node.server.output_memory import OutputBudget
 from django_keyspace.node.server.scripts import ScriptService
 from django_keyspace.node.server.tls_listener import TlsListener
@@ -32,7 +32,7 @@ from django_keyspace.node.server.unauthenticated import UnauthenticatedConnectio
 from django_keyspace.node.tls import ServerTls
 from django_keyspace.operations import Limits
 from django_keyspace.protocol.frames import PROTOCOL_VERSION, NodeHello, frame_bytes_max_for
-from django_keyspace.store.file_ownership import give_to_owner
+from django_keyspace.store.files.file_ownership import give_to_owner
 
 logger = logging.getLogger("django_keyspace.node")
 

@@ -1,7 +1,7 @@
 """Tells the leader which keys are read on this node, so that a full cluster keeps what is used on any of them.
 
-The leader alone chooses what a full store evicts (``store/eviction.py``), and it sees all writes, but only its own reads. So
-every other node sends it, part by part and again and again, how often keys were used there lately.
+The leader alone chooses what a full store evicts (``store/retention/eviction.py``), and it sees all writes, but only
+its own reads. So every other node sends it, part by part and again and again, how often keys were used there lately.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from django_keyspace.node.replication.log_driver import LogDriver
 from django_keyspace.node.server.leader_forwarding import Forwarder
 from django_keyspace.operations import Call
 from django_keyspace.store import Store
-from django_keyspace.store.access_frequency import Usage
 from django_keyspace.store.environment import Environment
+from django_keyspace.store.retention.access_frequency import Usage
 
 INTERVAL_S: Final = 0.25
 EMPTY_INTERVALS: Final = 20

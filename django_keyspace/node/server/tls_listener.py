@@ -13,9 +13,9 @@ import ssl
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.node.server.interfaces import SPARE_CONNECTIONS
 from django_keyspace.node.server.unauthenticated import UnauthenticatedConnections
-from django_keyspace.rate_limited_log import RateLimitedLog
 
 logger = logging.getLogger("django_keyspace.node")
 

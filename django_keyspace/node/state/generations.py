@@ -27,7 +27,7 @@ from django_keyspace.exceptions import DamagedSnapshot, DiskFailed, ForeignStore
 from django_keyspace.node.io.disk import NEW_SUFFIX, Disk, read_file, replace_file
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
 from django_keyspace.store.environment import READERS_BYTES
-from django_keyspace.store.folder import (
+from django_keyspace.store.files.folder import (
     DATA_FILE,
     FAILED_SYNC_FILE,
     LOCK_FILE,

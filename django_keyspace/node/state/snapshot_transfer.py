@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from django_keyspace.checksum import crc32
+from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import DamagedSnapshot, NoSpace
 from django_keyspace.node.io.disk import NEW_SUFFIX, DiskFile
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotReader, SnapshotStore

@@ -1,7 +1,8 @@
 """Tells processes of the same host where the node's store is and how fresh it is, so that they can read it.
 
 Where it is, they ask over the Unix socket (the request ``node_store``). How fresh it is stands in a small file, see
-``store/staleness_record.py``. That file is written on a thread of its own: a page of a disk that hangs must not hold up the node.
+``store/files/staleness_record.py``. That file is written on a thread of its own: a page of a disk that hangs must not
+hold up the node.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.io.interfaces import Handle, Scheduler
 from django_keyspace.protocol.addresses import SOCKET_FILE
 from django_keyspace.store import clock
-from django_keyspace.store.file_ownership import create_file
-from django_keyspace.store.folder import DATA_FILE, READERS_FILE, boot_id, process_space
-from django_keyspace.store.staleness_record import (
+from django_keyspace.store.files.file_ownership import create_file
+from django_keyspace.store.files.folder import DATA_FILE, READERS_FILE, boot_id, process_space
+from django_keyspace.store.files.staleness_record import (
     ENDED,
     FRESHNESS_FILE,
     LIFE_BYTES,

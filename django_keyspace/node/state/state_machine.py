@@ -21,10 +21,10 @@ from django_keyspace.node.state.generations import Generations, is_trustworthy
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
 from django_keyspace.operations import Call
 from django_keyspace.store import StoreOptions, clock, forget_store, open_store
-from django_keyspace.store.access_frequency import inherit
-from django_keyspace.store.backup import StoreCopy
-from django_keyspace.store.eviction import Address
+from django_keyspace.store.files.backup import StoreCopy
 from django_keyspace.store.replicated import ReplicatedStore
+from django_keyspace.store.retention.access_frequency import inherit
+from django_keyspace.store.retention.eviction import Address
 
 logger = logging.getLogger("django_keyspace.node")
 

@@ -25,9 +25,9 @@ from django_keyspace.exceptions import (
     UnknownScript,
 )
 from django_keyspace.operations import Call, check_call
+from django_keyspace.store.concurrency.exclusive_writes import ExclusiveWrites
 from django_keyspace.store.deduplication import kept_answer
 from django_keyspace.store.errors import explain
-from django_keyspace.store.exclusive_writes import ExclusiveWrites
 from django_keyspace.store.scripting.originals import OriginalsDatabase
 from django_keyspace.store.scripting.pool import Worker, WorkerEnded, WorkerPool, pool
 from django_keyspace.store.scripting.sources import Source

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterable
 from typing import Any, Final
 
-from django_keyspace.textfiles import read_text
+from django_keyspace._utils.textfiles import read_text
 
 Source = tuple[str, str]
 """A name for messages, and the text."""

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from django_keyspace.node_process import free_ports
-from tests.etcd.servers import RealEtcd
+from tests.node.etcd.servers import RealEtcd
 
 from .wires import Wires
 

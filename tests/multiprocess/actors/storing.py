@@ -203,7 +203,7 @@ def write_unsynced(folder: str, options: dict[str, Any]) -> None:
 
 def open_after_boot(folder: str, boot_id: str, options: dict[str, Any]) -> None:
     """Open the store as if the machine had been started anew; tell what is there and what was logged."""
-    from django_keyspace.store import folder as folder_module
+    from django_keyspace.store.files import folder as folder_module
 
     records: list[str] = []
     handler = logging.Handler()

@@ -10,8 +10,8 @@ from django_keyspace.node.etcd import appending, pruning
 from django_keyspace.node.etcd.interfaces import Compare, Done, Put
 from django_keyspace.node.etcd.keys import PLACE_DIGITS, Keys
 from django_keyspace.node.state.snapshot_files import FILE_NAME
-from tests.etcd.fake import FakeEtcd
-from tests.etcd.model import Operation
+from tests.node.etcd.fake import FakeEtcd
+from tests.node.etcd.model import Operation
 from tests.sim.clock import SimClock
 from tests.sim.cluster import Result, SimCluster
 from tests.sim.disk import SimDisk

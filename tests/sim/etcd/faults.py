@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tests.etcd.fake import Faults
-from tests.etcd.model import OPERATIONS_MAX, REQUEST_BYTES_MAX
+from tests.node.etcd.fake import Faults
+from tests.node.etcd.model import OPERATIONS_MAX, REQUEST_BYTES_MAX
 from tests.sim.disk import Faults as DiskFaults
 from tests.sim.disk import SimDisk
 from tests.sim.faults import Spirit

@@ -24,7 +24,7 @@ from tests.sim.node import SimNode
 from tests.sim.world import Event
 
 if TYPE_CHECKING:
-    from tests.etcd.fake import FakeClient
+    from tests.node.etcd.fake import FakeClient
     from tests.sim.etcd.cluster import EtcdCluster
 
 CLUSTER = "etcd.c0ffee"

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
+from django_keyspace._utils.quoting import printable
 from django_keyspace.node.etcd.interfaces import (
     Compare,
     Delete,
@@ -25,7 +26,6 @@ from django_keyspace.node.etcd.rpc.failures import LEASE_IS_LOST
 from django_keyspace.node.etcd.rpc.members import Members
 from django_keyspace.node.etcd.rpc.requests import Request, ask
 from django_keyspace.node.etcd.rpc.watching import watch_keys
-from django_keyspace.quoting import printable
 
 logger = logging.getLogger("django_keyspace.node")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import Final, NamedTuple
 
+from django_keyspace._utils.quoting import printable
 from django_keyspace.node.etcd.interfaces import (
     EtcdCompacted,
     EtcdDenied,
@@ -14,7 +15,6 @@ from django_keyspace.node.etcd.interfaces import (
     EtcdTooLarge,
     EtcdTooManyOperations,
 )
-from django_keyspace.quoting import printable
 
 QUOTA_IS_FULL: Final = (
     "etcd's quota is used up, so it accepts no writes. Delete unused keys, then run 'etcdctl compact REVISION', "

@@ -15,7 +15,7 @@ from django.core.cache import cache
 from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.management.local_cluster import LocalCluster
+from django_keyspace.management.cluster.local_cluster import LocalCluster
 from reader.children import Child, ChildFailed, Echo, child, stop_on_signals
 from reader.cluster import cluster, switch
 from reader.expectations import WalkFailed

@@ -1,0 +1,113 @@
+"""Read integers, sizes and durations.
+
+Every setting, flag and argument uses these functions, so that a value means the same everywhere.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from datetime import timedelta
+from typing import Any, Final
+
+from django_keyspace._utils.quoting import shown
+from django_keyspace.exceptions import ConfigurationError, InvalidArgument, KeyspaceError
+from django_keyspace.operations import INT64_MAX, INT64_MIN
+
+_SIZE: Final = re.compile(r"(\d+)\s*([KMGT]?)(?:I?B)?", re.IGNORECASE | re.ASCII)
+_SIZE_STEPS: Final = {"": 0, "K": 1, "M": 2, "G": 3, "T": 4}
+_DURATION: Final = re.compile(
+    r"(\d+(?:\.\d+)?)\s*(ms|s|sec|seconds?|m|min|minutes?|h|hours?|d|days?)?", re.IGNORECASE | re.ASCII
+)
+_SECONDS: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86_400}
+
+
+def checked_integer(
+    name: str,
+    number: Any,
+    least: int | None = None,
+    most: int | None = None,
+    *,
+    error: type[KeyspaceError] = InvalidArgument,
+    then: str = ". Nothing was changed.",
+) -> int:
+    """Return an integer that a caller gave. A bool is none.
+
+    Arguments:
+        name: what it is, for the message.
+        number: what the caller gave.
+        least: the lowest integer that is allowed; None: any.
+        most: the highest one.
+        error: the class of the error.
+        then: the end of the message, with its full stop.
+    Raises:
+        KeyspaceError: it is no integer, or out of bounds.
+    """
+    if isinstance(number, int) and type(number) is not bool:
+        if (least is None or number >= least) and (most is None or number <= most):
+            return int(number)
+    bounds = ""
+    if (least, most) == (INT64_MIN, INT64_MAX):
+        bounds = " within 64 bits"
+    elif least is not None:
+        bounds = f" from {least:,} {'on' if most is None else f'to {most:,}'}"
+    raise error(f"{name} must be an integer{bounds}, not {shown(number, 80)}{then}")
+
+
+def checked_int64(name: str, number: Any) -> int:
+    """Return an integer within 64 bits that a caller gave. Raises InvalidArgument."""
+    # Fast path: every ``incr`` comes here, and the general check takes several times as long.
+    if type(number) is int and INT64_MIN <= number <= INT64_MAX:
+        return number
+    return checked_integer(name, number, INT64_MIN, INT64_MAX)
+
+
+def parse_size(text: str) -> int:
+    """Return the bytes of ``1073741824``, ``512M``, ``1GB`` or ``2GiB``. All units are powers of 1,024.
+
+    Raises:
+        ConfigurationError: the text is not a size.
+    """
+    match = _SIZE.fullmatch(text.strip())
+    if match is None:
+        raise ConfigurationError(f"{shown(text, 80)} is not a size in bytes, such as 536870912, 512M or 2G.")
+    factor: int = 1024 ** _SIZE_STEPS[match[2].upper()]
+    return int(match[1]) * factor
+
+
+def duration_s(length: Any) -> float | int | None:
+    """Return the seconds of a duration: an int, a float or a ``timedelta``.
+
+    Returns:
+        None if the value is something else, such as text, a bool, NaN or infinity. The caller says what it is for.
+    """
+    if type(length) is int:
+        return length
+    if isinstance(length, timedelta):
+        return length.total_seconds()
+    if isinstance(length, bool) or not isinstance(length, int | float) or not math.isfinite(length):
+        return None
+    return length
+
+
+def meant_size(value: object) -> str:
+    """Return a hint for a size that was given as text, such as ``: write 1073741824``; empty if it is not a size."""
+    if not isinstance(value, str):
+        return ""
+    try:
+        return f": write {parse_size(value)}"
+    except ConfigurationError:
+        return ""
+
+
+def meant_duration(value: object) -> str:
+    """Return a hint for a duration that was given as text, such as ``: write 3600``; empty if it is not a duration."""
+    if not isinstance(value, str):
+        return ""
+    if value.strip().lower() in ("none", "null", "never"):
+        return ": write None without quotes"
+    match = _DURATION.fullmatch(value.strip())
+    if match is None:
+        return ""
+    unit = (match[2] or "s").lower()
+    return f": write {float(match[1]) * _SECONDS['ms' if unit == 'ms' else unit[0]]:.12g}"

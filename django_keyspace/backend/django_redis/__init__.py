@@ -1,0 +1,1 @@
+"""``DjangoRedisCache``: the backend for code that was written for django-redis."""

@@ -1,0 +1,468 @@
+"""``DjangoRedisCache``: the cache with django-redis' arguments, defaults, results, patterns and exceptions."""
+
+# The signatures are django-redis', which differ from those of the base class on purpose.
+# mypy: disable-error-code="assignment, override"
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
+from datetime import datetime, timedelta
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+
+from django.core.cache.backends.base import DEFAULT_TIMEOUT
+
+from django_keyspace._utils.quoting import shown
+from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.backend.django_redis.errors import as_redis_error, redis_errors
+from django_keyspace.backend.django_redis.lock import DjangoRedisLock
+from django_keyspace.backend.django_redis.options import translate_options
+from django_keyspace.backend.keys import _encoded
+from django_keyspace.backend.locks import Seconds
+from django_keyspace.backend.settings import runs_checks
+from django_keyspace.backend.timeouts import Timeout, duration_ms
+from django_keyspace.backend.twins import twins
+from django_keyspace.exceptions import (
+    ConfigurationError,
+    InvalidArgument,
+    KeyspaceError,
+    MissingKey,
+    NotANumber,
+    NotSupported,
+    NumberOverflow,
+)
+from django_keyspace.operations import INT64_MAX, INT64_MIN
+from django_keyspace.operations.range_scans import RangeScan
+from django_keyspace.operations.steps import Steps
+from django_keyspace.protocol.redis_patterns import Pattern, escape
+from django_keyspace.status_codes import Status
+from django_keyspace.store.record import unchanged
+
+P = ParamSpec("P")
+R = TypeVar("R")
+Version = int | str | None
+
+_MISSING = object()
+
+
+def _methods(
+    steps: Callable[Concatenate[DjangoRedisCache, P], Steps[R]], *, none_if_ignored: bool = True
+) -> tuple[
+    Callable[Concatenate[DjangoRedisCache, P], R], Callable[Concatenate[DjangoRedisCache, P], Coroutine[Any, Any, R]]
+]:
+    """Return the sync and async method for ``_redis_NAME``. Outages raise redis-py's errors, or return None."""
+
+    @functools.wraps(steps)
+    def guarded(self: DjangoRedisCache, /, *args: P.args, **kwargs: P.kwargs) -> Steps[R]:
+        self._note(Status.SUCCESS)
+        try:
+            result = yield from steps(self, *args, **kwargs)
+        except KeyspaceError as error:
+            if isinstance(error, MissingKey) and self.last_status is Status.NOSERVICE:
+                return cast("R", None)
+            raise as_redis_error(error) from error.__cause__
+        return cast("R", None) if none_if_ignored and self.last_status is Status.NOSERVICE else result
+
+    # Batches find their steps by a method's name, and so keep the base class's behaviour.
+    return twins(guarded, getattr(KeyspaceCache, steps.__name__.removeprefix("_redis_")).__name__)
+
+
+class _NoClient:
+    """Stands in for ``cache.client``, so that code can test its type. Any other use is refused."""
+
+    def __getattr__(self, name: str) -> object:
+        raise AttributeError(
+            f"cache.client.{name} needs Redis. Use the cache's own methods; cache.batch() replaces pipelines."
+        )
+
+
+class DjangoRedisCache(KeyspaceCache):
+    """A replacement for ``django_redis.cache.RedisCache`` that shares its records with ``KeyspaceCache``.
+
+    Methods that django-redis does not have are inherited unchanged. Every ``client`` argument must be None.
+    """
+
+    client = _NoClient()
+    _translate_options = staticmethod(translate_options)
+
+    def __init__(self, server: Any, params: dict[str, Any]) -> None:
+        try:
+            params = {**params, "OPTIONS": translate_options(server, params)}
+        except ConfigurationError:
+            if not runs_checks():  # the checks report it as keyspace.E001
+                raise
+        super().__init__(server, params)
+
+    def _key(self, key: object, version: Version) -> bytes:
+        """Return the stored key. Like Redis, this accepts any text without warning about memcached's limits."""
+        return _encoded(self.key_func(key, self.key_prefix, self.version if version is None else version))
+
+    # ------------------------------------------------------------------------------------------- values
+
+    def get(self, key: object, default: Any = None, version: Version = None, client: None = None) -> Any:
+        """Return a key's value, or ``default``."""
+        _refuse_client(client)
+        try:
+            return super().get(key, default, version)
+        except KeyspaceError as error:
+            raise as_redis_error(error) from error.__cause__
+
+    async def aget(self, key: object, default: Any = None, version: Version = None, client: None = None) -> Any:
+        """Return a key's value, or ``default``."""
+        _refuse_client(client)
+        with redis_errors():
+            return await super().aget(key, default, version)
+
+    def _redis_get_many(
+        self, keys: Iterable[object], version: Version = None, client: None = None
+    ) -> Steps[dict[Any, Any]]:
+        """Return a dict of the keys that exist, with their values."""
+        _refuse_client(client)
+        return (yield from self._get_many(keys, version))
+
+    get_many, aget_many = _methods(_redis_get_many, none_if_ignored=False)
+
+    def _redis_has_key(self, key: object, version: Version = None, client: None = None) -> Steps[bool]:
+        """Return whether a key exists."""
+        _refuse_client(client)
+        return (yield from self._has_key(key, version))
+
+    has_key, ahas_key = _methods(_redis_has_key)
+
+    def _redis_set(
+        self,
+        key: object,
+        value: object,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+        version: Version = None,
+        client: None = None,
+        nx: bool = False,
+        xx: bool = False,
+    ) -> Steps[bool]:
+        """Store a value, and return whether it was stored. A timeout of 0 deletes the key, and returns whether it existed."""
+        _refuse_client(client)
+        if not nx and self._expire(timeout) == 0:
+            return (yield from self._delete(key, version))
+        return (yield from self._set(key, value, timeout, version, nx, xx))
+
+    set, aset = _methods(_redis_set)
+
+    def _redis_add(
+        self,
+        key: object,
+        value: object,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+        version: Version = None,
+        client: None = None,
+    ) -> Steps[bool]:
+        """Store a value if the key is missing, and return whether it was."""
+        return (yield from self._redis_set(key, value, timeout, version, client, nx=True))
+
+    add, aadd = _methods(_redis_add)
+
+    def _redis_set_many(
+        self,
+        data: Mapping[Any, object],
+        timeout: Timeout = DEFAULT_TIMEOUT,
+        version: Version = None,
+        client: None = None,
+    ) -> Steps[None]:
+        """Store several values atomically."""
+        _refuse_client(client)
+        yield from self._set_many(data, timeout, version)
+
+    set_many, aset_many = _methods(_redis_set_many)
+
+    def _redis_delete(
+        self, key: object, version: Version = None, prefix: str | None = None, client: None = None
+    ) -> Steps[bool]:
+        """Delete a key, and return whether it existed. ``prefix`` replaces the alias's ``KEY_PREFIX``."""
+        _refuse_client(client)
+        return (yield from self._with_prefix(prefix)._delete(key, version))
+
+    delete, adelete = _methods(_redis_delete)
+
+    def _redis_delete_many(self, keys: Iterable[object], version: Version = None, client: None = None) -> Steps[int]:
+        """Delete several keys, and return how many existed."""
+        _refuse_client(client)
+        return (yield from self._remove_bulk(keys, version=version))
+
+    delete_many, adelete_many = _methods(_redis_delete_many)
+
+    def _redis_clear(self, everything: bool = False) -> Steps[None]:
+        """Delete the database's cache entries. ``everything`` includes those that are not evictable."""
+        yield from self._clear(everything)
+
+    clear, aclear = _methods(_redis_clear)
+
+    def _redis_incr_version(
+        self, key: object, delta: int = 1, version: Version = None, client: None = None
+    ) -> Steps[int]:
+        """Move a key to a later version, and return that version."""
+        _refuse_client(client)
+        return (yield from self._incr_version(key, delta, version))
+
+    incr_version, aincr_version = _methods(_redis_incr_version)
+
+    def _redis_decr_version(self, key: object, delta: int = 1, version: Version = None) -> Steps[int]:
+        """Move a key to an earlier version, and return that version."""
+        return (yield from self._incr_version(key, -delta, version))
+
+    decr_version, adecr_version = _methods(_redis_decr_version)
+
+    # ------------------------------------------------------------------------------------------- counters
+
+    def _redis_incr(
+        self,
+        key: object,
+        delta: int = 1,
+        version: Version = None,
+        client: None = None,
+        ignore_key_check: bool = False,
+        *,
+        default: int | None = None,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> Steps[int]:
+        """Add to a number of any type or size, atomically, and return the sum.
+
+        Arguments:
+            ignore_key_check: count a missing key from 0, without an expiry.
+            default, timeout: as in ``KeyspaceCache.incr``.
+        Raises:
+            MissingKey: (a ValueError) the key is missing.
+            NotANumber: (a TypeError) the value does not support the addition.
+        """
+        _refuse_client(client)
+        if ignore_key_check and default is None:
+            default, timeout = 0, None if timeout is DEFAULT_TIMEOUT else timeout
+        if type(delta) is int and INT64_MIN <= delta <= INT64_MAX:
+            with contextlib.suppress(NotANumber, NumberOverflow):
+                return (yield from self._incr(key, delta, version, default=default, timeout=timeout))
+        else:
+            with contextlib.suppress(NotANumber, MissingKey):
+                yield from self._incr(key, 0, version)  # a write, so that an ignored outage invalidates the key
+        # The store counts only 64-bit integers. Other sums are computed here and swapped in.
+        full = self._key(key, version)
+        record = (yield "at", "safe", 0, None, ("get", self._database, full))[0]
+        while True:
+            value = self._value(record, _MISSING if default is None else default)
+            if value is _MISSING or self.last_status is Status.NOSERVICE:
+                raise MissingKey(f"Key {key!r} not found.")
+            try:
+                total: int = value + delta
+            except TypeError as error:
+                raise NotANumber(f"Cannot add {shown(delta, 40)} to the value of {key!r}: {error}.") from error
+            condition, expire = (
+                (unchanged(full, record), "keep") if record else (("absent", full), self._expire(timeout))
+            )
+            swapped, record = yield "cas", self._database, condition, self._encode(total), expire
+            if swapped:
+                return total
+
+    incr, aincr = _methods(_redis_incr)
+
+    def _redis_decr(
+        self,
+        key: object,
+        delta: int = 1,
+        version: Version = None,
+        client: None = None,
+        *,
+        default: int | None = None,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> Steps[int]:
+        """Subtract from a number. See :meth:`incr`."""
+        return (yield from self._redis_incr(key, -delta, version, client, default=default, timeout=timeout))
+
+    decr, adecr = _methods(_redis_decr)
+
+    # ------------------------------------------------------------------------------------------- expiry
+
+    def _redis_pttl(self, key: object, version: Version = None, client: None = None) -> Steps[int | None]:
+        """Return the milliseconds until a key expires: None if it never does, 0 if it is missing."""
+        _refuse_client(client)
+        return (yield from self._pttl(key, version))
+
+    pttl, apttl = _methods(_redis_pttl, none_if_ignored=False)
+
+    def _redis_ttl(self, key: object, version: Version = None, client: None = None) -> Steps[int | None]:
+        """Like :meth:`pttl`, rounded to whole seconds."""
+        left_ms = yield from self._redis_pttl(key, version, client)
+        return None if left_ms is None else (left_ms + 500) // 1000
+
+    ttl, attl = _methods(_redis_ttl, none_if_ignored=False)
+
+    def _redis_touch(
+        self, key: object, timeout: Timeout = DEFAULT_TIMEOUT, version: Version = None, client: None = None
+    ) -> Steps[bool]:
+        """Set a key's timeout, and return whether the key exists. With None, this is :meth:`persist`."""
+        _refuse_client(client)
+        if self._expire(timeout) is None:
+            left_ms = (yield "at", "safe", 0, None, ("ttl", self._database, self._key(key, version)))[0]
+            if left_ms is None or left_ms < 0:
+                return False
+        return (yield from self._touch(key, timeout, version))
+
+    touch, atouch = _methods(_redis_touch)
+
+    def _redis_persist(self, key: object, version: Version = None, client: None = None) -> Steps[bool]:
+        """Remove a key's expiry, and return whether it had one."""
+        return (yield from self._redis_touch(key, None, version, client))
+
+    persist, apersist = _methods(_redis_persist)
+
+    def _redis_expire(self, key: object, timeout: Timeout, version: Version = None, client: None = None) -> Steps[bool]:
+        """Set a key's timeout in whole seconds, and return whether the key exists."""
+        if isinstance(timeout, timedelta):
+            timeout = int(timeout.total_seconds())
+        return (yield from self._redis_touch(key, self._finite(timeout), version, client))
+
+    expire, aexpire = _methods(_redis_expire)
+
+    def _redis_pexpire(
+        self, key: object, timeout: Timeout, version: Version = None, client: None = None
+    ) -> Steps[bool]:
+        """Set a key's timeout in milliseconds, and return whether the key exists."""
+        return (yield from self._redis_touch(key, duration_ms(self._finite(timeout)), version, client))
+
+    pexpire, apexpire = _methods(_redis_pexpire)
+
+    def _redis_expire_at(
+        self, key: object, when: datetime | int, version: Version = None, client: None = None
+    ) -> Steps[bool]:
+        """Let a key expire at a datetime or a Unix time. A naive datetime is in the process's time zone."""
+        _refuse_client(client)
+        return (yield from self._expire_at(key, int(when.timestamp()) if isinstance(when, datetime) else when, version))
+
+    expire_at, aexpire_at = _methods(_redis_expire_at)
+
+    def _redis_pexpire_at(
+        self, key: object, when: datetime | int, version: Version = None, client: None = None
+    ) -> Steps[bool]:
+        """Like :meth:`expire_at`, in milliseconds."""
+        _refuse_client(client)
+        return (
+            yield from self._expire_at(key, when.timestamp() if isinstance(when, datetime) else when / 1000, version)
+        )
+
+    pexpire_at, apexpire_at = _methods(_redis_pexpire_at)
+
+    def _finite(self, timeout: Timeout) -> Timeout:
+        timeout = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        if timeout is None:
+            raise as_redis_error(
+                InvalidArgument("The timeout cannot be None. Use persist() to remove an expiry."), "DataError"
+            )
+        return timeout
+
+    # ------------------------------------------------------------------------------------------- patterns
+
+    def _redis_keys(self, search: str = "*", version: Version = None, client: None = None) -> Steps[list[str]]:
+        """Return the keys that match a Redis pattern."""
+        _refuse_client(client)
+        pattern, keys = self._pattern(search, version), list[str]()
+        scan = RangeScan(self._database, pattern.prefix)
+        for call in scan:
+            keys += self._matches(pattern, scan.take((yield call)), version)
+        return keys
+
+    keys, akeys = _methods(_redis_keys)
+
+    def iter_keys(
+        self, search: str = "*", itersize: int | None = None, client: None = None, version: Version = None
+    ) -> Iterator[str]:
+        """Yield the keys that match a Redis pattern. ``itersize`` is a hint that has no effect."""
+        _refuse_client(client)
+        pattern = self._pattern(search, version)
+        scan = RangeScan(self._database, pattern.prefix)
+        with redis_errors():
+            for call in scan:
+                yield from self._matches(pattern, scan.take(self._execute(call)), version)
+
+    async def aiter_keys(
+        self, search: str = "*", itersize: int | None = None, client: None = None, version: Version = None
+    ) -> AsyncIterator[str]:
+        """Like :meth:`iter_keys`, without blocking the event loop."""
+        _refuse_client(client)
+        pattern = self._pattern(search, version)
+        scan = RangeScan(self._database, pattern.prefix)
+        with redis_errors():
+            for call in scan:
+                for key in self._matches(pattern, scan.take(await self._aexecute(call)), version):
+                    yield key
+
+    def _redis_delete_pattern(
+        self,
+        pattern: str,
+        version: Version = None,
+        prefix: str | None = None,
+        client: None = None,
+        itersize: int | None = None,
+    ) -> Steps[int]:
+        """Delete the keys that match a Redis pattern, and return their number. ``prefix`` replaces ``KEY_PREFIX``."""
+        _refuse_client(client)
+        stored = self._with_prefix(prefix)._pattern(pattern, version)
+        return (yield from self._delete_matching(stored.prefix, None if stored.is_prefix else stored.matches))
+
+    delete_pattern, adelete_pattern = _methods(_redis_delete_pattern)
+
+    def _pattern(self, pattern: str, version: Version) -> Pattern:
+        """Return the pattern for stored keys. As in django-redis, it passes through ``KEY_FUNCTION``."""
+        if self._makes_keys:
+            return Pattern(_encoded(escape(self._made_head(version)) + pattern))
+        return Pattern(
+            _encoded(
+                self.key_func(
+                    pattern, escape(self.key_prefix), escape(str(self.version if version is None else version))
+                )
+            )
+        )
+
+    def _matches(self, pattern: Pattern, stored: list[bytes], version: Version) -> list[str]:
+        if self._reverse is not None or self._makes_keys:
+            return [self._user_key(key, version) for key in pattern.filter(stored)]
+        try:
+            return [key.decode(errors="surrogateescape").split(":", 2)[2] for key in pattern.filter(stored)]
+        except IndexError:
+            raise NotSupported("To list keys that were made by this KEY_FUNCTION, set REVERSE_KEY_FUNCTION.") from None
+
+    def _with_prefix(self, prefix: str | None) -> DjangoRedisCache:
+        if prefix is None:
+            return self
+        other = copy.copy(self)
+        other.key_prefix = prefix
+        return other
+
+    # ------------------------------------------------------------------------------------------- locks
+
+    def lock(
+        self,
+        key: str,
+        version: Version = None,
+        timeout: Seconds | None = None,
+        sleep: Seconds = 0.1,
+        blocking: bool = True,
+        blocking_timeout: Seconds | None = None,
+        client: None = None,
+        thread_local: bool = True,
+    ) -> DjangoRedisLock:
+        """Return a lock that is stored under ``key`` itself. It is not acquired yet.
+
+        Arguments:
+            timeout: seconds until the lock expires; None for never.
+            sleep: seconds between attempts to acquire it.
+            blocking: False tries only once.
+            blocking_timeout: the longest wait in seconds; None for no limit.
+            thread_local: False lets another thread release the lock.
+        """
+        _refuse_client(client)
+        return DjangoRedisLock(self, self._key(key, version), timeout, sleep, blocking, blocking_timeout, thread_local)
+
+
+def _refuse_client(client: object) -> None:
+    if client is not None:
+        raise NotSupported(
+            "This cache cannot use a Redis client. Remove the argument; cache.batch() replaces pipelines."
+        )

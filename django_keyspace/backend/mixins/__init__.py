@@ -1,0 +1,1 @@
+"""Groups of methods of ``KeyspaceCache``. Their classes are released as its bases."""

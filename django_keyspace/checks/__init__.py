@@ -1,0 +1,271 @@
+"""System checks of the aliases that use this backend, and of models: ``keyspace.E...`` errors, ``keyspace.W...`` warnings.
+
+They look at settings and at the folder from outside; nothing is opened and nothing is written.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from django.conf import settings
+from django.core.checks import CheckMessage, Error, Info, Tags, Warning, register
+from django.core.exceptions import ImproperlyConfigured
+
+from django_keyspace._utils.quoting import printable
+from django_keyspace.aliases import entry_config, keyspace_aliases
+from django_keyspace.backend.settings import native_options
+from django_keyspace.checks.settings import check_entry, check_names
+from django_keyspace.conf import Config, make_config
+from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.protocol.addresses import parse_location
+from django_keyspace.protocol.security import is_loopback
+from django_keyspace.store.files.disk_space import room_for_store
+
+NETWORK_FILESYSTEMS: Final = frozenset(
+    {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "ceph", "glusterfs", "fuse.sshfs", "fuse.glusterfs", "lustre"}
+)
+_MODEL_PROBLEMS: Final = {"unordered": "keyspace.E103", "null-key": "keyspace.E104"}
+"""The ids of what is found when a model's class is made."""
+_SESSION_ENGINES: Final = frozenset({"django.contrib.sessions.backends.cache"})
+_POWER_CUT: Final = {
+    "interval": "With durability 'interval', a power cut loses about the last second of writes.",
+    "none": "With durability 'none', the store refuses to open after a power cut.",
+}
+
+
+@register(Tags.caches)
+def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
+    """Check every alias of ours."""
+    messages: list[CheckMessage] = []
+    configs: dict[str, Config] = {}
+    for alias in keyspace_aliases():
+        entry: dict[str, Any] = settings.CACHES[alias]
+        try:
+            config = make_config(entry.get("LOCATION", ""), native_options(entry))
+        except (ConfigurationError, ImproperlyConfigured, ImportError) as error:
+            messages.append(Error(printable(f"CACHES[{alias!r}]: {error}"), id="keyspace.E001"))
+            continue
+        messages += check_entry(alias, entry, config)
+        messages += _check_options(alias, entry, config)
+        if config.replica is not None:
+            messages += _check_replica(alias, config, config.replica)
+        if not config.is_remote:
+            messages += _check_folder(alias, config)
+            configs[alias] = config
+    return [*messages, *_check_shared_folders(configs), *check_names()]
+
+
+def _check_options(alias: str, entry: dict[str, Any], config: Config) -> Iterator[CheckMessage]:
+    if config.serializer == "pickle" and not config.signed:
+        yield Warning(
+            f"CACHES[{alias!r}] reads unsigned pickles: anyone who can write to the store can run code in this site.",
+            hint="Remove OPTIONS['signed'], or use the serializer 'json' or 'msgpack'.",
+            id="keyspace.W001",
+        )
+    if entry.get("KEY_FUNCTION") and config.reverse_key_function is None:
+        yield Warning(
+            f"CACHES[{alias!r}] has a KEY_FUNCTION but no reverse_key_function: its keys cannot be listed or pruned.",
+            hint="Set OPTIONS['reverse_key_function'] to a function that turns a stored key back into the site's key.",
+            id="keyspace.W002",
+        )
+    if not config.evictable and not config.is_remote and config.store.durability != "commit":
+        yield Warning(
+            f"CACHES[{alias!r}] is not evictable. {_POWER_CUT[config.store.durability]}",
+            hint="Set OPTIONS['durability'] = 'commit'.",
+            id="keyspace.W003",
+        )
+    if config.is_remote and config.tls is None:
+        far = [
+            str(node) for node in parse_location(config.location).endpoints if node.host and not is_loopback(node.host)
+        ]
+        if far:
+            yield Warning(
+                f"CACHES[{alias!r}] talks to {', '.join(far)} without TLS: others on the network can read and change everything.",
+                hint="Start the node with --tls-cert and --tls-key, and write keyspaces:// in LOCATION.",
+                id="keyspace.W006",
+            )
+    if config.on_error == "miss" and alias == getattr(settings, "SESSION_CACHE_ALIAS", None):
+        if settings.SESSION_ENGINE in _SESSION_ENGINES:
+            yield Warning(
+                f"CACHES[{alias!r}] holds the sessions and has on_error='miss': an outage silently logs all users out.",
+                hint="Use on_error='raise' for sessions, or the engine django.contrib.sessions.backends.cached_db.",
+                id="keyspace.W004",
+            )
+
+
+def _check_replica(alias: str, config: Config, place: str) -> Iterator[CheckMessage]:
+    if config.consistency in ("safe", "lease") and len(parse_location(config.location).endpoints) > 1:
+        yield Info(
+            f"CACHES[{alias!r}] has a replica and consistency {config.consistency!r}: in a cluster, only dirty_get and the other "
+            "dirty reads use the replica.",
+            hint="Set OPTIONS['consistency'] to 'session' or 'dirty' for other reads.",
+            id="keyspace.I001",
+        )
+    if place != "auto" and not os.access(place, os.X_OK if os.path.isdir(place) else os.W_OK):
+        yield Warning(
+            f"CACHES[{alias!r}]: the replica {place} is missing or not accessible to this user: all reads go over the network.",
+            hint="Name the data folder of a node on this host; run both as one user, or give the node --replica-group.",
+            id="keyspace.W007",
+        )
+
+
+def _check_folder(alias: str, config: Config) -> Iterator[CheckMessage]:
+    folder = Path(config.location)
+    is_there = os.path.exists(folder)  # unlike Path.exists, False for a folder that this user cannot look at
+    if is_there and not os.path.isdir(folder):
+        yield Error(f"CACHES[{alias!r}]: LOCATION {folder} is a file.", hint="Name a folder.", id="keyspace.E002")
+        return
+    parent = existing_parent(folder)
+    if not os.access(parent, os.W_OK | os.X_OK):
+        # A folder that is not there yet is made by the site's user, who need not be the one who builds an image or migrates.
+        level = Error if is_there else Warning
+        yield level(
+            f"CACHES[{alias!r}]: LOCATION {folder} is not writable: this user has no write permission for {parent}.",
+            hint="Choose another folder, or correct the owner and permissions.",
+            id="keyspace.E003",
+        )
+    filesystem = filesystem_of(parent)
+    if filesystem in NETWORK_FILESYSTEMS:
+        yield Error(
+            f"CACHES[{alias!r}]: LOCATION {folder} is on a network filesystem ({filesystem}), where LMDB's locks and memory "
+            "map do not work.",
+            hint="Use a local disk. To share a cache between hosts, run a node (LOCATION = 'keyspace://HOST:PORT/0').",
+            id="keyspace.E004",
+        )
+    yield from _check_room(alias, config)
+    for name in ("MEDIA_ROOT", "STATIC_ROOT"):
+        root = getattr(settings, name, None)
+        if root and _is_inside(folder, Path(root)):
+            yield Warning(
+                f"CACHES[{alias!r}]: LOCATION {folder} is inside {name}: its files would be served, and reading them drops "
+                "LMDB's locks.",
+                hint=f"Move it out of {name}.",
+                id="keyspace.W005",
+            )
+
+
+def _check_room(alias: str, config: Config) -> Iterator[CheckMessage]:
+    try:
+        room_bytes = room_for_store(config.location)
+    except OSError:
+        return  # the first call of the cache says why
+    if room_bytes < config.store.max_bytes:
+        happens = "evicts earlier than you expect" if config.evictable else "refuses writes before that"
+        yield Warning(
+            f"CACHES[{alias!r}]: the disk of {config.location} has room for a store of {room_bytes // 10**6:,} MB, and max_bytes "
+            f"allows {config.store.max_bytes // 10**6:,} MB: the store {happens}.",
+            hint=f"Set OPTIONS['max_bytes'] to {room_bytes:,} at most, or use a larger disk.",
+            id="keyspace.W011",
+        )
+
+
+def _check_shared_folders(configs: dict[str, Config]) -> Iterator[CheckMessage]:
+    first: dict[str, tuple[str, Config]] = {}
+    for alias, config in configs.items():
+        path = os.path.realpath(config.location)
+        other, other_config = first.setdefault(path, (alias, config))
+        if other_config.store != config.store:
+            yield Error(
+                f"CACHES[{alias!r}] and CACHES[{other!r}] use the folder {path} with different store options.",
+                hint="Give both the same durability, max_bytes, map_bytes, databases and value_bytes_max.",
+                id="keyspace.E005",
+            )
+
+
+@register(Tags.models)
+def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
+    """Check every key-value model, or those of some apps."""
+    from django_keyspace.kv.registry import get_models
+
+    labels = None if app_configs is None else {config.label for config in app_configs}
+    ours = {alias: entry_config(alias) for alias in keyspace_aliases()}
+    messages: list[CheckMessage] = []
+    places: dict[tuple[Any, ...], Any] = {}
+    used: dict[str, Any] = {}
+    for model in get_models():
+        meta = model._meta
+        is_asked_for = labels is None or meta.app_label in labels
+        if is_asked_for:
+            messages += [
+                Error(message, hint=hint, obj=model, id=_MODEL_PROBLEMS[kind]) for kind, message, hint in meta.problems
+            ]
+        if meta.using not in ours:
+            if is_asked_for:
+                messages.append(_alias_error(model))
+            continue
+        config = ours[meta.using]
+        if config is None:
+            continue  # check_aliases says why
+        path = config.location if config.is_remote else os.path.realpath(config.location)
+        other = places.setdefault((path, config.database, config.model_prefix, meta.prefix), model)
+        if is_asked_for and other is not model:
+            messages.append(
+                Error(
+                    f"{meta.label} ({meta.using!r}) and {other._meta.label} ({other._meta.using!r}) keep their objects under the "
+                    f"prefix {meta.prefix!r} in one database, where they would overwrite each other.",
+                    hint="Change Meta.prefix of one model, or give the aliases different databases.",
+                    obj=model,
+                    id="keyspace.E101",
+                )
+            )
+        if is_asked_for and not config.is_remote and config.store.durability != "commit":
+            used.setdefault(meta.using, (model, config.store.durability))
+    return messages + [_durability_warning(alias, *found) for alias, found in used.items()]
+
+
+def _alias_error(model: Any) -> CheckMessage:
+    alias = model._meta.using
+    backend = settings.CACHES.get(alias, {}).get("BACKEND")
+    state = "is not in CACHES" if alias not in settings.CACHES else f"has the backend {backend}"
+    return Error(
+        f"{model._meta.label} keeps its objects in the alias {alias!r}, which {state}.",
+        hint="Set Meta.using to an alias whose BACKEND is django_keyspace.backend.KeyspaceCache.",
+        obj=model,
+        id="keyspace.E102",
+    )
+
+
+def _durability_warning(alias: str, model: Any, durability: str) -> CheckMessage:
+    return Warning(
+        f"CACHES[{alias!r}] holds objects of {model._meta.label}. {_POWER_CUT[durability]}",
+        hint="Set OPTIONS['durability'] = 'commit', or silence the check if that is acceptable.",
+        id="keyspace.W101",
+    )
+
+
+def existing_parent(folder: Path) -> Path:
+    """The folder itself, or the nearest folder above it that exists."""
+    while not os.path.exists(folder):
+        folder = folder.parent
+    return folder
+
+
+def filesystem_of(path: Path, mounts: str | None = None) -> str:
+    """The type of the filesystem that a path is on; empty where the system does not tell.
+
+    Arguments:
+        path: an existing path.
+        mounts: the text of a mount table as Linux has it; read from the system if None.
+    """
+    if mounts is None:
+        try:
+            mounts = Path("/proc/self/mounts").read_text()
+        except OSError:
+            return ""
+    real, best, filesystem = str(path.resolve()), "", ""
+    for line in mounts.splitlines():
+        fields = line.split()
+        if len(fields) < 3:
+            continue
+        point = fields[1].replace("\\040", " ")
+        inside = real == point or real.startswith(point.rstrip("/") + "/")
+        if inside and len(point) >= len(best):
+            best, filesystem = point, fields[2]
+    return filesystem
+
+
+def _is_inside(folder: Path, root: Path) -> bool:
+    return folder.resolve().is_relative_to(root.resolve())

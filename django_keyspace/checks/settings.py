@@ -1,0 +1,82 @@
+"""System checks of what people type into ``CACHES`` and ``KEYSPACE``: values that would be misread and names that are ignored.
+
+All are warnings, whatever their ids: a site with such settings runs, and an error would stop ``migrate``.
+"""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from django.conf import settings
+from django.core.checks import CheckMessage, Warning
+
+from django_keyspace._utils.quoting import shown
+from django_keyspace.conf import OPTIONS, Config, timeout_problem
+
+_ENTRY_NAMES: Final = ("BACKEND", "LOCATION", "OPTIONS", "TIMEOUT", "KEY_PREFIX", "VERSION", "KEY_FUNCTION")
+_SETTING_NAMES: Final = ("SCRIPTS", "NODE")
+"""The keys of ``settings.KEYSPACE``."""
+
+
+def check_entry(alias: str, entry: Mapping[str, Any], config: Config) -> Iterator[CheckMessage]:
+    """Check the keys of an alias's entry other than ``OPTIONS``."""
+    timeout = entry.get("TIMEOUT")
+    problem = timeout_problem(timeout)
+    if problem is not None:
+        yield Warning(f"CACHES[{alias!r}]: {problem}", hint="The cache uses 300 seconds instead.", id="keyspace.E006")
+    if not config.evictable and "TIMEOUT" not in entry and "timeout" not in entry:
+        yield Warning(
+            f"CACHES[{alias!r}] is not evictable, but its records expire after 300 seconds, the default TIMEOUT.",
+            hint='Set "TIMEOUT": None, or the number of seconds that you want.',
+            id="keyspace.W009",
+        )
+    if config.is_relative:
+        yield Warning(
+            f"CACHES[{alias!r}]: LOCATION {shown(entry.get('LOCATION'))} is relative: processes with different working "
+            "directories use different stores.",
+            hint=f"Write an absolute path, such as {config.location}. A node is keyspace://HOST:PORT/0.",
+            id="keyspace.W008",
+        )
+    for name in entry:
+        meant = _meant(name, _ENTRY_NAMES)
+        if name not in _ENTRY_NAMES and _is_option(name):
+            yield _ignored(f"CACHES[{alias!r}][{name!r}]", f"Move it into OPTIONS: CACHES[{alias!r}]['OPTIONS'].")
+        elif meant is not None:
+            yield _ignored(f"CACHES[{alias!r}][{name!r}]", f"Write {meant!r}.")
+
+
+def check_names() -> Iterator[CheckMessage]:
+    """Check the names of ``settings.KEYSPACE`` and its keys."""
+    for name in dir(settings):
+        rest = name.removeprefix("KEYSPACE_")
+        if rest != name and rest in _SETTING_NAMES:
+            yield _ignored(f"settings.{name}", f'Write KEYSPACE = {{"{rest}": ...}}.')
+    found = getattr(settings, "KEYSPACE", {})
+    if not isinstance(found, Mapping):
+        yield Warning(
+            f"settings.KEYSPACE must be a dict with {' and '.join(_SETTING_NAMES)}, not {shown(found, 80)}.",
+            id="keyspace.E007",
+        )
+        return
+    for name in found:
+        if name not in _SETTING_NAMES:
+            meant = _meant(name, _SETTING_NAMES)
+            remedy = f"Write {meant!r}." if meant else f"Valid keys are {' and '.join(_SETTING_NAMES)}."
+            yield _ignored(f"settings.KEYSPACE[{shown(name, 80)}]", remedy)
+
+
+def _is_option(name: object) -> bool:
+    return isinstance(name, str) and name.lower() in {option.lower() for option in OPTIONS}
+
+
+def _meant(name: object, known: Sequence[str]) -> str | None:
+    """Return the known name that a name is a near miss of; None if it is known, or like none of them."""
+    if name in known or not isinstance(name, str):
+        return None
+    return next(iter(difflib.get_close_matches(name.upper(), known, n=1, cutoff=0.7)), None)
+
+
+def _ignored(what: str, remedy: str) -> CheckMessage:
+    return Warning(f"{what} has no effect: there is no such setting.", hint=remedy, id="keyspace.W010")

@@ -1,0 +1,49 @@
+"""The checks of ``manage.py check --deploy``. Unlike the others, they read the stores."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from django.conf import settings
+from django.core.checks import CheckMessage, Tags, Warning, register
+from django.core.management.base import CommandError
+
+from django_keyspace.aliases import entry_config, keyspace_aliases
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.store.files.folder import Folder
+
+
+@register(Tags.caches, deploy=True)
+def check_stores(app_configs: object = None, **kwargs: object) -> list[CheckMessage]:
+    """Warn about folders that refuse to open, and about records that depend on an old ``SECRET_KEY``."""
+    messages: list[CheckMessage] = []
+    for alias in keyspace_aliases():
+        config = entry_config(alias)
+        if config is None:
+            continue
+        try:
+            if not config.is_remote and (refusal := Folder(config.location).refusal()):
+                messages.append(Warning(f"CACHES[{alias!r}]: {refusal}", id="keyspace.W020"))
+            else:
+                messages += _check_signatures(alias)
+        except (KeyspaceError, CommandError) as error:
+            if settings.SECRET_KEY_FALLBACKS:  # otherwise no news: deploy checks often run without the stores
+                text = f"CACHES[{alias!r}] may have records that depend on SECRET_KEY_FALLBACKS, but cannot be read."
+                messages.append(Warning(text, hint=str(error), id="keyspace.W021"))
+    return messages
+
+
+def _check_signatures(alias: str) -> Iterator[CheckMessage]:
+    # Imported here, so that sites do not load the commands' modules when they start.
+    from django_keyspace.management.output.tables import counted
+    from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, count_signatures
+
+    counts = count_signatures(alias)
+    if counts.fallback:
+        yield Warning(
+            f"CACHES[{alias!r}] has {counted(counts.fallback, 'record')} signed with a key in SECRET_KEY_FALLBACKS.",
+            hint="Run manage.py keyspace_resign before you remove that key, or they become unreadable.",
+            id="keyspace.W021",
+        )
+    if counts.unknown:
+        yield Warning(counts.unknown_sentence(alias), hint=UNKNOWN_KEY_REMEDY, id="keyspace.W022")

@@ -1,0 +1,1 @@
+"""Stores objects: their keys, records and index entries, and the repair of these."""

@@ -1,0 +1,107 @@
+"""Writes many objects at once. No signals are sent, as in Django."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from django_keyspace._utils.units import checked_integer
+from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.kv.errors import DuplicateValue
+from django_keyspace.kv.persistence.indexed_writes import (
+    BLOCK_OBJECTS,
+    BLOCK_OBJECTS_MAX,
+    DELETE,
+    Write,
+    Writer,
+    attempts,
+)
+from django_keyspace.kv.queries.terms import Term
+from django_keyspace.kv.records import Data, Found
+from django_keyspace.operations.steps import Steps
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.model import Model
+    from django_keyspace.kv.persistence.storage import Storage
+
+
+def block_size(batch_size: int | None) -> int:
+    """Return the number of objects in a block for the argument ``batch_size``."""
+    return BLOCK_OBJECTS if batch_size is None else min(checked_integer("batch_size", batch_size, 1), BLOCK_OBJECTS_MAX)
+
+
+def create(storage: Storage, objs: Sequence[Model], size: int, ignore_conflicts: bool, timeout: object) -> Steps[None]:
+    """Store new objects. See ``QuerySet.bulk_create``."""
+    rows = [(obj, storage.new_data(obj)) for obj in objs]
+    yield from storage.give_ids([data for _, data in rows], check_highest=True)
+    if not ignore_conflicts:
+        return (yield from storage.insert(rows, timeout, size))
+    for _ in attempts(storage):
+        with contextlib.suppress(DuplicateValue):  # another process was faster
+            return (yield from storage.insert((yield from _without_conflicts(storage, rows)), timeout, size))
+
+
+def _without_conflicts(storage: Storage, rows: list[tuple[Model, Data]]) -> Steps[list[tuple[Model, Data]]]:
+    claims = []
+    for _, data in rows:
+        key = storage.meta.key_of(data)
+        unique = [entry for entry, index in storage.entries(data, key).items() if index.unique]
+        claims.append([storage.record_key(key), *unique])
+    keys = [key for claimed in claims for key in claimed]
+    found = yield from storage.read_keys(keys)
+    taken = {key for key, record in zip(keys, found, strict=True) if record is not None}
+    free = []
+    for row, claimed in zip(rows, claims, strict=True):
+        if taken.isdisjoint(claimed):
+            taken.update(claimed)
+            free.append(row)
+    return free
+
+
+def update_objects(storage: Storage, objs: Sequence[Model], names: Sequence[str], where: Term, size: int) -> Steps[int]:
+    """Store some fields of those objects that meet a condition. See ``QuerySet.bulk_update``."""
+    rows: dict[bytes, tuple[Model, Data]] = {}
+    for obj in objs:
+        if not obj._is_pk_set():
+            raise InvalidArgument(f"{obj!r} was never stored, so bulk_update() has nothing to update.")
+        changes = yield from storage.changes({name: getattr(obj, name) for name in names})
+        rows.setdefault(obj.key_bytes(), (obj, changes))
+    passes = storage.evaluator(where)
+
+    def edit(key: bytes, old: bytes | None, data: Data | None) -> Data | None:
+        return storage.changed(data, rows[key][1]) if data is not None and passes(data) else None
+
+    def on_stored(write: Write, record: bytes | None) -> None:
+        storage.note_change(*rows[write.key], write, record)
+
+    keys = sorted(rows)
+    records = yield from storage.read_many(keys)
+    return (yield from Writer(storage, edit, None, on_stored).run(zip(keys, records, strict=True), size))
+
+
+def change_found(storage: Storage, found: list[Found], where: Term, changes: Data) -> Steps[int]:
+    """Change or :data:`DELETE` the results of a query. An object that has changed since must still meet the condition."""
+    records, passes = dict(found), storage.evaluator(where)
+
+    def edit(key: bytes, old: bytes | None, data: Data | None) -> Data | None:
+        if data is None or (old is not records[key] and not passes(data)):
+            return None
+        return DELETE if changes is DELETE else storage.changed(data, changes)
+
+    return (yield from Writer(storage, edit).run(records.items())) if records else 0
+
+
+def load(storage: Storage, items: Sequence[tuple[Model, object]], keep_existing: bool) -> Steps[int]:
+    """Store the objects of a dump, each with its timeout, over existing ones. Returns how many were stored."""
+    datas = [storage.new_data(obj, raw=True) for obj, _ in items]
+    yield from storage.give_ids(datas, check_highest=True)
+    rows = {storage.meta.key_of(data): (data, timeout) for data, (_, timeout) in zip(datas, items, strict=True)}
+    if len(rows) < len(items):
+        raise DuplicateValue(f"Two objects of {storage.meta.label} have the same key.", storage.meta.key_names, True)
+
+    def edit(key: bytes, old: bytes | None, data: Data | None) -> Data | None:
+        return None if keep_existing and data is not None else (data or {}) | rows[key][0]
+
+    records = yield from storage.read_many(list(rows))
+    return (yield from Writer(storage, edit, lambda key: rows[key][1]).run(zip(rows, records, strict=True)))

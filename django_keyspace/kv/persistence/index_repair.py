@@ -1,0 +1,325 @@
+"""Builds, checks and repairs the index entries of a model.
+
+Reading goes in pages, while others write. So whatever looks wrong on a page is looked at again, record and entries in one
+consistent view, and mended in one atomic block under the revisions of that view.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from django_keyspace.exceptions import DamagedStore, InvalidArgument, KeyTooLong
+from django_keyspace.kv.errors import ModelChanged
+from django_keyspace.kv.persistence.indexed_writes import ENTRY_TAG, UNSET, Writer
+from django_keyspace.kv.persistence.key_layout import Index
+from django_keyspace.kv.records import Data
+from django_keyspace.operations import Call
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.record import payload_of, unchanged, unpack_header
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.persistence.storage import Storage
+
+SAMPLE_ROWS: Final = 2_000
+MISSING, WRONG, DEADLINE, ORPHAN = "missing", "wrong", "other deadline", "orphan"
+UNREADABLE, DUPLICATE, UNFILLED, MISPLACED = "unreadable", "duplicate", "unfilled", "misplaced"
+
+_UNUSABLE: Final = (DamagedStore, ModelChanged, InvalidArgument, KeyTooLong, KeyError, TypeError, ValueError)
+"""What reading a record may raise that is no object: its map may have any values."""
+
+
+class Drift(NamedTuple):
+    """One thing that is not as it should be.
+
+    Attributes:
+        kind: ``missing``, ``wrong`` or ``other deadline``: an entry of a record; ``orphan``: an entry without a record that has
+            it; ``unreadable``: a record that is no object; ``duplicate``: two objects with the values of a unique index;
+            ``unfilled``: an object that lacks a default; ``misplaced``: an object under a former key.
+        index_name: name of the index; empty for a record.
+        key: the object's key values in their ordered form.
+        entry: the entry's key in the store; empty for a record.
+        reason: why a record is unreadable.
+    """
+
+    kind: str
+    index_name: str
+    key: bytes
+    entry: bytes
+    reason: str = ""
+
+
+class Page(NamedTuple):
+    """The findings of one page.
+
+    Attributes:
+        looked_at: how many rows it had.
+        found: what is not as it should be.
+        last: the last row's key in the store: the next page begins behind it; None at the end.
+    """
+
+    looked_at: int
+    found: list[Drift]
+    last: bytes | None
+
+
+# ------------------------------------------------------------------------------------------- records
+
+
+def inspect_records(storage: Storage, last: bytes | None, indexes: frozenset[str] | None = None) -> Steps[Page]:
+    """Check a page of records and their entries.
+
+    Arguments:
+        last: where the previous page ended; None for the first one.
+        indexes: the names of those to check; all if None.
+    """
+    prefix = storage.meta.record_prefix
+    rows, last = yield from storage.page(prefix, last)
+    drifts: list[Drift] = []
+    wanted: list[tuple[bytes, bytes, bytes]] = []
+    for full_key, record in rows:
+        key = full_key[len(prefix) :]
+        faults, entries = _examine(storage, key, record)
+        drifts += faults
+        wanted += [(entry, key, record) for entry, index in entries.items() if indexes is None or index.name in indexes]
+    found = yield from storage.read_keys([entry for entry, _, _ in wanted])
+    suspects = [key for (_, key, record), other in zip(wanted, found, strict=True) if _fault(record, key, other)]
+    for key in dict.fromkeys(suspects):
+        drifts += (yield from _look(storage, key))[1]
+    return Page(len(rows), list(dict.fromkeys(drifts)), last)
+
+
+def _examine(storage: Storage, key: bytes, record: bytes) -> tuple[list[Drift], dict[bytes, Index]]:
+    """Return the faults of a record itself, and the entries that it should have."""
+    meta = storage.meta
+    try:
+        data = storage.current_data(record)
+        if not _has_key(storage, data, key):
+            return [Drift(MISPLACED, "", key, b"")], {}
+        storage.instance(record)
+        if storage.unfilled(record) or _without_none(storage, data) != data:
+            return [Drift(UNFILLED, "", key, b"")], storage.entries(data, key)
+        for plan in (plan for index in meta.indexes.values() if index.unique for plan in index.plans):
+            if data[plan.name] is None:
+                plan.stored(None)  # queries expect every object in the unique index of a field that is not null
+        return [], storage.entries(data, key)
+    except _UNUSABLE as error:
+        return [Drift(UNREADABLE, "", key, b"", str(error))], {}
+
+
+def _has_key(storage: Storage, data: Data, key: bytes) -> bool:
+    try:
+        return storage.meta.key_of(data) == key
+    except _UNUSABLE:
+        return False
+
+
+def _without_none(storage: Storage, data: Data) -> Data:
+    """Return data with defaults in the fields that are no longer null."""
+    plans = [plan for name, plan in storage.meta.plans.items() if data[name] is None and not plan.field.null]
+    return data | {plan.name: storage.default(plan) for plan in plans if plan.field.has_default() or plan.is_volatile}
+
+
+def _look(storage: Storage, key: bytes) -> Steps[tuple[bytes | None, list[Drift], dict[bytes, bytes | None]]]:
+    """Return a record, its faults and its entries, all as of one moment."""
+    database = storage.database
+    while True:
+        record = yield "get", database, storage.record_key(key)
+        drifts, wanted = _examine(storage, key, record) if record else ([], {})
+        if not wanted:
+            return record, drifts, {}
+        again, *found = yield "get_many", database, [storage.record_key(key), *wanted]
+        if again == record:
+            break
+    for (entry, index), other in zip(wanted.items(), found, strict=True):
+        fault = _fault(record, key, other)
+        if fault == WRONG and index.unique and (yield from _has_entry(storage, payload_of(other), entry)):
+            fault = DUPLICATE
+        if fault:
+            drifts.append(Drift(fault, index.name, key, entry))
+    return record, drifts, dict(zip(wanted, found, strict=True))
+
+
+def mend_object(storage: Storage, key: bytes) -> Steps[list[Drift]]:
+    """Write the defaults and the entries that an object should have. Returns the faults that remain."""
+    database = storage.database
+    while True:
+        record, drifts, entries = yield from _look(storage, key)
+        left = [drift for drift in drifts if drift.kind in (DUPLICATE, UNREADABLE, MISPLACED)]
+        if record is None or not drifts or left:
+            return left
+        data = storage.data_of(record)
+        if drifts[0].kind == UNFILLED or storage.completed(data) is not data:
+            writer = Writer(
+                storage, lambda key, old, data: data and _without_none(storage, data), tolerates_duplicates=True
+            )
+            yield from writer.run([(key, record)])
+            continue
+        state = yield from storage.schema.for_writing()
+        conditions = [(database, unchanged(*each)) for each in {**entries, storage.record_key(key): record}.items()]
+        pairs = [(entry, (ENTRY_TAG, 0, key)) for entry in entries]
+        calls = [("set_many", database, pairs, storage.expire_of(UNSET, record))]
+        done, _ = yield "atomic", [*state.conditions, *conditions], calls
+        if done:
+            return []
+        storage.schema.forget()
+
+
+def _fault(record: bytes, key_bytes: bytes, other: bytes | None) -> str:
+    """Return the fault of a record's index entry; empty if there is none."""
+    if other is None:
+        return MISSING
+    if payload_of(other) != key_bytes:
+        return WRONG
+    return DEADLINE if unpack_header(other)[4] != unpack_header(record)[4] else ""
+
+
+def _has_entry(storage: Storage, key_bytes: bytes, entry: bytes) -> Steps[bool]:
+    """Return True if an object has the values of this entry."""
+    record = yield "get", storage.database, storage.meta.record_prefix + key_bytes
+    return _owns(storage, record, key_bytes, entry)
+
+
+def _owns(storage: Storage, record: bytes | None, key_bytes: bytes, entry: bytes) -> bool:
+    try:
+        if record is None:
+            return False
+        data = storage.current_data(record)
+        return entry in storage.entries(data, key_bytes) or not _has_key(storage, data, key_bytes)
+    except _UNUSABLE:
+        return True  # unknown; the record itself is reported
+
+
+# ------------------------------------------------------------------------------------------- entries
+
+
+def entry_prefixes(storage: Storage) -> tuple[bytes, bytes]:
+    """Return the key prefixes of all index entries, those of former indexes included."""
+    tail = f"{storage.meta.prefix}\0".encode()
+    return b"i" + tail, b"u" + tail
+
+
+def inspect_entries(storage: Storage, prefix: bytes, last: bytes | None) -> Steps[Page]:
+    """Look for entries on a page that belong to no object.
+
+    Arguments:
+        prefix: one of :func:`entry_prefixes`, or that of an index.
+        last: where the page before ended, None for the first one.
+    """
+    rows, last = yield from storage.page(prefix, last)
+    owners = [payload_of(other) for _, other in rows]
+    records = yield from storage.read_many(owners)
+    found = []
+    for (entry, _), owner, record in zip(rows, owners, records, strict=True):
+        if not _owns(storage, record, owner, entry) and (yield from _as_orphan(storage, entry, [])):
+            name = entry.split(b"\0", 2)[1].decode("utf-8", "replace")
+            found.append(Drift(ORPHAN, name, owner, entry))
+    return Page(len(rows), found, last)
+
+
+def drop_orphan(storage: Storage, drift: Drift) -> Steps[bool]:
+    """Delete an entry that belongs to no object. False if it does by now, or is gone."""
+    return (yield from _as_orphan(storage, drift.entry, [("delete_many", storage.database, [drift.entry])]))
+
+
+def _as_orphan(storage: Storage, entry: bytes, calls: list[Call]) -> Steps[bool]:
+    """Carry out calls if an entry belongs to no object, in one view. False if it belongs to one, or is gone."""
+    while True:
+        other = yield "get", storage.database, entry
+        if other is None:
+            return False
+        key = storage.meta.record_prefix + payload_of(other)
+        record = yield "get", storage.database, key
+        if _owns(storage, record, payload_of(other), entry):
+            return False
+        state = unchanged(key, record)
+        conditions = [(storage.database, unchanged(entry, other)), (storage.database, state)]
+        if calls:
+            conditions += (yield from storage.schema.for_writing()).conditions
+        done, answer = yield "atomic", conditions, calls
+        if done:
+            return True
+        if answer >= 2:
+            storage.schema.forget()
+
+
+def former_prefixes(storage: Storage) -> Steps[list[bytes]]:
+    """Return the key prefixes of entries whose indexes the model no longer has."""
+    kept = {index.prefix for index in storage.meta.indexes.values()}
+    found = []
+    for prefix in entry_prefixes(storage):
+        start = b""
+        while True:
+            keys, _ = yield "list", storage.database, prefix, start, False, True, 1, False
+            if not keys:
+                break
+            name = keys[0][len(prefix) :].partition(b"\0")[0]
+            if prefix + name + b"\0" not in kept:
+                found.append(prefix + name + b"\0")
+            start = prefix + name + b"\1"
+    return found
+
+
+def drop_former(storage: Storage, prefix: bytes) -> Steps[int]:
+    """Delete a page of entries of an index that the model has no more.
+
+    Arguments:
+        prefix: one of :func:`former_prefixes`.
+    Returns:
+        How many; 0 at the end.
+    """
+    while True:
+        rows, _ = yield from storage.page(prefix, None)
+        if not rows:
+            return 0
+        # While the schema does not have the index, nobody writes or trusts such entries.
+        state = yield from storage.schema.for_writing()
+        done, _ = yield "atomic", state.conditions, [("delete_many", storage.database, [entry for entry, _ in rows])]
+        if done:
+            return len(rows)
+        storage.schema.forget()
+
+
+# ------------------------------------------------------------------------------------------- samples
+
+
+class Sample(NamedTuple):
+    """What the first objects and entries say about a model whose layout is unknown.
+
+    Attributes:
+        sound: the indexes without faults.
+        kinds: of the faults that were found.
+        is_whole: whether the sample was everything.
+    """
+
+    sound: frozenset[str]
+    kinds: set[str]
+    is_whole: bool
+
+
+def survey(storage: Storage, indexes: frozenset[str], rows_max: int = SAMPLE_ROWS) -> Steps[Sample]:
+    """Check the first pages of objects and their entries in the given indexes, without writing."""
+    meta, kinds, is_whole = storage.meta, set(), True
+    # Entries of the other sort remain from a change of ``unique``.
+    former = {prefix[1:] for prefix in (yield from former_prefixes(storage))}
+    indexes = frozenset(name for name in indexes if meta.indexes[name].prefix[1:] not in former)
+    for name in (None, *indexes):
+        last: bytes | None = b""
+        rows = 0
+        while last is not None and rows < rows_max and (name is None or name in indexes):
+            if name is None:
+                page = yield from inspect_records(storage, last, indexes)
+            else:
+                page = yield from inspect_entries(storage, meta.indexes[name].prefix, last)
+            rows, last = rows + page.looked_at, page.last
+            kinds |= {drift.kind for drift in page.found}
+            indexes -= {drift.index_name for drift in page.found}
+        is_whole &= last is None
+    return Sample(frozenset(), kinds, False) if UNREADABLE in kinds else Sample(indexes, kinds, is_whole)
+
+
+def is_empty(storage: Storage) -> Steps[bool]:
+    """Return True if there are no objects, and no entries in the model's indexes."""
+    for prefix in (storage.meta.record_prefix, *(index.prefix for index in storage.meta.indexes.values())):
+        if (yield "list", storage.database, prefix, b"", False, True, 1, False)[0]:
+            return False
+    return True

@@ -1,0 +1,192 @@
+"""What the store knows about a model's definition, in two records.
+
+The *schema* is ``{"indexes": {name: "ready" or "building"}}``, with a ``"version"`` if ``Meta.version`` is not 1. Queries use
+only ready indexes. Writes keep all indexes up to date, and ``keyspace_reindex`` completes them.
+
+The *layout* has the definitions by which keys and entries were made, and says which computed defaults all objects have stored.
+Release 0.1.0 writes only the schema, and drops what it does not know from it; that is why the layout is a record of its own.
+Where the layout is missing, a sample of the objects decides what can be trusted.
+
+Every write has the condition that both records are as the process knows them. A process with another definition has to
+rewrite them first, so it cannot write behind the back of an index.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgpack
+
+from django_keyspace.exceptions import NoSpace
+from django_keyspace.kv.errors import ModelChanged
+from django_keyspace.kv.persistence import index_repair
+from django_keyspace.kv.persistence.indexed_writes import RECORD_TAG, attempts
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.record import payload_of, unchanged
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.persistence.storage import Storage
+
+READY, BUILDING = "ready", "building"
+LAYOUT_FORMAT: Final = 1
+_TRUSTED_S: Final = 1.0
+"""A reader looks at the records again after so long."""
+
+Records = list[bytes | None]
+"""The schema and the layout."""
+
+
+class State(NamedTuple):
+    """How far the stored objects fit the model.
+
+    Attributes:
+        ready: the indexes that have every object.
+        unfilled: the fields with a computed default that some objects may lack.
+        has_key: whether the objects are stored under the model's present key.
+        is_verified: False if all this is known only from a sample.
+        conditions: under which a write may rely on this state.
+    """
+
+    ready: frozenset[str]
+    unfilled: frozenset[str] = frozenset()
+    has_key: bool = True
+    is_verified: bool = True
+    conditions: tuple[tuple[int, tuple[object, ...]], ...] = ()
+
+
+class Schema:
+    """The state of one model on one alias.
+
+    Attributes:
+        complete: the state in which nothing needs repair.
+        known: the state that was read last; before that, the one that promises nothing.
+    """
+
+    def __init__(self, storage: Storage) -> None:
+        self._storage, meta = storage, storage.meta
+        self._keys = [meta.schema_key, meta.schema_key + b"layout"]
+        self._key = [meta.version, *([plan.name, plan.encoding] for plan in meta.key_plans)]
+        self._definitions = {
+            name: [index.unique, *([plan.encoding, index.unique and plan.field.null] for plan in index.plans)]
+            for name, index in sorted(meta.indexes.items())
+        }
+        self.complete = State(frozenset(meta.indexes))
+        self.forget()
+
+    def forget(self) -> None:
+        """Read the records again at the next use."""
+        self._seen: tuple[Records, State] | None = None
+        self._writable: State | None = None
+        self._trusted_until_s = 0.0
+        self.known = State(frozenset(), self._storage.meta.volatile_names, has_key=False)
+
+    def for_reading(self) -> Steps[State]:
+        """Return the state for a query. Raises ModelChanged if the objects have another key."""
+        seen = self._seen
+        if seen is None or time.monotonic() >= self._trusted_until_s:
+            seen = yield from self.read()
+        return self._usable(seen[1])
+
+    def for_writing(self) -> Steps[State]:
+        """Return the state with its conditions, after storing this process's definition of the model."""
+        state = self._writable
+        if state is None:
+            records, state = yield from self.agree()
+            conditions = tuple(
+                (self._storage.database, ("value", key, None, payload_of(record)) if record else ("absent", key))
+                for key, record in zip(self._keys, records, strict=True)
+            )
+            state = self._writable = state._replace(conditions=conditions)
+        return state
+
+    def _usable(self, state: State) -> State:
+        if not state.has_key:
+            label = self._storage.meta.label
+            raise ModelChanged(
+                f"The objects of {label} are stored under another key than ({', '.join(self._storage.meta.key_names)}). "
+                f"Run manage.py keyspace_reindex {label} to move them."
+            )
+        return state
+
+    def read(self) -> Steps[tuple[Records, State]]:
+        """Read both records, and return them with the state that they mean for this definition of the model."""
+        records = yield from self._storage.read_keys(self._keys)
+        seen = self._seen
+        if seen is None or seen[0] != records or not any(records):
+            seen = self._seen = records, (yield from self._assess(records))
+        self._trusted_until_s = time.monotonic() + _TRUSTED_S
+        self.known = seen[1]
+        return seen
+
+    def _assess(self, records: Records) -> Steps[State]:
+        meta = self._storage.meta
+        schema, layout = (msgpack.unpackb(payload_of(record)) if record else dict[str, Any]() for record in records)
+        states = schema.get("indexes", {}) if schema.get("version", 1) == meta.version else {}
+        ready = frozenset(name for name in meta.indexes if states.get(name) == READY)
+        if layout.get("format") != LAYOUT_FORMAT:
+            if not schema and (yield from index_repair.is_empty(self._storage)):
+                return self.complete
+            sound, faults, is_whole = yield from index_repair.survey(self._storage, ready)
+            unfilled = meta.volatile_names if index_repair.UNFILLED in faults or not is_whole else frozenset()
+            return State(sound, unfilled, index_repair.MISPLACED not in faults, is_whole)
+        ready = frozenset(name for name in ready if layout["definitions"].get(name) == self._definitions[name])
+        unfilled = frozenset(name for name in meta.volatile_names if not layout["filled"].get(name))
+        if layout["key"] in (self._key, None):
+            return State(ready, unfilled, layout["key"] is not None, layout["verified"])
+        # A renamed field or a new version may give the same keys.
+        sample = yield from index_repair.survey(self._storage, frozenset(), rows_max=1)
+        return State(
+            ready, unfilled, index_repair.MISPLACED not in sample.kinds, layout["verified"] and sample.is_whole
+        )
+
+    def agree(self) -> Steps[tuple[Records, State]]:
+        """Bring both records into line with the model, and return them with the state."""
+        for _ in attempts(self._storage):
+            records, state = yield from self.read()
+            stored, wanted = [record and payload_of(record) for record in records], self._payloads(self._usable(state))
+            try:
+                if stored != wanted:
+                    yield from self.replace(records, state)
+                # The definition is stored first, so any write that this look misses has kept the indexes up to date.
+                elif state != self.complete and (yield from index_repair.is_empty(self._storage)):
+                    yield from self.replace(records, self.complete)
+                else:
+                    break
+            except NoSpace:
+                if stored[0] != wanted[0] or stored[1] not in (None, wanted[1]):
+                    raise
+                break  # a full store must still take deletes
+        return records, state
+
+    def replace(self, records: Records, state: State) -> Steps[bool]:
+        """Store a state. Returns False if the records were written since they were read."""
+        database = self._storage.database
+        conditions = [(database, unchanged(key, record)) for key, record in zip(self._keys, records, strict=True)]
+        pairs = [(key, (RECORD_TAG, 0, each)) for key, each in zip(self._keys, self._payloads(state), strict=True)]
+        done, _ = yield "atomic", conditions, [("set_many", database, pairs, None)]
+        self.forget()
+        return bool(done)
+
+    def _payloads(self, state: State) -> list[bytes]:
+        meta = self._storage.meta
+        states = {name: READY if name in state.ready else BUILDING for name in self._definitions}
+        schema = {"indexes": states, **({} if meta.version == 1 else {"version": meta.version})}
+        layout = {
+            "format": LAYOUT_FORMAT,
+            "key": self._key if state.has_key else None,
+            "definitions": self._definitions,
+            "filled": {name: name not in state.unfilled for name in sorted(meta.volatile_names)},
+            "verified": state.is_verified,
+        }
+        return [msgpack.packb(schema), msgpack.packb(layout)]
+
+    def pending_repairs(self) -> Steps[list[str]]:
+        """Describe what ``keyspace_reindex`` has to do."""
+        self.forget()
+        _, state = yield from self.read()
+        if not state.has_key:
+            return ["the objects are stored under another key"]
+        found = [f"the index on {name} is incomplete" for name in sorted(self.complete.ready - state.ready)]
+        found += [f"older objects may lack a value for {name}" for name in sorted(state.unfilled)]
+        return found if state.is_verified else [*found, "only a sample of the objects has been verified"]

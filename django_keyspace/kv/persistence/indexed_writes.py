@@ -1,0 +1,252 @@
+"""Writes objects with their index entries, in atomic blocks. Every save, update and delete goes through here.
+
+A block has these conditions: the schema is as known, each record is as it was read, and each unique entry has the expected
+owner. If one fails, nothing was written. The block is then read again and retried in halves, so that a busy object holds up
+only itself.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from django_keyspace._utils.checksum import crc32
+from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.kv.errors import Conflict, ModelChanged
+from django_keyspace.kv.persistence.key_layout import Index
+from django_keyspace.kv.records import Data
+from django_keyspace.operations import Call, Expire, Value
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.record import Tag, pack_header, payload_of, unchanged, unpack_header
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.persistence.index_status import State
+    from django_keyspace.kv.persistence.storage import Storage
+
+UNSET: Final[Any] = object()
+"""A timeout that was not given: a new object gets the model's, another keeps its deadline."""
+DELETE: Final[Data] = {}
+"""The result of an edit that deletes the object."""
+BLOCK_OBJECTS: Final = 2_000
+BLOCK_OBJECTS_MAX: Final = 10_000
+_BLOCK_BYTES: Final = 4 * 1024 * 1024
+_BLOCK_KEYS: Final = 45_000
+_ATTEMPTS_MIN: Final = 100
+RECORD_TAG, ENTRY_TAG = int(Tag.MSGPACK), int(Tag.BYTES)
+
+Edit = Callable[[bytes, bytes | None, Data | None], Data | None]
+"""From an object's key, record and data (None if it does not exist) to its new data, :data:`DELETE`, or None to skip it."""
+
+
+def attempts(storage: Storage) -> Iterator[None]:
+    """Allow retries for the alias's ``timeout_ms``, but at least 100, then raise Conflict."""
+    end_s, number = time.monotonic() + storage.runtime.config.timeout_ms / 1000, 0
+    while number < _ATTEMPTS_MIN or time.monotonic() < end_s:
+        yield
+        number += 1
+    raise Conflict(
+        f"Other processes changed an object of {storage.meta.label} during each of {number:,} attempts to write it. "
+        "Try again, or keep a value that changes so often in cache.incr()."
+    )
+
+
+@dataclass(slots=True)
+class Write:
+    """The change of one object.
+
+    Attributes:
+        old: its record as it was read.
+        payload: that of its new record; None deletes the object.
+        before, after: its entries in the indexes that the change concerns.
+        owners: for the unique ones of these, the key of the object that has the entry just before the change.
+    """
+
+    key: bytes
+    old: bytes | None
+    payload: bytes | None
+    expire: Expire
+    before: dict[bytes, Index]
+    after: dict[bytes, Index]
+    owners: dict[bytes, bytes | None]
+
+
+@dataclass(slots=True)
+class Writer:
+    """Applies one edit to some objects.
+
+    Attributes:
+        edit: is called again for an object that another process changes meanwhile.
+        timeout_of: gives the timeout by the object's key, or :data:`UNSET`.
+        on_stored: is called with each write and its new record, which is None if it has expired already.
+        tolerates_duplicates: leave a unique entry to the object that has it. Objects may be older than the constraint.
+    """
+
+    storage: Storage
+    edit: Edit
+    timeout_of: Callable[[bytes], object] | None = None
+    on_stored: Callable[[Write, bytes | None], None] | None = None
+    tolerates_duplicates: bool = False
+
+    def run(self, found: Iterable[tuple[bytes, bytes | None]], size: int = BLOCK_OBJECTS) -> Steps[int]:
+        """Edit objects, given by key and the record that they are believed to have. Returns how many were written.
+
+        All objects are checked before the first block is written.
+        """
+        state = yield from self.storage.schema.for_writing()
+        writes = [write for key, old in found if (write := self._plan(state, key, old))]
+        blocks = list(_blocks(writes, size))
+        if len(blocks) > 1 and any(write.payload for write in writes):
+            blocks = list(_blocks((yield from self._refreshed(state, writes, only_new=True)), size))
+        else:
+            self._assign_owners(state, writes, {})
+        number = 0
+        for block in blocks:
+            number += yield from self._write(state, block)
+        return number
+
+    def _plan(self, state: State, key: bytes, old: bytes | None) -> Write | None:
+        storage = self.storage
+        stored = None if old is None else storage.data_of(old)
+        current = None if stored is None else storage.completed(stored)
+        data = self.edit(key, old, current)
+        if data is None:
+            return None
+        timeout = UNSET if self.timeout_of is None else self.timeout_of(key)
+        indexes: Iterable[Index] = storage.meta.indexes.values()
+        before = {}
+        if current is not None and stored is not None:
+            if data is not DELETE and current is stored and timeout is UNSET:
+                indexes = [
+                    index
+                    for index in indexes
+                    if index.values_of(data) != index.values_of(stored) or index.name not in state.ready
+                ]
+            before = _old_entries(indexes, stored, key)
+            if current is not stored:
+                before |= _old_entries(indexes, current, key)
+        if data is DELETE:
+            return Write(key, old, None, None, before, {}, {})
+        after = {entry: index for index in indexes if (entry := index.entry(data, key))}
+        return Write(key, old, storage.pack(data), storage.expire_of(timeout, old), before, after, {})
+
+    def _assign_owners(self, state: State, writes: list[Write], owners: dict[bytes, bytes | None]) -> None:
+        """Follow the unique entries through the writes: an object may take a value that an earlier one gave up.
+
+        Arguments:
+            owners: as read from the store. Other entries are assumed to be as they should; the block's conditions check that.
+        Raises:
+            DuplicateValue: another object has a value.
+        """
+        unique = {name for name, index in self.storage.meta.indexes.items() if index.unique}
+        # Fast path: in a complete index, an object that is deleted owns its entry.
+        if not unique or (unique <= state.ready and state.is_verified and not any(write.payload for write in writes)):
+            return
+        for write in writes:
+            for entry, index in (write.before | write.after).items():
+                if not index.unique:
+                    continue
+                owner = write.owners[entry] = owners.get(entry, write.key if entry in write.before else None)
+                if owner is None or owner == write.key:
+                    owners[entry] = write.key if entry in write.after else None
+                elif write.payload and entry in write.after and not self.tolerates_duplicates:
+                    raise self.storage.duplicate(self.storage.unpack(write.payload), index)
+
+    def _refreshed(
+        self, state: State, writes: list[Write], only_new: bool = False, replan: bool = False
+    ) -> Steps[list[Write]]:
+        """Read records and unique entries, and plan those writes again whose record has changed."""
+        keys = [write.key for write in writes if write.old is None or not only_new]
+        records = dict(zip(keys, (yield from self.storage.read_many(keys)), strict=True))
+        fresh = []
+        for write in writes:
+            record = records.get(write.key, write.old)
+            if again := (write if record == write.old and not replan else self._plan(state, write.key, record)):
+                fresh.append(again)
+        entries = [entry for write in fresh for entry, index in (write.before | write.after).items() if index.unique]
+        found = yield from self.storage.read_keys(entries)
+        self._assign_owners(
+            state, fresh, {key: other and payload_of(other) for key, other in zip(entries, found, strict=True)}
+        )
+        return fresh
+
+    def _write(self, state: State, writes: list[Write]) -> Steps[int]:
+        schema = self.storage.schema
+        for _ in attempts(self.storage):
+            done, answer = yield self._block(state, writes)
+            if done:
+                self._report(writes, answer[-1])
+                break
+            if is_outdated := answer < len(state.conditions):
+                schema.forget()
+                state = yield from schema.for_writing()
+            writes = yield from self._refreshed(state, writes, replan=is_outdated)
+            if not writes:
+                break
+            if len(writes) > 1 and not is_outdated and any(write.old for write in writes):
+                half = len(writes) // 2
+                return (yield from self._write(state, writes[:half])) + (yield from self._write(state, writes[half:]))
+        return len(writes)
+
+    def _block(self, state: State, writes: list[Write]) -> Call:
+        database, prefix = self.storage.database, self.storage.meta.record_prefix
+        conditions = [*state.conditions, *[(database, unchanged(prefix + write.key, write.old)) for write in writes]]
+        expected: dict[bytes, bytes | None] = {}
+        gone: list[bytes] = []
+        pairs: dict[Expire, list[tuple[bytes, Value]]] = {}
+        for write in writes:
+            key, before, after = write.key, write.before, write.after
+            for entry, owner in write.owners.items():
+                expected.setdefault(entry, owner)
+                if owner not in (None, key):
+                    before, after = before.copy(), after.copy()
+                    before.pop(entry, None)
+                    after.pop(entry, None)
+            gone += before.keys() - after if after else before
+            if write.payload is None:
+                gone.append(prefix + key)
+            else:
+                written = pairs.setdefault(write.expire, [])
+                written.append((prefix + key, (RECORD_TAG, 0, write.payload)))
+                written += [(entry, (ENTRY_TAG, 0, key)) for entry in after]
+        for entry, owner in expected.items():
+            conditions.append((database, ("absent", entry) if owner is None else ("value", entry, None, owner)))
+        # The store fills its pages best in order.
+        calls: list[Call] = [("delete_many", database, sorted(gone))] if gone else []
+        calls += [("set_many", database, sorted(written), expire) for expire, written in pairs.items()]
+        if self.on_stored is not None:  # for the new revision and deadline; an entry is smaller than its record
+            calls.append(("get_many", database, [written[-1][0] for written in pairs.values()]))
+        return "atomic", conditions, calls
+
+    def _report(self, writes: list[Write], samples: list[bytes | None]) -> None:
+        if self.on_stored is None:
+            return
+        by_expiry = dict(zip(dict.fromkeys(write.expire for write in writes), samples, strict=True))
+        for write in writes:
+            record = None
+            if (sample := by_expiry[write.expire]) and write.payload:
+                revision, deadline_ms = unpack_header(sample)[3:5]
+                record = pack_header(RECORD_TAG, 0, crc32(write.payload), revision, deadline_ms, 0) + write.payload
+            self.on_stored(write, record)
+
+
+def _old_entries(indexes: Iterable[Index], data: Data, key: bytes) -> dict[bytes, Index]:
+    entries = {}
+    for index in indexes:
+        try:
+            if entry := index.entry(data, key):
+                entries[entry] = index
+        except (KeyError, InvalidArgument, ModelChanged):
+            pass  # written by another definition of the model, so it has no such entry
+    return entries
+
+
+def _blocks(writes: list[Write], size: int) -> Iterator[list[Write]]:
+    start = total_bytes = keys = 0
+    for end, write in enumerate(writes, 1):
+        total_bytes += len(write.payload or b"")
+        keys += 1 + len(write.before) + len(write.after)
+        if end - start >= size or total_bytes >= _BLOCK_BYTES or keys >= _BLOCK_KEYS or end == len(writes):
+            yield writes[start:end]
+            start, total_bytes, keys = end, 0, 0

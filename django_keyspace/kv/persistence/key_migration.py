@@ -1,0 +1,105 @@
+"""Moves the objects of a model to their new keys after ``Meta.key``, or the type of a key field, has changed.
+
+While objects move, the layout has no key, so all processes refuse to use the model. Each move is atomic, and an interrupted run
+can be repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from django_keyspace.kv.errors import ModelChanged
+from django_keyspace.kv.persistence import index_repair
+from django_keyspace.kv.persistence.index_status import State
+from django_keyspace.kv.persistence.indexed_writes import RECORD_TAG, UNSET, attempts
+from django_keyspace.kv.records import Found
+from django_keyspace.operations import Call
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.record import payload_of, unchanged
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.persistence.storage import Storage
+
+
+def move_objects(storage: Storage) -> None:
+    """Store every object under its present key. The indexes have to be built afterwards.
+
+    Raises:
+        ModelChanged: an object has no key, or two have the same. Nothing was moved.
+    """
+    highest_id = _check_keys(storage)
+    unindexed = State(frozenset(), storage.meta.volatile_names, is_verified=False)
+    storage._run(_store(storage, unindexed._replace(has_key=False)))
+    if storage.meta.auto_field is not None:
+        storage._run(storage.raise_sequence(highest_id))
+    for prefix in index_repair.entry_prefixes(storage):
+        while rows := storage._run(storage.page(prefix, None))[0]:
+            storage._do("delete_many", storage.database, [entry for entry, _ in rows])
+    for key, _ in _all(storage):
+        storage._run(_move(storage, key))
+    storage._run(_store(storage, unindexed))
+
+
+def _all(storage: Storage) -> Iterator[Found]:
+    for rows in storage.pages(storage.meta.record_prefix):
+        yield from rows
+
+
+def _store(storage: Storage, state: State) -> Steps[None]:
+    for _ in attempts(storage):
+        records, _ = yield from storage.schema.read()
+        if (yield from storage.schema.replace(records, state)):
+            return
+
+
+def _check_keys(storage: Storage) -> int:
+    """Return the highest automatic id."""
+    meta, seen, highest_id = storage.meta, set(), 0
+    for _, record in _all(storage):
+        data = storage.current_data(record)
+        values = [plan.column(data[plan.name]) for plan in meta.key_plans]
+        if meta.auto_field is not None:
+            if values == [None]:
+                continue
+            highest_id = max(highest_id, values[0])
+        if None in values or meta.key_of(data) in seen:
+            raise _bad_key(storage, values)
+        seen.add(meta.key_of(data))
+    return highest_id
+
+
+def _bad_key(storage: Storage, values: list[object]) -> ModelChanged:
+    return ModelChanged(
+        f"({', '.join(storage.meta.key_names)}) cannot be the key: {values!r:.120} is incomplete or occurs twice. "
+        "Go back to the former key, correct the objects, and try again."
+    )
+
+
+def _move(storage: Storage, place: bytes) -> Steps[None]:
+    """Move a record. If a record that has yet to move is in the way, both change places, and that one is next."""
+    meta, database = storage.meta, storage.database
+
+    def put(key: bytes, payload: bytes, old: bytes) -> Call:
+        return "set", database, key, (RECORD_TAG, 0, payload), storage.expire_of(UNSET, old), "always"
+
+    while record := (yield "get", database, place):
+        data = storage.current_data(record)
+        if meta.auto_field is not None and data[meta.auto_field.name] is None:
+            yield from storage.give_ids([data])
+        target = storage.record_key(meta.key_of(data))
+        other = yield "get", database, target
+        conditions = [(database, unchanged(place, record)), (database, unchanged(target, other))]
+        calls = [put(target, storage.pack(data), record)]
+        if target == place:
+            if data == storage.data_of(record):
+                return
+        elif other is None:
+            calls.append(("delete", database, place))
+        elif meta.key_of(storage.current_data(other)) == meta.key_of(data):
+            raise _bad_key(storage, [data[name] for name in meta.key_names])
+        else:
+            calls.append(put(place, payload_of(other), other))
+        done, _ = yield "atomic", conditions, calls
+        if done and target == place:
+            return

@@ -1,0 +1,601 @@
+"""The objects of one model on one alias: their records, and the writes of single objects.
+
+Methods that use the store are steps (``operations/steps.py``). ``storage._run(steps)`` runs them in the calling thread, and
+``await storage._arun(steps)`` on the event loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import msgpack
+from asgiref.sync import sync_to_async
+from django.apps import apps
+from django.core.cache import InvalidCacheBackendError, caches
+
+from django_keyspace._utils.quoting import shown
+from django_keyspace.backend.alias import AliasState
+from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.backend.timeouts import make_expire
+from django_keyspace.exceptions import ConfigurationError, DamagedStore, InvalidArgument, NoSpace
+from django_keyspace.kv import signals
+from django_keyspace.kv.errors import Conflict, DuplicateValue, InvalidValue, ModelChanged, ModelsNotReady, QueryError
+from django_keyspace.kv.expressions import is_expression
+from django_keyspace.kv.fields import Plan
+from django_keyspace.kv.meta_options import VERSION_NAME
+from django_keyspace.kv.persistence.index_status import Schema
+from django_keyspace.kv.persistence.indexed_writes import BLOCK_OBJECTS, DELETE, UNSET, Write, Writer
+from django_keyspace.kv.persistence.key_layout import Index
+from django_keyspace.kv.persistence.ordered_encoding import read_ordered
+from django_keyspace.kv.queries.resolver import Resolver
+from django_keyspace.kv.queries.terms import Row, Term, fields_of
+from django_keyspace.kv.records import Data, Found, ModelState
+from django_keyspace.kv.steps import BLOCKING, CALL, ELSEWHERE
+from django_keyspace.operations import AFTER, MODELS_BASE, Call, Expire, value_too_large
+from django_keyspace.operations.range_scans import RangeCount
+from django_keyspace.operations.steps import Steppable, Steps
+from django_keyspace.store.record import HEADER_BYTES, Tag, deadline_of, payload_of, unchanged
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.model import Model
+
+READ_KEYS: Final = 500
+"""So many records are asked for at a time."""
+PAGE_ROWS: Final = 200
+
+
+class Storage(Steppable):
+    """One model on one alias.
+
+    Attributes:
+        meta: the model's options, with the keys that it has on this alias.
+        database: number of the sub-store for models.
+    """
+
+    _thrown = (Exception,)  # steps also call user code
+
+    def __init__(self, model: type[Model], alias: str, runtime: AliasState) -> None:
+        self.model, self.alias, self.runtime = model, alias, runtime
+        self.meta = model._meta.under(runtime.config.model_prefix)
+        self.database = MODELS_BASE + runtime.config.database
+        self.schema = Schema(self)
+        self._do, self._ado = runtime.safe_engine.execute, runtime.safe_engine.aexecute
+        self._value_bytes_max = runtime.config.store.value_bytes_max
+        self._calls_from_db = model._customizes_loading()
+        self._names = frozenset(self.meta.plans)
+        self._loaders = [(plan.name, plan.attname, plan.plain, plan.loaded) for plan in self.meta.plans.values()]
+
+    def _execute(self, call: Call) -> Any:
+        name, target, *rest = call
+        if name == CALL:
+            return getattr(target, rest[0])(**rest[1])
+        if name == ELSEWHERE:
+            return target._run(*rest)
+        return target() if name == BLOCKING else self._do(*call)
+
+    async def _aexecute(self, call: Call) -> Any:
+        name, target, *rest = call
+        if name == CALL:
+            return await getattr(target, f"a{rest[0]}")(**rest[1])
+        if name == ELSEWHERE:
+            return await target._arun(*rest)
+        return await (sync_to_async(target)() if name == BLOCKING else self._ado(*call))
+
+    # ------------------------------------------------------------------------------------------- from records
+
+    def record_key(self, key: bytes) -> bytes:
+        """Return the key of a record in the store."""
+        return self.meta.record_prefix + key
+
+    def unpack(self, payload: bytes) -> Data:
+        """Return the map in a record's payload. Raises DamagedStore if it is something else."""
+        try:
+            data = msgpack.unpackb(payload, strict_map_key=False)
+        except (ValueError, msgpack.exceptions.UnpackException) as error:
+            data = error
+        if type(data) is not dict:
+            raise DamagedStore(
+                f"A record under the prefix {self.meta.prefix!r} is not an object of {self.meta.label}: {data!r:.80}. "
+                "Run manage.py keyspace_check_models to list such records."
+            )
+        return data
+
+    def data_of(self, record: bytes) -> Data:
+        """Return the data of a record as it was written."""
+        return self.unpack(record[HEADER_BYTES:])
+
+    def current_data(self, record: bytes) -> Data:
+        """Return the data of a record as the model reads it: see :meth:`completed`."""
+        return self.completed(self.unpack(record[HEADER_BYTES:]))
+
+    def completed(self, data: Data) -> Data:
+        """Return data in the present version, with defaults for new fields. That is the same dict if it is up to date."""
+        if self.meta.version != 1:
+            data = self._upgraded(data)
+        if data.keys() >= self._names:
+            return data
+        return data | {name: self.default(plan) for name, plan in self.meta.plans.items() if name not in data}
+
+    def _upgraded(self, data: Data) -> Data:
+        version = data.get(VERSION_NAME, 1)
+        if version >= self.meta.version:
+            return data
+        made = self.model.upgrade({name: value for name, value in data.items() if name != VERSION_NAME}, version)
+        if not isinstance(made, dict):
+            raise InvalidArgument(f"{self.meta.label}.upgrade() must return the data as a dict, not {made!r:.80}.")
+        made = {**made, VERSION_NAME: self.meta.version}
+        for name, plan in self.meta.plans.items():
+            if plan.plain is None and not plan.is_custom and type(made.get(name)) is plan.kind:  # such as a Decimal
+                made[name] = plan.stored(made[name])
+        return made
+
+    def default(self, plan: Plan) -> object:
+        """Return the stored value of a field's default; None if it has no valid one."""
+        try:
+            return self._initial(plan, plan.default())
+        except InvalidValue:
+            return None
+
+    def unfilled(self, record: bytes) -> frozenset[str]:
+        """Return the fields with a computed default for which a record has no value."""
+        return self.meta.volatile_names.difference(self._upgraded(self.data_of(record)))
+
+    def row_reader(self, terms: Iterable[Term]) -> Callable[[Data], Row]:
+        """Return a function from data to the row that some terms need."""
+        columns = [(name, self.meta.plans[name].column) for name in fields_of(terms)]
+        return lambda data: {name: column(data[name]) for name, column in columns}
+
+    def evaluator(self, term: Term) -> Callable[[Data], object]:
+        """Return a function that evaluates a term for data."""
+        read = self.row_reader([term])
+        return lambda data: term.evaluate(read(data))
+
+    def instance(self, record: bytes, deferred: Collection[str] = ()) -> Any:
+        """Return the object of a record. Deferred fields are read when they are used."""
+        data = self.current_data(record)
+        if self._calls_from_db:
+            obj = self.model.from_db(
+                self.alias, self.meta.field_names, [load(data[name]) for name, *_, load in self._loaders]
+            )
+            obj._state.record = record
+            for name in deferred:
+                vars(obj).pop(name, None)
+            return obj
+        obj = self.model.__new__(self.model)
+        values = obj.__dict__
+        for name, attname, plain, load in self._loaders:
+            if name not in deferred:
+                value = data[name]
+                values[attname] = value if type(value) is plain else load(value)
+        obj._state = state = ModelState()
+        state.adding, state.db, state.record = False, self.alias, record
+        return obj
+
+    # ------------------------------------------------------------------------------------------- to records
+
+    def new_data(self, obj: Model, raw: bool = False) -> Data:
+        """Return the data of an object that has no record. An automatic id may still be None.
+
+        Arguments:
+            raw: skip what fields do at each save, such as ``auto_now``.
+        """
+        data: Data = {} if self.meta.version == 1 else {VERSION_NAME: self.meta.version}
+        for name, plan in self.meta.plans.items():
+            value = self._value(obj, plan, raw, adding=True)
+            if value is None and name in self.meta.key_names:
+                if plan.field is self.meta.auto_field:
+                    data[name] = None
+                    continue
+                if plan.field.has_default():
+                    setattr(obj, plan.attname, value := plan.default())
+            if type(value) is not plan.kind and is_expression(value):
+                data[name] = self._initial(plan, value)
+                setattr(obj, plan.attname, plan.loaded(data[name]))
+            else:
+                data[name] = plan.stored(value)
+        return data
+
+    def _value(self, obj: Any, plan: Plan, raw: bool = False, adding: bool = False) -> object:
+        return plan.field.pre_save(obj, adding) if plan.has_pre_save and not raw else getattr(obj, plan.attname)
+
+    def _initial(self, plan: Plan, value: object) -> object:
+        if not is_expression(value):
+            return plan.stored(value)
+        term = Resolver(self.model).assignment(plan, value)
+        if fields_of([term]):
+            raise plan.refusal(value, "a new object has no stored values to compute it from")
+        return plan.stored(term.evaluate({}))
+
+    def changeable(self, name: str) -> Plan:
+        """Return the plan of a field that an update may set."""
+        plan = self.meta.plan_of(name)
+        if plan.name in self.meta.key_names:
+            raise QueryError(
+                f"{plan.label} is part of the key, so it cannot be updated. Create another object and delete this one."
+            )
+        return plan
+
+    def changes(self, values: Mapping[str, object], annotations: Mapping[str, Term] | None = None) -> Steps[Data]:
+        """Check the arguments of an update. Values become stored values, and expressions functions of the old data."""
+        changes = {}
+        for name, value in values.items():
+            plan = self.changeable(name)
+            if type(value) is not plan.kind and is_expression(value):
+                term = yield from Resolver(self.model, annotations).assignment(plan, value).bound()
+                changes[plan.name] = self.evaluator(term)
+            else:
+                changes[plan.name] = plan.stored(value)
+        return changes
+
+    def changed(self, data: Data, changes: Data) -> Data:
+        """Return data with :meth:`changes` applied."""
+        new = data.copy()
+        for name, value in changes.items():
+            new[name] = self.meta.plans[name].stored(value(data)) if callable(value) else value
+        return new
+
+    def pack(self, data: Data) -> bytes:
+        """The payload of a record.
+
+        Raises:
+            InvalidValue: a field's value has no stored form, such as text with a lone surrogate.
+            ValueTooLarge: the object is larger than a value may be.
+        """
+        try:
+            payload: bytes = msgpack.packb(data, use_bin_type=True)
+        except (TypeError, ValueError, OverflowError) as error:
+            for name, value in data.items():
+                try:
+                    msgpack.packb(value, use_bin_type=True)
+                except (TypeError, ValueError, OverflowError) as reason:
+                    if name in self.meta.plans:
+                        raise self.meta.plans[name].refusal(value, f"it has no stored form ({reason})") from reason
+            raise InvalidArgument(f"An object of {self.meta.label} cannot be stored: {error}.") from error
+        if len(payload) > self._value_bytes_max:
+            raise value_too_large(len(payload), self._value_bytes_max)
+        return payload
+
+    def entries(self, data: Data, key: bytes) -> dict[bytes, Index]:
+        """Return the keys of an object's index entries, each with its index."""
+        return {entry: index for index in self.meta.indexes.values() if (entry := index.entry(data, key))}
+
+    def expire_of(self, timeout: Any, record: bytes | None) -> Expire:
+        """Return the ``expire`` argument for a timeout; without one, the record's deadline or that of new objects."""
+        if timeout is UNSET:
+            if record is None:
+                return self.meta.expire
+            (deadline_ms,) = deadline_of(record)
+            return ("at", deadline_ms) if deadline_ms else None
+        expire = make_expire(timeout)
+        if expire == 0:
+            raise InvalidArgument(f"A timeout of {shown(timeout, 80)} leaves nothing to store. Use delete().")
+        return expire
+
+    # ------------------------------------------------------------------------------------------- reading
+
+    def load(self, key: bytes) -> Steps[Any]:
+        """Return the object with a key, or None."""
+        found = yield from self.find([key])
+        return self.instance(found[0][1]) if found else None
+
+    def find(self, keys: Sequence[bytes]) -> Steps[list[Found]]:
+        """Return the records of those objects that exist."""
+        state = yield from self.schema.for_reading()
+        records = yield from self.read_many(keys)
+        found = [(key, record) for key, record in zip(keys, records, strict=True) if record]
+        return (yield from self.filled(found)) if state.unfilled else found
+
+    def filled(self, found: list[Found]) -> Steps[list[Found]]:
+        """Store computed defaults in the records that lack them, so that every reader sees the same values."""
+        lacking = {key: record for key, record in found if self.unfilled(record)}
+        if not lacking:
+            return found
+        try:
+            yield from Writer(self, lambda key, old, data: data, tolerates_duplicates=True).run(lacking.items())
+        except NoSpace as error:
+            raise ModelChanged(
+                f"Objects of {self.meta.label} need a default for a new field, but the store is full. Make room, and run "
+                "manage.py keyspace_reindex."
+            ) from error
+        fresh = dict(zip(lacking, (yield from self.read_many(list(lacking))), strict=True))
+        return [(key, record) for key, old in found if (record := fresh.get(key, old))]
+
+    def read_many(self, keys: Iterable[bytes]) -> Steps[list[bytes | None]]:
+        """Return the records of some objects."""
+        return self.read_keys(list(map(self.meta.record_prefix.__add__, keys)))
+
+    def read_keys(self, keys: Sequence[bytes]) -> Steps[list[bytes | None]]:
+        """Return the records under some keys of the store."""
+        records: list[bytes | None] = []
+        for start in range(0, len(keys), READ_KEYS):
+            records += yield "get_many", self.database, keys[start : start + READ_KEYS]
+        return records
+
+    def page(self, prefix: bytes, last: bytes | None) -> Steps[tuple[list[Found], bytes | None]]:
+        """Return the keys and records after ``last``, and where the next page starts; None at the end."""
+        rows, more = yield "list", self.database, prefix, last or b"", AFTER if last else False, True, PAGE_ROWS, True
+        return rows, rows[-1][0] if more else None
+
+    def pages(self, prefix: bytes) -> Iterator[list[Found]]:
+        """Yield all keys and records with a prefix."""
+        last: bytes | None = b""
+        while last is not None:
+            rows, last = self._run(self.page(prefix, last))
+            yield rows
+
+    def number_of_records(self) -> Steps[int]:
+        """Return the number of objects, including unreadable ones."""
+        total = RangeCount(self.database, self.meta.record_prefix)
+        for call in total:
+            total.take((yield call))
+        return total.number
+
+    # ------------------------------------------------------------------------------------------- writing
+
+    def save(
+        self,
+        obj: Model,
+        *,
+        force: bool = False,
+        insert: bool = False,
+        update: bool = False,
+        update_fields: Collection[str] | None = None,
+        timeout: object = UNSET,
+        raw: bool = False,
+    ) -> Steps[None]:
+        """Store an object, and send signals. See :meth:`Model.save`; ``raw`` is for objects from a dump."""
+        sent = {"sender": self.model, "instance": obj, "raw": raw, "using": self.alias, "update_fields": update_fields}
+        if signals.pre_save.has_listeners(self.model):
+            yield CALL, signals.pre_save, "send", sent
+        created = False
+        if update_fields is not None or update:
+            if not (yield from self.change(obj, self._values(obj, update_fields), timeout)):
+                raise self.conflict(obj, None)
+        elif force and obj._is_pk_set():
+            created = yield from self._overwrite(obj, timeout, raw)
+        elif not insert and (key := self.own_key(obj)):
+            yield from self._update(obj, key, timeout)
+        else:
+            yield from self._create(obj, timeout, raw)
+            created = True
+        if signals.post_save.has_listeners(self.model):
+            yield CALL, signals.post_save, "send", {**sent, "created": created}
+
+    def own_key(self, obj: Model) -> bytes | None:
+        """Return an object's key if it was read from this alias and still has that key."""
+        state = obj._state
+        if state.adding or not state.record or state.db != self.alias or not obj._is_pk_set():
+            return None
+        key = obj.key_bytes()
+        return key if key == self.meta.key_of(self.current_data(state.record)) else None
+
+    def _values(self, obj: Model, names: Collection[str] | None = None, raw: bool = False) -> dict[str, object]:
+        """Return what ``save`` writes over a record: by default all loaded fields except the key."""
+        if names is None:
+            names = self._names - obj.get_deferred_fields() - set(self.meta.key_names)
+        return {name: self._value(obj, plan, raw) for name, plan in self.meta.plans.items() if name in names}
+
+    def _create(self, obj: Model, timeout: object, raw: bool) -> Steps[None]:
+        data = self.new_data(obj, raw)
+        numbered = data.copy()
+        yield from self.give_ids([numbered])
+        try:
+            yield from self.insert([(obj, numbered)], timeout)
+        except DuplicateValue as error:
+            if not error.is_key or numbered == data:
+                raise
+            yield from self.give_ids([data], check_highest=True)
+            yield from self.insert([(obj, data)], timeout)
+
+    def insert(self, objs: Iterable[tuple[Model, Data]], timeout: object, size: int = BLOCK_OBJECTS) -> Steps[None]:
+        """Store new objects, each with its data. Raises DuplicateValue if a key or a unique value is taken."""
+        rows: dict[bytes, tuple[Model, Data]] = {}
+        for row in objs:
+            if rows.setdefault(self.meta.key_of(row[1]), row) is not row:
+                raise self.duplicate(row[1])
+
+        def edit(key: bytes, old: bytes | None, data: Data | None) -> Data:
+            if old is not None:
+                raise self.duplicate(rows[key][1])
+            return rows[key][1]
+
+        def on_stored(write: Write, record: bytes | None) -> None:
+            obj, data = rows[write.key]
+            self._note_record(obj, record)
+            if (auto := self.meta.auto_field) is not None:
+                setattr(obj, auto.attname, data[auto.name])
+
+        yield from Writer(self, edit, lambda key: timeout, on_stored).run(dict.fromkeys(rows).items(), size)
+
+    def _update(self, obj: Model, key: bytes, timeout: object) -> Steps[None]:
+        changes = yield from self.changes(self._values(obj))
+        # Expressions and deferred fields build on what is stored, so they cannot undo another process's change.
+        overwritten = [name for name, value in changes.items() if not callable(value)]
+
+        def edit(key: bytes, old: bytes | None, data: Data | None) -> Data:
+            if old is None or data is None or not self.agree(obj._state.record, old, overwritten):
+                raise self.conflict(obj, old)
+            return self.changed(data, changes)
+
+        def on_stored(write: Write, record: bytes | None) -> None:
+            self.note_change(obj, changes, write, record)
+            self._note_record(obj, record)
+
+        yield from Writer(self, edit, lambda key: timeout, on_stored).run([(key, obj._state.record)])
+
+    def _overwrite(self, obj: Model, timeout: object, raw: bool) -> Steps[bool]:
+        """Store an object whether or not it exists. Returns True if it did not."""
+        key, is_own, olds = obj.key_bytes(), self.own_key(obj) is not None, []
+        if is_own:
+            changes = yield from self.changes(self._values(obj, raw=raw))
+        else:
+            changes = self.new_data(obj, raw)
+            yield from self.give_ids([changes])
+
+        def edit(key: bytes, old: bytes | None, data: Data | None) -> Data:
+            olds.append(old)
+            return self.changed(data or (self.current_data(obj._state.record) if is_own else {}), changes)
+
+        def on_stored(write: Write, record: bytes | None) -> None:
+            self.note_change(obj, changes, write, record)
+            self._note_record(obj, record)
+
+        yield from self._write_one(key, Writer(self, edit, lambda key: timeout, on_stored))
+        return olds[-1] is None
+
+    def change(self, obj: Model, values: Mapping[str, object], timeout: object = UNSET) -> Steps[bool]:
+        """Set some fields, or only the timeout, in the store and in the object. Returns False if the object is gone."""
+        changes = yield from self.changes(values)
+
+        def on_stored(write: Write, record: bytes | None) -> None:
+            self.note_change(obj, changes, write, record, reload=True)
+
+        def edit(key: bytes, old: bytes | None, data: Data | None) -> Data | None:
+            return None if data is None else self.changed(data, changes)
+
+        writer = Writer(self, edit, lambda key: timeout, on_stored, tolerates_duplicates=not changes)
+        return (yield from self._write_one(obj.key_bytes(), writer))
+
+    def delete(self, obj: Model, origin: object) -> Steps[bool]:
+        """Delete an object, and send signals. Returns False if it was gone already."""
+        sent = {"sender": self.model, "instance": obj, "using": self.alias, "origin": origin}
+        if signals.pre_delete.has_listeners(self.model):
+            yield CALL, signals.pre_delete, "send", sent
+        writer = Writer(self, lambda key, old, data: None if old is None else DELETE)
+        existed = yield from self._write_one(obj.key_bytes(), writer)
+        obj._state.adding, obj._state.record = True, b""
+        if signals.post_delete.has_listeners(self.model):
+            yield CALL, signals.post_delete, "send", sent
+        return existed
+
+    def _write_one(self, key: bytes, writer: Writer) -> Steps[bool]:
+        old = yield "get", self.database, self.record_key(key)
+        return bool((yield from writer.run([(key, old)])))
+
+    def agree(self, record: bytes, other: bytes, names: Iterable[str]) -> bool:
+        """Return True if two records have the same values in some fields."""
+        if payload_of(record) == payload_of(other):
+            return True
+        first, second = self.current_data(record), self.current_data(other)
+        return all(msgpack.packb(first[name]) == msgpack.packb(second[name]) for name in names)
+
+    def note_change(self, obj: Model, changes: Data, write: Write, record: bytes | None, reload: bool = False) -> None:
+        """Give an object the results of its expressions (with ``reload``: all new values), and keep a fresh object fresh."""
+        if write.payload and (names := [name for name, value in changes.items() if reload or callable(value)]):
+            data = self.unpack(write.payload)
+            for plan in map(self.meta.plans.__getitem__, names):
+                setattr(obj, plan.attname, plan.loaded(data[plan.name]))
+        state = obj._state
+        if record and write.old and state.db == self.alias and payload_of(write.old) == payload_of(state.record):
+            state.record = record
+
+    def _note_record(self, obj: Model, record: bytes | None) -> None:
+        obj._state.adding, obj._state.db, obj._state.record = record is None, self.alias, record or b""
+
+    # ------------------------------------------------------------------------------------------- automatic ids
+
+    def give_ids(self, datas: Sequence[Data], check_highest: bool = False) -> Steps[None]:
+        """Fill in missing automatic ids, and continue the sequence after those that were given explicitly.
+
+        Arguments:
+            check_highest: also continue after the highest stored id. Release 0.1.0 let the sequence fall behind.
+        """
+        if self.meta.auto_field is None:
+            return
+        name, prefix = self.meta.auto_field.name, self.meta.record_prefix
+        used = [data[name] for data in datas if data[name] is not None]
+        if check_highest:
+            yield from self.schema.for_reading()
+            keys, _ = yield "list", self.database, prefix, b"", False, False, 1, False
+            used += [read_ordered(key, len(prefix))[0] for key in keys]
+        if used:
+            yield from self.raise_sequence(max(used))
+        if without := [data for data in datas if data[name] is None]:
+            last = yield "incr", self.database, self.meta.sequence_key, len(without), 0, None, 0
+            for number, data in enumerate(without, last - len(without) + 1):
+                data[name] = number
+
+    def raise_sequence(self, least: int) -> Steps[int]:
+        """Make sure that automatic ids continue after ``least``. Returns the last id that was handed out."""
+        key = self.meta.sequence_key
+        record = yield "get", self.database, key
+        while (last := int(payload_of(record)) if record else 0) < least:
+            done, record = yield (
+                "cas",
+                self.database,
+                unchanged(key, record),
+                (int(Tag.INTEGER), 0, b"%d" % least),
+                None,
+            )
+            if done:
+                return least
+        return last
+
+    # ------------------------------------------------------------------------------------------- errors
+
+    def conflict(self, obj: Model, found: bytes | None) -> Conflict:
+        """Return the error for an object whose record is not the one that it was read from."""
+        happened = "was deleted or has expired" if found is None else "was changed in the store"
+        return Conflict(
+            f"{obj!r} {happened} since it was read, so it was not saved. Call refresh_from_db() and repeat the change, "
+            "or use save(force=True).",
+            obj,
+            None if found is None else self.instance(found),
+        )
+
+    def duplicate(self, data: Data, index: Index | None = None) -> DuplicateValue:
+        """Return the error for values that another object has in a unique index, or else in the key."""
+        names = self.meta.key_names if index is None else index.field_names
+        values = ", ".join(f"{name}={data[name]!r:.80}" for name in names)
+        remedy = "Choose another value." if index else "Get that object and change it, or use save(force=True)."
+        if index and index.name not in self.schema.known.ready:
+            remedy += " If no object has this one, run manage.py keyspace_reindex: the index is incomplete."
+        return DuplicateValue(f"A {self.meta.label} with {values} already exists. {remedy}", names, index is None)
+
+
+def storage_of(model: type[Model], using: str | None = None) -> Storage:
+    """The storage of a model.
+
+    Arguments:
+        model: not an abstract one.
+        using: an alias of ``CACHES``; the model's own if None.
+    Raises:
+        ModelsNotReady: Django has not loaded the apps yet.
+        ConfigurationError: the alias is not ours, or the model has something that the system checks report as an error.
+    """
+    alias = model._meta.using if using is None else using
+    made: dict[str, Storage] = model._meta.storages
+    storage = made.get(alias)
+    runtime = _runtime_of(model, alias)
+    if storage is None or storage.runtime is not runtime:
+        _refuse_unusable(model)
+        storage = made[alias] = Storage(model, alias, runtime)
+    return storage
+
+
+def _runtime_of(model: type[Model], alias: str) -> AliasState:
+    try:
+        cache = caches[alias]
+    except InvalidCacheBackendError as error:
+        raise ConfigurationError(
+            f"{model._meta.label} uses the alias {alias!r}, which is not in CACHES. Add it, or set Meta.using."
+        ) from error
+    if not isinstance(cache, KeyspaceCache):
+        raise ConfigurationError(
+            f"{model._meta.label} uses CACHES[{alias!r}], which is a {type(cache).__name__}: models need "
+            "django_keyspace.backend.KeyspaceCache. Set Meta.using to an alias that has it."
+        )
+    return cache._runtime
+
+
+def _refuse_unusable(model: type[Model]) -> None:
+    meta = model._meta
+    if not apps.models_ready:
+        raise ModelsNotReady(
+            f"{meta.label} is used before Django has loaded the apps. Call django.setup() first, or use it later: in a view, "
+            "a command or AppConfig.ready()."
+        )
+    if meta.problems:
+        _, message, hint = meta.problems[0]
+        raise ConfigurationError(f"{message} {hint}")

@@ -1,0 +1,1 @@
+"""Answers query sets: resolves names, plans the reads, and evaluates expressions."""

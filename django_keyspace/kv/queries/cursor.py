@@ -1,0 +1,337 @@
+"""Finds the records of a query, page by page.
+
+Between two pages nothing is held: no transaction, no snapshot. An object that changes during a query is found as it was or as
+it is, and one that moves in an index may be found twice or not at all. An index entry leads to an object only if the record,
+which is read after it, still has the entry's values.
+
+There are no statistics. If several plans are possible, the cursor counts their keys in growing steps, which costs a fraction
+of reading objects, and takes the first plan that turns out to be small.
+"""
+
+from __future__ import annotations
+
+import bisect
+import heapq
+import os
+import sys
+import warnings
+from operator import itemgetter
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from django_keyspace.kv.queries.lookups import Condition, joined
+from django_keyspace.kv.queries.planner import Plan, Range, make_plans, total_order
+from django_keyspace.kv.queries.terms import Order, Term
+from django_keyspace.kv.records import Found
+from django_keyspace.operations import AFTER, KEY_BYTES_MAX, PAGE_ROWS_MAX
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.record import HEADER_BYTES, revision_of
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.persistence.storage import Storage
+
+_FIRST_ROWS: Final = 50
+"""Rows of the first page; each further page has twice as many, up to the most that a listing returns."""
+_FEW: Final = 10
+_PROBES: Final = (64, 512, 4096)
+"""How many keys of each plan are counted, step by step, before the planner's own ranking decides."""
+_KEYS_PER_OBJECT: Final = 4
+"""While a sliced query reads one object in the wanted order, it counts so many keys of the other plans."""
+_PACKAGE: Final = str(Path(os.path.abspath(__file__)).parents[2]) + os.sep
+
+
+class ScanWarning(RuntimeWarning):
+    """A query reads many objects that it does not need, because neither the key nor an index narrows it."""
+
+
+class Walk:
+    """Reads the records of a plan in the order of its source.
+
+    Arguments:
+        rows: how many rows may be enough; None if that is not known.
+
+    Attributes:
+        examined: how many records were read.
+    """
+
+    def __init__(self, storage: Storage, plan: Plan, rows: int | None = None) -> None:
+        self.storage, self.plan = storage, plan
+        self.examined = 0
+        self._rows = min(rows or _FIRST_ROWS, PAGE_ROWS_MAX)
+        self._position = 0
+        self._start: bytes | None = None
+        """The key that the next page begins after; None at the beginning of a range."""
+        self._passes = storage.evaluator(plan.rest) if plan.rest.children else None
+        self._branches = [Walk(storage, branch, rows) for branch in reversed(plan.branches)]
+        self._seen: set[bytes] = set()
+
+    def next_page(self) -> Steps[list[Found] | None]:
+        """Return the next records that match, which may be none; None at the end."""
+        found = yield from (self._next_branch() if self.plan.branches else self._next_records())
+        if found is None:
+            return None
+        self._count_examined(len(found))
+        if (passes := self._passes) is None:
+            return found
+        return [each for each in found if passes(self.storage.current_data(each[1]))]
+
+    def _next_branch(self) -> Steps[list[Found] | None]:
+        while self._branches:
+            if (page := (yield from self._branches[-1].next_page())) is not None:
+                page = [each for each in page if each[0] not in self._seen]
+                self._seen.update(key for key, _ in page)
+                return page
+            self._branches.pop()
+        return None
+
+    def _next_records(self) -> Steps[list[Found] | None]:
+        storage, index = self.storage, self.plan.source.index
+        rows = yield from (self._list() if self.plan.keys is None else self._look_up(self.plan.keys))
+        if not rows:
+            return rows
+        if index is None:
+            skip = len(self.plan.source.prefix)
+            found = [(key[skip:], record) for key, record in rows]
+        else:
+            keys = [value[HEADER_BYTES:] for _, value in rows]
+            records = yield from storage.read_many(keys)
+            # An entry and a record of the same revision belong together, unless upgrade() changes the values.
+            trusts = storage.meta.version == 1
+            found = [
+                (key, record)
+                for (entry, value), key, record in zip(rows, keys, records, strict=True)
+                if record is not None
+                if (trusts and revision_of(value) == revision_of(record))
+                or index.entry(storage.current_data(record), key) == entry
+            ]
+        return (yield from storage.filled(found)) if storage.schema.known.unfilled else found
+
+    def _look_up(self, wanted: tuple[bytes, ...]) -> Steps[list[Found] | None]:
+        keys = wanted[self._position : self._position + PAGE_ROWS_MAX]
+        self._position += len(keys)
+        records = yield from self.storage.read_keys(keys)
+        return [(key, record) for key, record in zip(keys, records, strict=True) if record] if keys else None
+
+    def _list(self) -> Steps[list[Found] | None]:
+        """Read one page of a range; the next range begins when one is at its end."""
+        if self._position >= len(self.plan.ranges):
+            return None
+        wanted, forward = self.plan.ranges[self._position], self.plan.forward
+        skip: bool | str = False
+        if self._start is not None:
+            start, skip = self._start, AFTER
+        elif forward:
+            start, skip = wanted.start
+        else:
+            start = (wanted.high or b"")[:KEY_BYTES_MAX]
+            # A bound that had to be cut short is itself below the bound.
+            skip = wanted.high is not None and len(wanted.high) <= KEY_BYTES_MAX and AFTER
+        rows: list[Found]
+        rows, more = yield "list", self.storage.database, wanted.prefix, start, skip, forward, self._rows, True
+        if rows:
+            self._start = rows[-1][0]
+            if forward and wanted.high is not None and self._start >= wanted.high:
+                rows, more = [row for row in rows if row[0] < wanted.high], False
+            elif not forward and self._start < wanted.low:
+                rows, more = [row for row in rows if row[0] >= wanted.low], False
+        if more:
+            self._rows = min(2 * self._rows, PAGE_ROWS_MAX)
+        else:
+            self._position, self._start = self._position + 1, None
+        return list(rows)
+
+    def _count_examined(self, number: int) -> None:
+        most = self.storage.runtime.config.scan_warning_keys
+        self.examined += number
+        if most and self.examined - number <= most < self.examined and self.plan.is_scan:
+            warnings.warn(
+                f"A query for {self.storage.meta.label} has looked at more than {most:,} objects: {self.plan}. Add the field "
+                "that narrows it most to Meta.indexes and run keyspace_reindex, or raise the option scan_warning_keys.",
+                ScanWarning,
+                stacklevel=_stack_level(),
+            )
+
+
+class _Top:
+    """Collects the first ``most`` records of a plan in the wanted order, and reads no further than necessary."""
+
+    def __init__(self, storage: Storage, plan: Plan, where: Term, order: Order, most: int | None) -> None:
+        self.walk = Walk(storage, plan, most and (most + _FEW if plan.sort or plan.rest.children else most))
+        self._storage, self._plan, self._where, self._order, self._most = storage, plan, where, order, most
+        self._read = storage.row_reader(sort.term for sort in (*plan.presorted, *plan.sort))
+        self._rows: list[tuple[bytes, bytes, Found]] = []
+        """The sort key in two parts, of which the walk is ordered by the first, and the record."""
+
+    def advance(self, examined_max: float) -> Steps[list[Found] | None]:
+        """Return the result, or None if it takes more than so many records."""
+        plan, most = self._plan, self._most
+        while (page := (yield from self.walk.next_page())) is not None:
+            rows = self._rows
+            rows += map(self._keyed, page)
+            if most is not None and len(rows) >= most:
+                if not plan.sort or rows[most - 1][0] != rows[-1][0]:
+                    break
+                if plan.presorted and len(rows) > 2 * most + _FIRST_ROWS:
+                    return (yield from self._split_tie(most))
+                if len(rows) > 2 * most + PAGE_ROWS_MAX:
+                    self._rows = heapq.nsmallest(most, rows, key=itemgetter(0, 1))
+            if self.walk.examined >= examined_max:
+                return None
+        return self._sorted()[:most]
+
+    def _keyed(self, found: Found) -> tuple[bytes, bytes, Found]:
+        plan = self._plan
+        if not plan.sort:
+            return b"", b"", found
+        row = self._read(self._storage.current_data(found[1]))
+        first = b"".join([sort.key(row) for sort in plan.presorted])
+        return first, b"".join([sort.key(row) for sort in plan.sort]), found
+
+    def _sorted(self) -> list[Found]:
+        return [found for _, _, found in sorted(self._rows, key=itemgetter(0, 1))]
+
+    def _split_tie(self, most: int) -> Steps[list[Found]]:
+        """The slice ends inside a long run of equal values: ask for the best of that run with a query of its own."""
+        tie, _, (_, record) = self._rows[-1]
+        row = self._read(self._storage.current_data(record))
+        names = [str(sort.field) for sort in self._plan.presorted]
+        equal = [Condition(name, *(("isnull", True) if row[name] is None else ("exact", row[name]))) for name in names]
+        self._rows = [each for each in self._rows if each[0] != tie]
+        rest = Cursor(self._storage, joined(self._where, *equal), self._order, 0, most - len(self._rows))
+        return self._sorted() + (yield from rest.all())
+
+
+class Cursor:
+    """The records of a query, in order and in pages.
+
+    Arguments:
+        where, order: bound terms.
+        low, high: the slice.
+    """
+
+    def __init__(self, storage: Storage, where: Term, order: Order = (), low: int = 0, high: int | None = None) -> None:
+        self.storage, self._where = storage, where
+        self._order = total_order(storage.meta, where, order) if order else ()
+        self._low, self._high = low, high
+        self._walk: Walk | None = None
+        self._position = 0
+        self._is_done = high is not None and high <= low
+
+    def _plans(self) -> Steps[list[Plan]]:
+        state = yield from self.storage.schema.for_reading()
+        return make_plans(self.storage.meta, self._where, self._order, state.ready)
+
+    def plan(self) -> Steps[Plan]:
+        """Return the plan for reading all results."""
+        return (yield from self._choose((yield from self._plans())))
+
+    def _choose(self, plans: list[Plan]) -> Steps[Plan]:
+        rivals = [plan for plan in plans if plan.is_narrowed]
+        if rivals not in ([], plans[:1]):
+            # Without a slice, all of a plan is read, so that further counting pays.
+            reads_all = self._high is None and all(plan.rest.children for plan in rivals) and plans[0] is rivals[0]
+            for most in (*_PROBES, 16 * _PROBES[-1]) if reads_all else _PROBES:
+                if small := (yield from self._smallest(rivals, most)):
+                    return small
+        return plans[0]
+
+    def _smallest(self, plans: list[Plan], most: int) -> Steps[Plan | None]:
+        best = None
+        for plan in plans:
+            if (size := (yield from _size(self.storage, plan, most))) < most:
+                best, most = plan, size
+        return best
+
+    def _top(self, plan: Plan) -> _Top:
+        return _Top(self.storage, plan, self._where, self._order, self._high)
+
+    def _first_in_order(self, plans: list[Plan], high: int) -> Steps[list[Found] | None]:
+        """Read a source that has the order, unless a condition turns out to leave so few objects that sorting is cheaper."""
+        ordered = [plan for plan in plans if not plan.sort or plan.presorted]
+        if not ordered:
+            return (yield from self._top((yield from self._choose(plans))).advance(sys.maxsize))
+        top, most = self._top(ordered[0]), max(_PROBES[0], _KEYS_PER_OBJECT * high)
+        rivals = [plan for plan in plans if plan.is_narrowed and plan is not ordered[0] and ordered[0].rest.children]
+        while (small := (yield from self._smallest(rivals, most))) is None:
+            if (found := (yield from top.advance(most // _KEYS_PER_OBJECT))) is not None:
+                return found
+            most *= 4
+        return (yield from self._top(small).advance(sys.maxsize))
+
+    def next_page(self) -> Steps[list[Found] | None]:
+        """Return the next records, which may be none; None at the end."""
+        if self._is_done:
+            return None
+        if self._walk is not None:
+            page = yield from self._walk.next_page()
+        elif self._order and self._high is not None:
+            page = yield from self._first_in_order((yield from self._plans()), self._high)
+        elif (plan := (yield from self.plan())).sort:
+            page = yield from self._top(plan).advance(sys.maxsize)
+        else:
+            self._walk = Walk(self.storage, plan, None if plan.rest.children else self._high)
+            page = yield from self._walk.next_page()
+        if page is None:
+            return None
+        start, self._position = self._position, self._position + len(page)
+        self._is_done = self._walk is None or (self._high is not None and self._position >= self._high)
+        return page[max(self._low - start, 0) : None if self._high is None else self._high - start]
+
+    def all(self) -> Steps[list[Found]]:
+        """Return all remaining records."""
+        found = []
+        while (page := (yield from self.next_page())) is not None:
+            found += page
+        return found
+
+    def count(self) -> Steps[int]:
+        """Return the number of records in the slice."""
+        plan, most = (yield from self.plan()), sys.maxsize if self._high is None else self._high
+        number = 0
+        if plan.ranges and not plan.rest.children and most > _FEW:
+            number = yield from _size(self.storage, plan, most)
+        # A few entries are checked against their records, so that count() agrees with get() even on a damaged index.
+        if number <= _FEW:
+            walk, number = Walk(self.storage, plan, None if plan.rest.children else self._high), 0
+            while number < most and (page := (yield from walk.next_page())) is not None:
+                number += len(page)
+        return max(min(number, most) - self._low, 0)
+
+
+def _size(storage: Storage, plan: Plan, most: int) -> Steps[int]:
+    """Count the keys that a plan would read; stops when it has reached ``most``."""
+    number = len(plan.keys or ())
+    for branch in plan.branches:
+        number += yield from _size(storage, branch, most - number)
+    for wanted in plan.ranges:
+        number += yield from _count_range(storage.database, wanted, most - number)
+    return number
+
+
+def _count_range(database: int, wanted: Range, most: int) -> Steps[int]:
+    number, (start, skip) = 0, wanted.start
+    while number < most:
+        rows = min(most - number, PAGE_ROWS_MAX)
+        # The store counts to the end of the prefix. The slice in which the range ends is therefore listed, and so is a first
+        # short one, which is all that a narrow range needs.
+        if wanted.high is None or number:
+            counted, last = yield "count", database, wanted.prefix, start, skip, True, min(most - number, 2**31)
+            if wanted.high is None and last is None:
+                return number + int(counted)
+            if wanted.high is None or (last is not None and last < wanted.high):
+                number, start, skip = number + counted, last, AFTER
+                continue
+        keys, more = yield "list", database, wanted.prefix, start, skip, True, rows if number else _PROBES[0], False
+        number += bisect.bisect_left(keys, wanted.high)
+        if not more or keys[-1] >= wanted.high:
+            break
+        start, skip = keys[-1], AFTER
+    return number
+
+
+def _stack_level() -> int:
+    """Return the stack level of the caller: the first frame outside of this package."""
+    level, frame = 1, sys._getframe(1)
+    while frame.f_back is not None and frame.f_code.co_filename.startswith(_PACKAGE):
+        level, frame = level + 1, frame.f_back
+    return level

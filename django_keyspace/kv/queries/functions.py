@@ -1,0 +1,300 @@
+"""Django's operators and database functions, computed in Python."""
+
+from __future__ import annotations
+
+import datetime
+import json
+import math
+import operator
+import random
+import uuid
+from collections.abc import Callable, Iterable
+from decimal import ROUND_HALF_UP, Decimal
+from typing import Any, Final, NamedTuple
+
+from django.conf import settings
+from django.db.models import functions as db
+from django.utils import timezone
+
+from django_keyspace.kv.errors import QueryError
+from django_keyspace.kv.queries.terms import NUMBERS, Json
+
+DATES: Final = (datetime.date, datetime.datetime)
+
+
+def text_of(value: object) -> str:
+    """Return a value as a database would cast it to text."""
+    if isinstance(value, str):
+        return value
+    if isinstance(value, datetime.datetime):
+        return str((value.astimezone(datetime.UTC) if value.tzinfo else value).replace(tzinfo=None))
+    if isinstance(value, dict | list | bool | Json):
+        return json.dumps(json_value(value), ensure_ascii=False)
+    return str(value)
+
+
+def json_value(value: object) -> object:
+    """Return the value of a JSON key as users see it."""
+    return None if value is Json.NULL else value
+
+
+def json_item(key: str, document: object) -> object:
+    """Return a member of a JSON object or list, or None if it is missing."""
+    try:
+        if not isinstance(document, dict | list):
+            return None
+        item = document[key] if isinstance(document, dict) else document[int(key)]
+    except (LookupError, ValueError):
+        return None
+    return Json.NULL if item is None else item
+
+
+def cast(kind: type, value: Any) -> object:
+    """Convert a value to another kind."""
+    if type(value) is kind or kind in (Json, object):
+        return value
+    if kind is str:
+        return text_of(value)
+    if value is Json.NULL:
+        return None
+    if kind is Decimal or kind is uuid.UUID:
+        return kind(str(value))
+    if kind in (int, float) or (kind is bool and type(value) in NUMBERS):
+        return kind(value)
+    if kind in DATES or kind is datetime.time:
+        moment = datetime.datetime.fromisoformat(text_of(value))
+        if kind is datetime.datetime:
+            return moment.replace(tzinfo=datetime.UTC) if settings.USE_TZ and not moment.tzinfo else moment
+        return moment.date() if kind is datetime.date else moment.time()
+    raise TypeError(f"it cannot be converted to {kind.__name__}")
+
+
+def common_kind(what: object, kinds: Iterable[type]) -> type:
+    """Return the kind that holds values of all given kinds. Raises QueryError if there is none."""
+    known = set(kinds) - {object}
+    if len(known) <= 1:
+        return known.pop() if known else object
+    if known <= set(NUMBERS):
+        return Decimal if Decimal in known else float
+    if known <= set(DATES):
+        return datetime.datetime
+    names = " and ".join(sorted(kind.__name__ for kind in known))
+    raise QueryError(f"{what!s:.120} mixes {names}. Convert one of them with Cast().")
+
+
+# ------------------------------------------------------------------------------------------------- arithmetic
+
+
+def _divide(left: Any, right: Any) -> object:
+    if not right:
+        return None
+    if type(left) is type(right) is int:
+        return abs(left) // abs(right) * (1 if (left < 0) == (right < 0) else -1)
+    return left / right
+
+
+def _remainder(left: Any, right: Any) -> object:
+    return abs(left) % abs(right) * (-1 if left < 0 else 1) if right else None
+
+
+OPERATORS: Final[dict[str, Callable[[Any, Any], object]]] = {
+    "+": operator.add,
+    "-": operator.sub,
+    "*": operator.mul,
+    "/": _divide,
+    "%%": _remainder,
+    "^": math.pow,
+    "&": operator.and_,
+    "|": operator.or_,
+    "#": operator.xor,
+    "<<": operator.lshift,
+    ">>": operator.rshift,
+}
+"""By Django's connector. Integers divide towards zero, and a division by zero gives None."""
+
+
+def operand_kinds(sign: str, left: type, right: type) -> tuple[type, type, type]:
+    """Return the kinds to which both operands are converted, and that of the result."""
+    moment, span = datetime.datetime, datetime.timedelta
+    if left in NUMBERS and right in NUMBERS:
+        kind = common_kind(sign, (left, right))
+        return kind, kind, kind
+    if object in (left, right):
+        return left, right, object
+    if sign in "+-" and right is span and left in (*DATES, span):
+        return (span, span, span) if left is span else (moment, span, moment)
+    if sign == "+" and left is span and right in DATES:
+        return span, moment, moment
+    if sign == "-" and left in DATES and right in DATES:
+        return moment, moment, span
+    if sign in "*/" and left is span and right in NUMBERS:
+        return span, float, span
+    if sign == "*" and left in NUMBERS and right is span:
+        return float, span, span
+    raise QueryError(
+        f"The operator {sign} does not take {left.__name__} and {right.__name__}. Use Concat() for text, or Cast()."
+    )
+
+
+# ------------------------------------------------------------------------------------------------- dates
+
+
+def _local(value: Any, zone: datetime.tzinfo) -> Any:
+    return value.astimezone(zone) if isinstance(value, datetime.datetime) and value.tzinfo else value
+
+
+_PARTS: Final[dict[str, Callable[[datetime.date], int]]] = {
+    "iso_year": lambda day: day.isocalendar().year,
+    "week": lambda day: day.isocalendar().week,
+    "iso_week_day": lambda day: day.isoweekday(),
+    "week_day": lambda day: day.isoweekday() % 7 + 1,
+    "quarter": lambda day: (day.month + 2) // 3,
+}
+_LEAST: Final = {"year": 1, "month": 1, "day": 1, "hour": 0, "minute": 0, "second": 0, "microsecond": 0}
+TIME_PARTS: Final = ("hour", "minute", "second", "time")
+DATE_PARTS: Final = ("year", "month", "day", "date", *_PARTS)
+
+
+def extract(part: str, value: object, zone: datetime.tzinfo) -> int:
+    """``Extract``."""
+    local = _local(value, zone)
+    return _PARTS[part](local) if part in _PARTS else int(getattr(local, part))
+
+
+def truncate(part: str, kind: type, value: Any, zone: datetime.tzinfo) -> object:
+    """``Trunc``."""
+    moment = _local(value, zone)
+    if isinstance(value, datetime.time):
+        moment = datetime.datetime.combine(datetime.date.min, value)
+    elif not isinstance(value, datetime.datetime):
+        moment = datetime.datetime.combine(value, datetime.time(), zone if settings.USE_TZ else None)
+    if part == "week":
+        moment, part = moment - datetime.timedelta(days=moment.weekday()), "day"
+    elif part == "quarter":
+        moment, part = moment.replace(month=moment.month - (moment.month - 1) % 3, day=1), "month"
+    if part not in ("date", "time"):
+        moment = moment.replace(fold=0, **dict(list(_LEAST.items())[list(_LEAST).index(part) + 1 :]))
+    return moment if kind is datetime.datetime else moment.date() if kind is datetime.date else moment.time()
+
+
+def now() -> datetime.datetime:
+    """``Now``."""
+    return timezone.now()
+
+
+# ------------------------------------------------------------------------------------------------- other functions
+
+
+def _concat(*parts: str | None) -> str:
+    return "".join(filter(None, parts))
+
+
+def _substring(text: str, position: int, length: int | None = None) -> str:
+    if position < 1 or (length or 0) < 0:
+        raise ValueError("the position must be positive and the length not negative")
+    return text[position - 1 :][:length]
+
+
+def _left(text: str, length: int) -> str:
+    return _substring(text, 1, length)
+
+
+def _right(text: str, length: int) -> str:
+    return _left(text[::-1], length)[::-1]
+
+
+def _replace(text: str, old: str, new: str) -> str:
+    return text.replace(old, new) if old else text
+
+
+def _position(text: str, part: str) -> int:
+    return text.find(part) + 1
+
+
+def _pad_left(text: str, length: int, fill: str) -> str:
+    return (fill * length)[: max(length - len(text), 0)] + text[:length]
+
+
+def _pad_right(text: str, length: int, fill: str) -> str:
+    return (text + fill * length)[:length]
+
+
+def _coalesce(*values: object) -> object:
+    return next((value for value in values if value is not None), None)
+
+
+def _null_if(value: object, other: object) -> object:
+    return None if value == other else value
+
+
+def _round(value: float, places: int) -> object:
+    return type(value)(Decimal(str(value)).quantize(Decimal(1).scaleb(-places), ROUND_HALF_UP))
+
+
+def _ceiling(value: float) -> float:
+    return type(value)(math.ceil(value))
+
+
+def _floor(value: float) -> float:
+    return type(value)(math.floor(value))
+
+
+def _sign(value: float) -> float:
+    return type(value)((value > 0) - (value < 0))
+
+
+def _random() -> float:
+    return random.random()  # a bound method would be pickled with the generator's state
+
+
+def is_odd(*results: bool | None) -> bool:
+    """XOR of conditions."""
+    return sum(map(bool, results)) % 2 == 1
+
+
+class Signature(NamedTuple):
+    """How to compute a function.
+
+    Attributes:
+        arguments: the kinds to which the arguments are converted; empty for their common kind.
+        result: its kind; None for that of the first argument.
+    """
+
+    compute: Callable[..., object]
+    arguments: tuple[type, ...] = ()
+    result: type | None = None
+    strict: bool = True
+
+
+FUNCTIONS: Final[dict[type, Signature]] = {
+    db.Lower: Signature(str.lower, (str,)),
+    db.Upper: Signature(str.upper, (str,)),
+    db.Length: Signature(len, (str,), int),
+    db.Trim: Signature(operator.methodcaller("strip", " "), (str,)),
+    db.LTrim: Signature(operator.methodcaller("lstrip", " "), (str,)),
+    db.RTrim: Signature(operator.methodcaller("rstrip", " "), (str,)),
+    db.Reverse: Signature(operator.itemgetter(slice(None, None, -1)), (str,)),
+    db.Concat: Signature(_concat, (str, str), strict=False),
+    db.Substr: Signature(_substring, (str, int, int)),
+    db.Left: Signature(_left, (str, int)),
+    db.Right: Signature(_right, (str, int)),
+    db.Replace: Signature(_replace, (str, str, str)),
+    db.StrIndex: Signature(_position, (str, str), int),
+    db.Repeat: Signature(operator.mul, (str, int)),
+    db.LPad: Signature(_pad_left, (str, int, str)),
+    db.RPad: Signature(_pad_right, (str, int, str)),
+    db.Coalesce: Signature(_coalesce, strict=False),
+    db.NullIf: Signature(_null_if, strict=False),
+    db.Greatest: Signature(max),
+    db.Least: Signature(min),
+    db.Abs: Signature(abs),
+    db.Ceil: Signature(_ceiling),
+    db.Floor: Signature(_floor),
+    db.Sign: Signature(_sign),
+    db.Round: Signature(_round, (object, int)),
+    db.Mod: Signature(_remainder),
+    db.Power: Signature(math.pow, (float, float)),
+    db.Sqrt: Signature(math.sqrt, (float,)),
+    db.Random: Signature(_random, (), float),
+}
+"""By exact class: a subclass may stand for other SQL."""

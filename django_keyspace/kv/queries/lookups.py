@@ -1,0 +1,189 @@
+"""Conditions, and what each lookup means.
+
+The planner turns some instances of :class:`Condition` into ranges of keys. All other conditions are evaluated for each object.
+Pickled query sets contain the two dataclasses of this module, so their attributes keep their order.
+"""
+
+from __future__ import annotations
+
+import operator
+import re
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import Any, Final
+
+from django_keyspace.kv.errors import QueryError as QueryError
+from django_keyspace.kv.queries.functions import text_of
+from django_keyspace.kv.queries.terms import NUMBERS, Row, Term, identity
+
+SEPARATOR: Final = "__"
+Test = Callable[[Any, Any], bool]
+
+
+class ValueSet(tuple[Any, ...]):
+    """The values after ``in``, with a membership test in constant time."""
+
+    @cached_property
+    def _members(self) -> frozenset[object]:
+        return frozenset(map(identity, self))
+
+    def __contains__(self, value: object) -> bool:
+        return identity(value) in self._members
+
+
+def _on_text(test: Callable[[str, str], bool], folds: bool, value: object, wanted: object) -> bool:
+    text, part = text_of(value), text_of(wanted)
+    return test(text.casefold(), part.casefold()) if folds else test(text, part)
+
+
+def _matches(flags: int, value: object, pattern: str) -> bool:
+    return re.search(pattern, text_of(value), flags) is not None
+
+
+def _is_in(value: object, wanted: ValueSet) -> bool:
+    return value in wanted
+
+
+def _is_null(value: object, wanted: bool) -> bool:
+    return (value is None) == wanted
+
+
+def _is_between(value: Any, wanted: tuple[Any, Any]) -> bool:
+    return bool(wanted[0] <= value <= wanted[1])
+
+
+def _json_equal(value: object, wanted: object) -> bool:
+    return identity(value) == identity(wanted)
+
+
+def _json_compare(test: Test, value: object, wanted: object) -> bool:
+    comparable = type(value) is type(wanted) is str or (type(value) in NUMBERS and type(wanted) in NUMBERS)
+    return comparable and test(value, wanted)
+
+
+def _holds(whole: object, part: object) -> bool:
+    if isinstance(whole, dict) and isinstance(part, dict):
+        return all(key in whole and _holds(whole[key], item) for key, item in part.items())
+    if isinstance(whole, list) and isinstance(part, list):
+        return all(any(_holds(each, item) for each in whole) for item in part)
+    return _json_equal(whole, part)
+
+
+def _json_contains(whole: object, part: object) -> bool:
+    # As in PostgreSQL, a list also contains its scalars, but only at the top level.
+    return _holds(whole, [part] if isinstance(whole, list) and not isinstance(part, list | dict) else part)
+
+
+def _json_contained_by(part: object, whole: object) -> bool:
+    return _json_contains(whole, part)
+
+
+def _has_key(value: object, key: object) -> bool:
+    return isinstance(value, dict) and str(key) in value
+
+
+def _has_keys(combine: Callable[[Iterable[bool]], bool], value: object, keys: Iterable[object]) -> bool:
+    return combine(_has_key(value, key) for key in keys)
+
+
+COMPARISONS: Final[dict[str, Test]] = {"gt": operator.gt, "gte": operator.ge, "lt": operator.lt, "lte": operator.le}
+TEXT_LOOKUPS: Final[dict[str, Test]] = {
+    "contains": partial(_on_text, operator.contains, False),
+    "startswith": partial(_on_text, str.startswith, False),
+    "endswith": partial(_on_text, str.endswith, False),
+    "regex": partial(_matches, 0),
+    "iexact": partial(_on_text, operator.eq, True),
+    "icontains": partial(_on_text, operator.contains, True),
+    "istartswith": partial(_on_text, str.startswith, True),
+    "iendswith": partial(_on_text, str.endswith, True),
+    "iregex": partial(_matches, re.IGNORECASE),
+}
+LOOKUPS: Final[dict[str, Test]] = {
+    "exact": operator.eq,
+    "in": _is_in,
+    "isnull": _is_null,
+    **COMPARISONS,
+    "range": _is_between,
+    **TEXT_LOOKUPS,
+}
+"""``test(value, wanted)`` by the lookup's name. Only ``isnull`` is called with None."""
+JSON_LOOKUPS: Final[dict[str, Test]] = {
+    **LOOKUPS,
+    **{name: partial(_json_compare, test) for name, test in COMPARISONS.items()},
+    "exact": _json_equal,
+    "contains": _json_contains,
+    "contained_by": _json_contained_by,
+    "has_key": _has_key,
+    "has_keys": partial(_has_keys, all),
+    "has_any_keys": partial(_has_keys, any),
+}
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Condition(Term):
+    """A lookup that compares a field with a prepared value. It is false for None, so ``exclude`` keeps such objects."""
+
+    field: str
+    lookup: str
+    value: Any
+
+    def evaluate(self, row: Row) -> bool:
+        value = row[self.field]
+        if value is None:
+            return self.lookup == "isnull" and bool(self.value)
+        try:
+            return LOOKUPS[self.lookup](value, self.value)
+        except (TypeError, ArithmeticError) as error:
+            raise QueryError(f"{self} cannot be compared with {value!r:.60}: {error}.") from error
+
+    def fields(self) -> Iterator[str]:
+        yield self.field
+
+    def __str__(self) -> str:
+        return f"{self.field}{SEPARATOR}{self.lookup}={self.value!r:.60}"
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Group(Term):
+    """Conditions joined by AND or, with ``any_of``, by OR."""
+
+    children: tuple[Term, ...] = ()
+    any_of: bool = False
+    negated: bool = False
+
+    def evaluate(self, row: Row) -> bool | None:
+        is_unknown = False
+        for child in self.children:
+            result = child.evaluate(row)
+            if result is None:
+                is_unknown = True
+            elif result == self.any_of:
+                return self.any_of != self.negated
+        return None if is_unknown else self.any_of == self.negated
+
+    def __str__(self) -> str:
+        joined = (" or " if self.any_of else " and ").join(map(str, self.children))
+        return f"not ({joined})" if self.negated else f"({joined})"
+
+
+EVERYTHING: Final = Group()
+NOTHING: Final = Group(any_of=True)
+
+
+def operands(condition: Term, any_of: bool = False) -> list[Term]:
+    """Return the conditions that AND (or OR) joins, through nested groups."""
+    if isinstance(condition, Group) and not condition.negated:
+        if condition.any_of == any_of or len(condition.children) == 1:
+            return [part for child in condition.children for part in operands(child, any_of)]
+    return [condition]
+
+
+def joined(*conditions: Term, any_of: bool = False) -> Group:
+    """Join conditions into one flat group."""
+    return Group(tuple(part for each in conditions for part in operands(each, any_of)), any_of)
+
+
+def is_impossible(condition: Term) -> bool:
+    """Return True if a condition requires :data:`NOTHING`."""
+    return any(isinstance(part, Group) and not operands(part, any_of=True) for part in operands(condition))

@@ -1,0 +1,388 @@
+"""Lists the ways to find a query's objects: by key, a range of keys, an index, or a full scan.
+
+What can be walked in order is a :class:`Source`: the records themselves, in the order of the key, or the entries of an index,
+in the order of its fields and then of the key. Conditions narrow a source: values for its first fields, then a range of the
+next one. Plans are ranked by how far they are narrowed, then by their order. The cursor has the last word.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.kv.fields import Plan as FieldPlan
+from django_keyspace.kv.persistence.key_layout import EXACT_BYTES, short_entry
+from django_keyspace.kv.persistence.ordered_encoding import ordered, ordered_beginning
+from django_keyspace.kv.queries.lookups import EVERYTHING, Condition, Group, is_impossible, operands
+from django_keyspace.kv.queries.terms import Column, Order, Sort, Term
+from django_keyspace.operations import AFTER, BATCH_OPERATIONS_MAX, KEY_BYTES_MAX
+from django_keyspace.store.queries import end_of_prefix
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.meta_options import Options
+    from django_keyspace.kv.persistence.key_layout import Index
+
+RANGES_MAX: Final = 1_000
+"""A query reads at most so many ranges one after the other; with longer lists in ``in`` it reads one range and filters."""
+
+_ABOVE_NONE: Final = end_of_prefix(ordered(None)) or b""
+_BOUNDS: Final = frozenset({"gt", "gte", "lt", "lte", "startswith"})
+
+
+class Range(NamedTuple):
+    """Keys to walk.
+
+    Attributes:
+        prefix: all of them begin so.
+        low: the least key; inclusive.
+        high: the first key above; None for the end of the prefix.
+    """
+
+    prefix: bytes
+    low: bytes
+    high: bytes | None
+
+    @property
+    def start(self) -> tuple[bytes, bool | str]:
+        """The arguments ``start_key`` and ``skip`` of a listing. A bound that had to be cut short is itself below the bound."""
+        return self.low[:KEY_BYTES_MAX], len(self.low) > KEY_BYTES_MAX and AFTER
+
+
+def make_range(beginning: bytes, low: bytes, high: bytes | None) -> Range:
+    """The range of keys that begin with ``beginning``, from ``low`` to below ``high``, with its longest prefix."""
+    if high is None:
+        return Range(beginning, low, None)
+    if high == end_of_prefix(low):
+        return Range(low, low, None)
+    return Range(low[: _shared_bytes(low, high)], low, high)
+
+
+def _shared_bytes(low: bytes, high: bytes) -> int:
+    """Return the length of the common prefix of two keys."""
+    number = 0
+    for one, other in zip(low, high, strict=False):
+        if one != other:
+            break
+        number += 1
+    return number
+
+
+@dataclass(slots=True)
+class Source:
+    """A range of keys that can be read in order: of records or of an index.
+
+    Attributes:
+        index: None for the records themselves.
+        prefix: how its keys begin.
+        columns: the fields in whose order its keys are, in full.
+    """
+
+    index: Index | None
+    prefix: bytes
+    columns: tuple[FieldPlan, ...]
+
+    def __str__(self) -> str:
+        if self.index is None:
+            return f"key {', '.join(plan.name for plan in self.columns)}"
+        return f"{'unique index' if self.index.unique else 'index'} {', '.join(self.index.field_names)}"
+
+
+class Plan(NamedTuple):
+    """The plan by which a query finds its objects.
+
+    Attributes:
+        source: what is walked or looked up.
+        keys: keys in the source to look up, in order; None if ranges are walked.
+        ranges: what is walked, in order. Neither keys nor ranges: there is nothing to find.
+        forward: direction of the walk.
+        used: the conditions that keys and ranges stand for.
+        rest: the conditions that each object is held against.
+        presorted: the beginning of the wanted order, which the source has.
+        sort: the remainder of that order, which takes sorting.
+        branches: for an OR, the plans whose results are merged, instead of keys and ranges.
+    """
+
+    source: Source
+    keys: tuple[bytes, ...] | None
+    ranges: tuple[Range, ...]
+    forward: bool
+    used: tuple[Condition, ...]
+    rest: Group
+    presorted: Order = ()
+    sort: Order = ()
+    branches: tuple[Plan, ...] = ()
+
+    @property
+    def is_narrowed(self) -> bool:
+        """Whether the plan reads only a part of its source."""
+        return bool(self.used) or not self.ranges
+
+    @property
+    def is_scan(self) -> bool:
+        """Return True if the plan reads objects that the conditions then drop."""
+        return not self.is_narrowed and bool(self.rest.children)
+
+    def __str__(self) -> str:
+        if self.branches:
+            parts = ["union of " + " and ".join(f"[{branch}]" for branch in self.branches)]
+        elif self.keys is not None:
+            number = len(self.keys)
+            parts = [f"{number:,} {'key' if number == 1 else 'keys'} of the {self.source}" if number else "nothing"]
+        elif not self.ranges:
+            parts = ["nothing"]
+        else:
+            what = "scan of the" if self.is_scan else "range of the" if self.used else "all of the"
+            if len(self.ranges) > 1:
+                what = f"{len(self.ranges):,} ranges of the"
+            parts = [f"{what} {self.source}" + ("" if self.forward else ", backwards")]
+        if self.used:
+            parts.append("by " + " and ".join(map(str, self.used)))
+        if self.rest.children:
+            parts.append(f"filter {self.rest}")
+        if self.sort:
+            parts.append(f"sort {'ties ' if self.presorted else ''}by {', '.join(map(str, self.sort))}")
+        return "; ".join(parts)
+
+
+def total_order(meta: Options, where: Term, order: Order) -> Order:
+    """Extend an order so that it has no ties, which keeps pages consistent whichever plan reads them.
+
+    If an index has the order, ties come as it is read. Otherwise they come in the order of the key.
+    """
+    single = _fixed_fields(operands(where))
+    needed = _needed(meta, order, single)
+    rest, descends, fixed = meta.key_plans, False, (-1, 0)
+    for source in _sources(meta, meta.indexes) if needed else ():
+        fit = sum(plan.name in single for plan in source.columns), -len(source.columns)
+        if fit > fixed and _presorted(source, needed, single) == len(needed):
+            rest, descends, fixed = source.columns + meta.key_plans, needed[0].descends, fit
+    return order + tuple(Sort(Column(plan.name, plan.kind), descends) for plan in rest)
+
+
+def make_plans(meta: Options, where: Term, order: Order, ready: Collection[str]) -> list[Plan]:
+    """Return the plans that are worth considering, the most promising first.
+
+    Arguments:
+        order: empty for any order.
+        ready: names of the indexes that have every object.
+    """
+    records, *indexes = _sources(meta, ready)
+    if is_impossible(where):
+        return [Plan(records, (), (), True, (), EVERYTHING)]
+    required = operands(where)
+    by_field: dict[str, list[Condition]] = {}
+    for child in required:
+        if isinstance(child, Condition):
+            by_field.setdefault(child.field, []).append(child)
+    single = _fixed_fields(required)
+    needed = _needed(meta, order, single)
+    useful = {*by_field, needed[0].field} if needed else by_field
+    ranked = []
+    for source in (records, *(each for each in indexes if each.columns[0].name in useful)):
+        if candidate := _candidate(source, required, by_field, needed, single):
+            if candidate[1].keys is not None and len(candidate[1].keys) <= _FEW_KEYS:
+                return [candidate[1]]
+            ranked.append(candidate)
+    for child in required:
+        if len(alternatives := operands(child, any_of=True)) > 1:
+            branches = [
+                next((plan for plan in make_plans(meta, each, (), ready) if plan.is_narrowed), None)
+                for each in alternatives
+            ]
+            if all(branches):
+                rest = Group(tuple(other for other in required if other is not child))
+                sort = needed or total_order(meta, where, ())
+                union = Plan(records, None, (), True, (), rest, (), sort, _merged(filter(None, branches)))
+                # A scan would test each object against each branch.
+                ranked.append((_DIRECT_UNIQUE if len(branches) > _FEW_KEYS else 0, union))
+    return [plan for _, plan in sorted(ranked, key=lambda candidate: -candidate[0])]
+
+
+def _merged(branches: Iterable[Plan]) -> tuple[Plan, ...]:
+    """Merge the branches that only look up keys in one source, which saves a call for each."""
+    lookups: dict[bytes, list[Plan]] = {}
+    others = []
+    for plan in branches:
+        if plan.keys is None or plan.rest.children:
+            others.append(plan)
+        else:
+            lookups.setdefault(plan.source.prefix, []).append(plan)
+    for same in lookups.values():
+        others.append(same[0]._replace(keys=tuple({key for plan in same for key in plan.keys or ()}), used=()))
+    return tuple(others)
+
+
+def _fixed_fields(required: list[Term]) -> set[str]:
+    return {child.field for child in required if isinstance(child, Condition) and _is_single(child)}
+
+
+def _needed(meta: Options, order: Order, single: set[str]) -> Order:
+    """Return an order without the terms that cannot change it."""
+    needed, known = [], set(single)
+    for sort in order:
+        if known.issuperset(meta.key_names):
+            break
+        if sort.field not in known:
+            needed.append(sort)
+            known.add(sort.field or "")
+    return tuple(needed)
+
+
+def _sources(meta: Options, ready: Collection[str]) -> Iterable[Source]:
+    key_plans = meta.key_plans
+    yield Source(None, meta.record_prefix, key_plans)
+    for name, index in meta.indexes.items():
+        if name in ready:
+            # Fields that the key repeats say nothing new about the order, and are there all the same.
+            yield Source(index, index.prefix, index.plans if index.unique else index.plans + key_plans)
+
+
+def _is_single(condition: Condition) -> bool:
+    return condition.lookup == "exact" or (condition.lookup == "isnull" and condition.value)
+
+
+# ------------------------------------------------------------------------------------------------- narrowing
+
+
+class _Narrowed(NamedTuple):
+    """A source with conditions: the beginnings of its keys, and the bounds of what follows them."""
+
+    beginnings: list[bytes]
+    columns: int
+    low: bytes
+    high: bytes | None
+    used: list[Condition]
+
+
+def _narrow(source: Source, by_field: dict[str, list[Condition]], beginnings_max: int) -> _Narrowed:
+    beginnings, used = [b""], list[Condition]()
+    for number, plan in enumerate(source.columns):
+        conditions = by_field.get(plan.name, [])
+        condition = min(
+            (condition for condition in conditions if _is_single(condition) or condition.lookup == "in"),
+            key=lambda condition: condition.lookup == "in",
+            default=None,
+        )
+        values = _values_of(condition) if condition is not None else None
+        if condition is None or values is None or len(values) * len(beginnings) > beginnings_max:
+            low, high, bounds = _bounds_of(plan, conditions)
+            return _Narrowed(beginnings, number, low, high, used + bounds)
+        beginnings = [beginning + value for beginning in beginnings for value in values]
+        used.append(condition)
+    return _Narrowed(beginnings, len(source.columns), b"", None, used)
+
+
+def _values_of(condition: Condition) -> list[bytes] | None:
+    """Return the encoded values that a condition allows, sorted; None if they have no order."""
+    wanted = {"exact": (condition.value,), "isnull": (None,)}.get(condition.lookup, condition.value)
+    try:
+        return sorted({ordered(value) for value in wanted})
+    except InvalidArgument:
+        return None
+
+
+def _bounds_of(plan: FieldPlan, conditions: list[Condition]) -> tuple[bytes, bytes | None, list[Condition]]:
+    """``(low, high, conditions that these stand for)`` of one field's values, where there are any."""
+    low, high, used = b"", None, list[Condition]()
+    for condition in conditions:
+        if condition.lookup in _BOUNDS and (condition.lookup != "startswith" or plan.kind is str):
+            try:
+                least, above = _bounds(condition)
+            except InvalidArgument:
+                continue
+        elif condition.lookup == "isnull" and not condition.value:
+            least, above = _ABOVE_NONE, None
+        else:
+            continue
+        used.append(condition)
+        low = max(low, least)
+        high = above if high is None else high if above is None else min(high, above)
+    return low, high, used
+
+
+def _bounds(condition: Condition) -> tuple[bytes, bytes | None]:
+    value = condition.value
+    if condition.lookup == "gt":
+        return end_of_prefix(ordered(value)) or b"", None
+    if condition.lookup == "gte":
+        return ordered(value), None
+    if condition.lookup == "lt":
+        return _ABOVE_NONE, ordered(value)
+    if condition.lookup == "lte":
+        return _ABOVE_NONE, end_of_prefix(ordered(value))
+    beginning = ordered_beginning(value)
+    return beginning, end_of_prefix(beginning)
+
+
+# ------------------------------------------------------------------------------------------------- choosing
+
+_FEW_KEYS: Final = 20
+_DIRECT, _DIRECT_UNIQUE = 1_000, 900
+# Bounds count more than the records in the right order: a range leads to some objects, a scan looks at all of them.
+_PER_COLUMN, _FOR_BOUNDS, _FOR_ORDER, _FOR_RECORDS = 10, 6, 3, 2
+
+
+def _candidate(
+    source: Source, required: list[Term], by_field: dict[str, list[Condition]], needed: Order, single: set[str]
+) -> tuple[int, Plan] | None:
+    """``(how good it is, plan)`` of one source; None if some object might have no entry in it."""
+    narrowed = _narrow(source, by_field, BATCH_OPERATIONS_MAX)
+    is_unique = source.index is None or source.index.unique
+    is_direct = is_unique and narrowed.columns == len(source.columns)
+    if not is_direct and len(narrowed.beginnings) > RANGES_MAX:
+        narrowed = _narrow(source, by_field, RANGES_MAX)
+    if source.index is not None and source.index.unique and not _is_complete(source, narrowed):
+        return None
+    used, shared = tuple(narrowed.used), _presorted(source, needed, single)
+    dropped = set(used)
+    rest = Group(tuple(child for child in required if child not in dropped))
+    plan = Plan(source, None, (), not (shared and needed[0].descends), used, rest, needed[:shared], needed[shared:])
+    beginnings = [source.prefix + beginning for beginning in narrowed.beginnings]
+    if not plan.forward:
+        beginnings.reverse()
+    if is_direct:
+        if source.index is None:  # no record's key is longer than a key may be
+            keys = tuple(beginning for beginning in beginnings if len(beginning) <= KEY_BYTES_MAX)
+            return _DIRECT, plan._replace(keys=keys)
+        return _DIRECT_UNIQUE, plan._replace(keys=tuple(map(short_entry, beginnings)))
+    low, high = narrowed.low, narrowed.high
+    walked = [make_range(start, start + low, None if high is None else start + high) for start in beginnings]
+    if low and high is not None and low >= high:  # no value is above the one and below the other
+        walked = []
+    if source.index is None:
+        ranges = tuple(wanted for wanted in walked if len(wanted.prefix) <= KEY_BYTES_MAX)
+    else:
+        ranges = tuple(dict.fromkeys(map(_exact, walked)))
+        if ranges != tuple(walked):  # wider than the conditions
+            plan = plan._replace(rest=Group(tuple(required)))
+    score = _PER_COLUMN * narrowed.columns - (len(narrowed.beginnings) > 1)
+    score += _FOR_BOUNDS * (low != b"" or high is not None)
+    score += _FOR_ORDER * (bool(needed) and not plan.sort) + _FOR_RECORDS * (source.index is None)
+    return score, plan._replace(ranges=ranges)
+
+
+def _exact(wanted: Range) -> Range:
+    """Widen a range of an index whose bounds are longer than entries are exact."""
+    if max(len(wanted.prefix), len(wanted.low), len(wanted.high or b"")) <= EXACT_BYTES:
+        return wanted
+    high = wanted.high
+    if high is not None and len(high) > EXACT_BYTES:
+        high = end_of_prefix(high[:EXACT_BYTES])
+    return Range(wanted.prefix[:EXACT_BYTES], wanted.low[:EXACT_BYTES], high)
+
+
+def _is_complete(source: Source, narrowed: _Narrowed) -> bool:
+    """Return True if a unique index has an entry for each object that passes. It has none for objects with None."""
+    asked = {condition.field for condition in narrowed.used if not (condition.lookup == "isnull" and condition.value)}
+    return all(not plan.field.null or plan.name in asked for plan in source.columns)
+
+
+def _presorted(source: Source, needed: Order, single: set[str]) -> int:
+    """Return how many terms of an order follow from reading a source in one direction."""
+    columns = dict.fromkeys(plan.name for plan in source.columns if plan.name not in single)
+    for number, (sort, name) in enumerate(zip(needed, columns, strict=False)):
+        if sort.field != name or sort.descends != needed[0].descends:
+            return number
+    return len(needed)  # no two objects are equal in all columns of a source

@@ -1,0 +1,165 @@
+"""What a query set asks for, as an immutable value. ``results.py`` answers it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Self
+
+from django.db.models import Q
+
+from django_keyspace.kv.aggregates import reductions_of
+from django_keyspace.kv.django_internals import QueryBase
+from django_keyspace.kv.errors import QueryError
+from django_keyspace.kv.expressions import is_expression
+from django_keyspace.kv.queries.lookups import EVERYTHING, is_impossible, joined, operands
+from django_keyspace.kv.queries.resolver import Resolver
+from django_keyspace.kv.queries.terms import Order, Term
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.model import Model
+
+Columns = tuple[tuple[str, Term], ...]
+
+
+class Query(QueryBase):
+    """``queryset.query``. The defaults are class attributes, so that pickles survive new ones.
+
+    Attributes:
+        where, having: the conditions on objects and on groups.
+        order_by: the arguments of ``order_by()``.
+        hidden: the annotations that ``alias()`` made.
+        columns: what ``values()`` selects; None for objects.
+        shape: of a result: "object", "dict", "tuple", "named" or "flat".
+        group_by: None unless there are aggregates among the annotations.
+        deferred, loads_only: the names of ``defer()``, or of ``only()``.
+    """
+
+    where: Term = EVERYTHING
+    having: Term = EVERYTHING
+    order_by: tuple[Any, ...] = ()
+    default_ordering = True
+    is_reversed = False
+    low = 0
+    high: int | None = None
+    annotations: Mapping[str, Term] = {}
+    hidden: frozenset[str] = frozenset()
+    columns: Columns | None = None
+    shape = "object"
+    group_by: tuple[Term, ...] | None = None
+    distinct = False
+    deferred: frozenset[str] = frozenset()
+    loads_only = False
+
+    def __init__(self, model: type[Model]) -> None:
+        self.model = model
+
+    def __str__(self) -> str:
+        return f"{self.model._meta.label} where {joined(self.where, self.having)}"
+
+    def replace(self, **changes: object) -> Self:
+        """Return a copy with other attributes."""
+        other = object.__new__(type(self))
+        other.__dict__ = self.__dict__ | changes
+        return other
+
+    @property
+    def resolver(self) -> Resolver:
+        """Resolves names of fields and annotations."""
+        return Resolver(self.model, self.annotations)
+
+    @property
+    def is_sliced(self) -> bool:
+        """Whether a slice has been taken."""
+        return bool(self.low) or self.high is not None
+
+    @property
+    def merges_rows(self) -> bool:
+        """Whether several objects may become one result."""
+        return self.group_by is not None or (self.distinct and self.columns is not None)
+
+    def is_empty(self) -> bool:
+        """Return True if no object can match, as after ``none()``."""
+        return is_impossible(self.where) or self.low == self.high
+
+    def has_limit_one(self) -> bool:
+        """Return True if the slice has room for exactly one result."""
+        return self.high == self.low + 1
+
+    def order(self) -> Order:
+        """Return the order of the results. As in the ORM, groups ignore ``Meta.ordering``."""
+        items = self.order_by or (self.model._meta.ordering if self.default_ordering and self.group_by is None else ())
+        order = tuple(self.resolver.sort(item) for item in self._with_key_fields(items))
+        return tuple(sort._replace(descends=not sort.descends) for sort in order) if self.is_reversed else order
+
+    def _with_key_fields(self, items: Sequence[Any]) -> list[Any]:
+        names, found = self.model._meta.key_names, []
+        for item in items:
+            found += [item[:-2] + name for name in names] if item in ("pk", "-pk") else [item]
+        return found
+
+    def unordered(self) -> Self:
+        """Return the query without its order, unless that decides which results a slice has."""
+        return self if self.is_sliced else self.replace(order_by=(), default_ordering=False)
+
+    def sliced(self, low: int, high: int | None) -> Self:
+        """Return a slice of this query's slice."""
+        end = min(
+            (end for end in (self.high, None if high is None else self.low + high) if end is not None), default=None
+        )
+        return self.replace(low=self.low + low if end is None else min(self.low + low, end), high=end)
+
+    def filtered(self, tree: Q) -> Self:
+        """Return the query with a further condition."""
+        parts = operands(Resolver(self.model, self.annotations, filters=True).condition(tree))
+        having = [part for part in parts if reductions_of([part])]
+        if not having:
+            return self.replace(where=joined(self.where, *parts))
+        where = [part for part in parts if part not in having]
+        return self._grouped().replace(where=joined(self.where, *where), having=joined(self.having, *having))
+
+    def _grouped(self) -> Self:
+        if self.group_by is not None:
+            return self
+        if self.columns is None:
+            return self.replace(group_by=tuple(map(self.resolver.reference, self.model._meta.key_names)))
+        return self.replace(group_by=tuple(term for _, term in self.columns if not reductions_of([term])))
+
+    def annotated(self, expressions: Mapping[str, object], select: bool = True) -> Self:
+        """Return the query with further annotations."""
+        query = self
+        taken = self.model._meta.plans if self.columns is None else dict(self.columns)
+        for name, expression in expressions.items():
+            if not is_expression(expression):
+                raise TypeError(f"annotate() takes expressions, not {expression!r:.80}. Wrap a constant in Value().")
+            if name in taken:
+                raise QueryError(f"The annotation {name!r} conflicts with a field of {self.model._meta.label}.")
+            term = query.resolver.term(expression)
+            query = query.replace(
+                annotations={**query.annotations, name: term},
+                hidden=query.hidden - {name} if select else query.hidden | {name},
+                columns=(*query.columns, (name, term)) if select and query.columns is not None else query.columns,
+            )
+        return query._grouped() if reductions_of(query.annotations.values()) else query
+
+    def selected(self) -> Columns:
+        """Return the computed parts of a result: all columns, or the annotations of an object."""
+        if self.columns is not None:
+            return self.columns
+        return tuple(item for item in self.annotations.items() if item[0] not in self.hidden)
+
+    def shaped(self, shape: str, names: Sequence[str]) -> Self:
+        """Return the query with rows of some fields and annotations as its results; without names, of all."""
+        names = names or [
+            *self.model._meta.field_names,
+            *(name for name in self.annotations if name not in self.hidden),
+        ]
+        for name in names:
+            if not isinstance(name, str) or name in self.hidden:
+                raise QueryError(f"{name!r:.80} cannot be selected. Name it in annotate() first.")
+        return self.replace(shape=shape, columns=tuple((name, self.resolver.reference(name)) for name in names))
+
+    def deferred_fields(self) -> frozenset[str]:
+        """Return the fields that objects read only when they are used."""
+        meta = self.model._meta
+        names = frozenset(meta.plans) - self.deferred if self.loads_only and self.deferred else self.deferred
+        return names.difference(meta.key_names)

@@ -1,0 +1,208 @@
+"""Terms: resolved expressions and conditions, which are evaluated for one row at a time.
+
+Terms follow SQL: None is unknown, and spreads through functions and comparisons. They are immutable and can be pickled.
+"""
+
+from __future__ import annotations
+
+import copy
+import enum
+import json
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any, Final, NamedTuple, Self
+
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.kv.errors import QueryError
+from django_keyspace.kv.persistence.ordered_encoding import inverted, ordered
+from django_keyspace.operations.steps import Steps
+
+Row = dict[Hashable, Any]
+"""Column values by field name. The row of a group also has the results of its aggregates."""
+NUMBERS: Final = (int, float, Decimal)
+
+
+class Json(enum.Enum):
+    """The kind of JSON values. ``NULL`` is a null inside a document, where None stands for a missing key."""
+
+    NULL = None
+
+
+class Term:
+    """Base class of terms.
+
+    Attributes:
+        kind: the Python type of the results; ``object`` if it is unknown.
+        children: the terms that this one is computed from.
+    """
+
+    kind: type = bool
+    children: tuple[Term, ...] = ()
+
+    def evaluate(self, row: Row) -> Any:
+        """Return the value for a row."""
+        raise NotImplementedError
+
+    def fields(self) -> Iterator[str]:
+        """Yield the names of the fields that the term reads."""
+        for child in self.children:
+            yield from child.fields()
+
+    def bound(self) -> Steps[Term]:
+        """Return the term with its subqueries, the time and the time zone filled in."""
+        children = []
+        for child in self.children:
+            children.append((yield from child.bound()))
+        return self if tuple(children) == self.children else self._with(tuple(children))
+
+    def _with(self, children: tuple[Term, ...]) -> Self:
+        other = copy.copy(self)
+        object.__setattr__(other, "children", children)
+        return other
+
+
+class Column(Term):
+    """The value of a field."""
+
+    def __init__(self, name: str, kind: type) -> None:
+        self.name, self.kind = name, kind
+
+    def evaluate(self, row: Row) -> Any:
+        return row[self.name]
+
+    def fields(self) -> Iterator[str]:
+        yield self.name
+
+    def __str__(self) -> str:
+        return self.name
+
+
+class Constant(Term):
+    """The same value for every row."""
+
+    def __init__(self, value: Any, kind: type = object) -> None:
+        self.value, self.kind = value, kind
+
+    def evaluate(self, row: Row) -> Any:
+        return self.value
+
+    def __str__(self) -> str:
+        return f"{self.value!r:.60}"
+
+
+class Function(Term):
+    """A function of other terms. A strict one returns None if any argument is None."""
+
+    def __init__(
+        self, name: str, compute: Callable[..., Any], kind: type, *children: Term, strict: bool = True
+    ) -> None:
+        self.name, self.compute, self.kind, self.children, self.strict = name, compute, kind, children, strict
+
+    def evaluate(self, row: Row) -> Any:
+        values = [child.evaluate(row) for child in self.children]
+        if self.strict and None in values:
+            return None
+        try:
+            return self.compute(*values)
+        except KeyspaceError:
+            raise
+        except (TypeError, ValueError, ArithmeticError, AttributeError) as error:
+            raise QueryError(f"{self} cannot be computed for {values!r:.120}: {error}.") from error
+
+    def __str__(self) -> str:
+        return f"{self.name}({', '.join(map(str, self.children))})"
+
+
+class Choice(Term):
+    """``Case``. The children are pairs of a condition and its result, followed by the default."""
+
+    def __init__(self, kind: type, *children: Term) -> None:
+        self.kind, self.children = kind, children
+
+    def evaluate(self, row: Row) -> Any:
+        for at in range(0, len(self.children) - 1, 2):
+            if self.children[at].evaluate(row):
+                return self.children[at + 1].evaluate(row)
+        return self.children[-1].evaluate(row)
+
+    def __str__(self) -> str:
+        return f"Case({', '.join(map(str, self.children))})"
+
+
+class Current(Term):
+    """A value that is read each time the query runs, such as the time."""
+
+    def __init__(self, read: Callable[[], Any], kind: type = object) -> None:
+        self.read, self.kind = read, kind
+
+    def evaluate(self, row: Row) -> Any:
+        return self.read()
+
+    def bound(self) -> Steps[Term]:
+        yield from ()
+        return Constant(self.read(), self.kind)
+
+    def __str__(self) -> str:
+        return self.read.__name__
+
+
+@dataclass(eq=False)
+class Subquery(Term):
+    """A condition that is built from the values of another query each time this one runs."""
+
+    read: Callable[[], Steps[list[Any]]]
+    build: Callable[[list[Any]], Term]
+    children: tuple[Term, ...] = ()
+
+    def bound(self) -> Steps[Term]:
+        return (yield from self.build((yield from self.read())).bound())
+
+    def __str__(self) -> str:
+        return f"{self.children[0]} in a subquery"
+
+
+def fields_of(terms: Iterable[Term]) -> list[str]:
+    """Return the names of the fields that some terms read, each once."""
+    return list(dict.fromkeys(name for term in terms for name in term.fields()))
+
+
+def identity(value: Any) -> Hashable:
+    """Return a hashable form of a value. As in JSON, True differs from 1."""
+    if isinstance(value, dict):
+        return frozenset((key, identity(item)) for key, item in value.items())
+    if isinstance(value, list | tuple):
+        return tuple(map(identity, value))
+    return (bool, value) if type(value) is bool else value
+
+
+class Sort(NamedTuple):
+    """One term of an order. None is the least value, unless ``none_is_greatest``."""
+
+    term: Term
+    descends: bool = False
+    none_is_greatest: bool = False
+
+    @property
+    def field(self) -> str | None:
+        """The name of the field whose index would be in this order, if there is one."""
+        return self.term.name if isinstance(self.term, Column) and not self.none_is_greatest else None
+
+    def key(self, row: Row) -> bytes:
+        """Return bytes that sort as the rows should."""
+        value = self.term.evaluate(row)
+        if value is None or value is Json.NULL:
+            key = b"\xff" if self.none_is_greatest else b"\x00"
+        elif value != value:  # NaN
+            key = b"\xfe"
+        elif self.term.kind in (Json, object) and type(value) in NUMBERS:
+            key = ordered(Decimal(value))
+        else:
+            key = ordered(json.dumps(value) if isinstance(value, dict | list) else value)
+        return inverted(key) if self.descends else key
+
+    def __str__(self) -> str:
+        return "-" * self.descends + str(self.term)
+
+
+Order = tuple[Sort, ...]

@@ -1,0 +1,1 @@
+"""Contacts, diagnoses and launches the nodes of a cluster."""

@@ -1,0 +1,104 @@
+"""The verdict of ``keyspace_status --check``.
+
+The exit codes follow Nagios and Icinga.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Any, Final, NamedTuple
+
+from django_keyspace.management.cluster.diagnosis import (
+    DISK_FREE_BYTES_MIN,
+    ETCD,
+    Answers,
+    lag_of,
+    warnings_of,
+    why_no_leader,
+)
+from django_keyspace.management.output.tables import counted, size
+
+HEARD_MS_MAX: Final = 3_000
+"""A voter that the leader has not heard for so long does not count: it may be stopped while its connection stands."""
+
+
+class Health(IntEnum):
+    """The exit codes of ``keyspace_status --check``."""
+
+    OK = 0
+    WARNING = 1
+    """It works, and one more loss stops writes."""
+    CRITICAL = 2
+    """No node leads: nothing is written."""
+    UNKNOWN = 3
+    """It could not be asked."""
+
+
+class Verdict(NamedTuple):
+    """The health of a store or a cluster, and a line that says why."""
+
+    health: Health
+    sentence: str
+
+    @property
+    def line(self) -> str:
+        """The one line of a check."""
+        return f"{self.health.name}: {' '.join(self.sentence.split())}"
+
+
+def health_of_nodes(answers: Answers) -> Verdict:
+    """Return the health of a node or a cluster.
+
+    Arguments:
+        answers: what its nodes say.
+    """
+    if not answers.statuses:
+        return Verdict(Health.UNKNOWN, " ".join(why_no_leader(answers)))
+    if answers.freshest is None:
+        return _alone(answers.statuses[0])
+    leader = answers.leader
+    if leader is None:
+        return Verdict(Health.CRITICAL, " ".join(["No node leads.", *why_no_leader(answers)]))
+    if leader.facts.get("log") == ETCD:
+        nodes = counted(len(leader.facts["members"]), "node")
+        sentence = f"{leader.name} leads, and etcd keeps the log; {nodes}; lag {_lag(answers):,}."
+        has_trouble = any(status.get("is_full") or status.get("etcd_trouble") for status in answers.statuses)
+        return Verdict(Health.WARNING if has_trouble else Health.OK, " ".join([sentence, *warnings_of(answers)]))
+    voters = [member for member in leader.facts["members"] if member["role"] == "voter"]
+    full = {status["member_id"] for status in answers.statuses if status.get("is_full")}
+    lost = [voter["name"] for voter in voters if not _takes_part(voter) or voter["id"] in full]
+    there, needed = len(voters) - len(lost), len(voters) // 2 + 1
+    lag = _lag(answers)
+    sentence = f"{leader.name} leads in term {leader.facts['term']}; {there} of {counted(len(voters), 'voter')}"
+    sentence += f" without {', '.join(lost)}" if lost else ""
+    if there < needed:
+        return Verdict(Health.CRITICAL, f"{sentence}; writes need {needed}.")
+    if len(voters) > 1 and there - 1 < needed:
+        return Verdict(Health.WARNING, f"{sentence}; one more loss stops writes.")
+    more = [warning for warning in warnings_of(answers) if not lost]
+    return Verdict(Health.OK, " ".join([f"{sentence}; lag {lag:,}.", *more]))
+
+
+def _lag(answers: Answers) -> int:
+    """Return by how many entries the slowest node is behind."""
+    return max((lag_of(answer, answers) or 0 for answer in answers.answers if answer.status is not None), default=0)
+
+
+def _takes_part(voter: dict[str, Any]) -> bool:
+    heard_ms = voter["heard_ms_ago"]
+    return bool(voter["is_connected"]) and (heard_ms is None or heard_ms <= HEARD_MS_MAX)
+
+
+def _alone(status: dict[str, Any]) -> Verdict:
+    store = status["store"]
+    if store is None:
+        return Verdict(Health.CRITICAL, f"{status['node']} cannot read its store. See its log.")
+    return health_of_store(f"{status['node']} runs alone", store["records"], status["disk_free_bytes"])
+
+
+def health_of_store(name: str, records: int, free_bytes: int) -> Verdict:
+    """Return the health of a store without a cluster. It could be read, so only a full disk can end its writes."""
+    sentence = f"{name}; {counted(records, 'record')}; {size(free_bytes)} free on disk"
+    if free_bytes < DISK_FREE_BYTES_MIN:
+        return Verdict(Health.WARNING, f"{sentence}: a full disk stops writes.")
+    return Verdict(Health.OK, f"{sentence}.")

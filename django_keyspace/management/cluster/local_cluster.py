@@ -1,0 +1,201 @@
+"""The nodes of a cluster on this machine, as processes of this one: for development."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import subprocess
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from time import monotonic, sleep
+from typing import Any, Final
+
+from django.core.management.base import CommandError
+
+from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.management.cluster.diagnosis import Answers, why_no_leader
+from django_keyspace.management.cluster.node_client import NodeGroup, ask_all, endpoint_of
+from django_keyspace.node_process import (
+    STOP_TIMEOUT_S,
+    NodeProcess,
+    free_ports,
+    node_command,
+    node_environment,
+    peer_flags,
+)
+from django_keyspace.protocol.security import make_security
+from django_keyspace.store.files.file_ownership import give_to_owner, make_folders
+
+PLAN_FILE: Final = "cluster.json"
+PLAN_FORMAT: Final = 1
+HOST: Final = "127.0.0.1"
+START_TIMEOUT_S: Final = 60.0
+ASK_TIMEOUT_MS: Final = 1_000
+LOOK_AGAIN_S: Final = 0.1
+LOG_LINES_SHOWN: Final = 5
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The nodes and their addresses. The plan is stored with the data, so that the next start finds the same nodes.
+
+    Attributes:
+        folder: where the data is: a folder for each node, and its log.
+        addresses: by name.
+        is_new: whether it was made just now.
+    """
+
+    folder: Path
+    addresses: Mapping[str, str]
+    is_new: bool
+
+
+def make_plan(folder: Path, nodes: int | None, port: int | None) -> Plan:
+    """The plan that lies in a folder, or a new one.
+
+    Arguments:
+        folder: made if it does not exist.
+        nodes: how many; None: as many as there are, or three.
+        port: of the first node, the others follow; 0: free ones; None: those of the plan, or 7080.
+    Raises:
+        ConfigurationError: the folder's plan is another one, or none of ours. Nothing was changed.
+    """
+    file = folder / PLAN_FILE
+    if file.exists():
+        addresses = _read_plan(file)
+        first = int(next(iter(addresses.values())).rpartition(":")[2])
+        if nodes not in (None, len(addresses)) or (port and port != first):
+            raise ConfigurationError(
+                f"{folder} holds a cluster of {len(addresses)} nodes from port {first} on. Nothing was changed. Start "
+                "it without --nodes and --port, or choose another folder with --data. To add nodes, use --join and "
+                "keyspace_members."
+            )
+        return Plan(folder, addresses, is_new=False)
+    count = 3 if nodes is None else nodes
+    if not 1 <= count <= 9:
+        raise ConfigurationError(f"A cluster for development has 1 to 9 nodes, not {count}.")
+    ports = free_ports(count) if port == 0 else [(port or 7080) + number for number in range(count)]
+    if ports[-1] > 65_535:
+        raise ConfigurationError(f"There is no port {ports[-1]}. Pass a lower --port.")
+    return Plan(folder, {f"n{number}": f"{HOST}:{one}" for number, one in enumerate(ports, 1)}, is_new=True)
+
+
+def _read_plan(file: Path) -> dict[str, str]:
+    try:
+        plan = json.loads(file.read_text(encoding="utf-8"))
+        if plan["format"] != PLAN_FORMAT:
+            raise ConfigurationError(
+                f"{file} was written by another release (format {plan['format']!r:.20}). It was not touched."
+            )
+        return {str(name): str(address) for name, address in plan["nodes"].items()}
+    except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
+        raise ConfigurationError(
+            f"{file} cannot be read: {error}. It was not touched. Choose another folder."
+        ) from error
+
+
+class LocalNode(NodeProcess):
+    """A node that logs to a file.
+
+    Attributes:
+        name: its name.
+        address: where it listens.
+        log_file: where it logs.
+    """
+
+    def __init__(self, plan: Plan, name: str, flags: Sequence[str]) -> None:
+        self.name = name
+        self.address = plan.addresses[name]
+        self.data = plan.folder / name
+        self.log_file = plan.folder / f"{name}.log"
+        place = ["--id", name, "--listen", self.address, "--data", str(self.data)]
+        self._command = node_command(*place, *peer_flags(name, plan.addresses), *flags)
+
+    def start(self) -> None:
+        """Start the process; it may take a while until it serves."""
+        with self.log_file.open("ab") as log:
+            give_to_owner(str(self.log_file))
+            # In its own session the node does not get Ctrl-C, so this process can stop it cleanly.
+            self._spawn(self._command, node_environment(), log, log, new_session=True)
+
+    def last_words(self) -> str:
+        """The end of its log."""
+        with contextlib.suppress(OSError):
+            lines = self.log_file.read_text(encoding="utf-8", errors="replace").splitlines()
+            return "\n".join(f"    {line}" for line in lines[-LOG_LINES_SHOWN:])
+        return ""
+
+
+class LocalCluster:
+    """All nodes of a plan.
+
+    Arguments:
+        plan: which.
+        flags: more flags of the nodes.
+
+    Attributes:
+        nodes: its nodes.
+        place: where they are asked.
+    """
+
+    def __init__(self, plan: Plan, flags: Sequence[str] = ()) -> None:
+        self.plan = plan
+        self.nodes = [LocalNode(plan, name, flags) for name in plan.addresses]
+        endpoints = tuple(endpoint_of(address) for address in plan.addresses.values())
+        self.place = NodeGroup(endpoints, make_security(uses_tls=False), self.location)
+
+    @property
+    def location(self) -> str:
+        """``LOCATION`` of its first database."""
+        return f"keyspace://{','.join(self.plan.addresses.values())}/0"
+
+    def start(self) -> None:
+        """Write the plan down, and start all nodes."""
+        folder = self.plan.folder
+        try:
+            make_folders(str(folder))
+            plan: dict[str, Any] = {"format": PLAN_FORMAT, "nodes": dict(self.plan.addresses)}
+            (folder / PLAN_FILE).write_text(json.dumps(plan, indent=2) + "\n", encoding="utf-8")
+            give_to_owner(str(folder / PLAN_FILE))
+        except OSError as error:
+            raise ConfigurationError(f"The folder {folder} cannot be used: {error.strerror or error}.") from error
+        for node in self.nodes:
+            node.start()
+
+    def await_leader(self, timeout_s: float = START_TIMEOUT_S) -> Answers:
+        """Return what the nodes say as soon as all of its own answer and one leads.
+
+        Raises:
+            CommandError: a node has ended, or it took too long.
+        """
+        give_up_s = monotonic() + timeout_s
+        while True:
+            answers = ask_all(self.place, ASK_TIMEOUT_MS)
+            self.require_running()
+            # Not those of another cluster of the same folder, which has the same addresses; ours will end by themselves then.
+            answering = {status["process"] for status in answers.statuses}
+            all_answer = all(node.pid in answering for node in self.nodes)
+            # A node alone has nobody to elect.
+            if all_answer and (answers.leader is not None or answers.freshest is None):
+                return answers
+            if monotonic() >= give_up_s:
+                reasons = why_no_leader(answers) or ["Some nodes do not answer."]
+                raise CommandError(f"The cluster was not ready within {timeout_s:.0f} s. {' '.join(reasons)}")
+            sleep(LOOK_AGAIN_S)
+
+    def require_running(self) -> None:
+        """Raise :class:`CommandError` if a node has ended."""
+        for node in self.nodes:
+            if node.exit_code is not None:
+                words = f"The last lines of {node.log_file}:\n{node.last_words()}"
+                raise CommandError(f"Node {node.name} ended with {node.exit_code}. {words}")
+
+    def stop(self) -> None:
+        """Shut all nodes down and wait for them."""
+        for node in self.nodes:
+            node.ask_to_stop()
+        by_s = monotonic() + STOP_TIMEOUT_S
+        for node in self.nodes:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                node.end(by_s)

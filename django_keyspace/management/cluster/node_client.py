@@ -1,0 +1,212 @@
+"""Finds the nodes that a command names, and sends them administrative requests."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from time import monotonic, sleep
+from typing import Any, Final
+
+from django.core.management.base import CommandError
+
+from django_keyspace.aliases import alias_config, keyspace_aliases
+from django_keyspace.client.remote import ask_node
+from django_keyspace.conf import Config
+from django_keyspace.exceptions import (
+    ConfigurationError,
+    KeyspaceError,
+    NoConnection,
+    NoLeader,
+    NotLeader,
+    NotSupported,
+)
+from django_keyspace.management.cluster.diagnosis import Answer, Answers, why_no_leader
+from django_keyspace.protocol.addresses import Endpoint, parse_location
+from django_keyspace.protocol.security import Security, make_security
+from django_keyspace.protocol.shared_secret import find_secret
+
+ASK_TIMEOUT_MS: Final = 2_000
+ASKED_AT_ONCE: Final = 16
+LOOK_AGAIN_S: Final = 0.2
+
+
+@dataclass(frozen=True, slots=True)
+class NodeGroup:
+    """The addresses of nodes, with their credentials.
+
+    Attributes:
+        endpoints: their addresses.
+        security: the secret and TLS.
+        location: what the user calls them.
+    """
+
+    endpoints: tuple[Endpoint, ...]
+    security: Security
+    location: str
+
+
+def add_place_arguments(parser: ArgumentParser) -> None:
+    """The flags that say which nodes are meant."""
+    parser.add_argument(
+        "--using", "--alias", dest="using", metavar="ALIAS", help='Alias in CACHES to use (default: "default").'
+    )
+    parser.add_argument(
+        "--location",
+        metavar="URL",
+        help="Nodes to use instead of an alias: keyspace://HOST:PORT,HOST:PORT. One reachable member is enough.",
+    )
+    add_security_arguments(parser)
+    add_timeout_argument(parser)
+
+
+def add_security_arguments(parser: ArgumentParser) -> None:
+    """Add the flags for the nodes' secret and TLS."""
+    flag = parser.add_argument
+    flag(
+        "--secret-file",
+        metavar="FILE",
+        help="With a location: file with the nodes' secret, instead of the environment.",
+    )
+    for name, what in (("ca", "CA certificates"), ("cert", "client certificate"), ("key", "client's private key")):
+        flag(f"--tls-{name}", metavar="FILE", help=f"With a keyspaces:// location: file with the {what}.")
+
+
+def add_timeout_argument(parser: ArgumentParser) -> None:
+    """Add ``--timeout``."""
+    parser.add_argument(
+        "--timeout",
+        type=int,
+        metavar="MS",
+        default=ASK_TIMEOUT_MS,
+        help=f"How long a node may take to answer, in milliseconds (default: {ASK_TIMEOUT_MS}).",
+    )
+
+
+def place_from(options: dict[str, Any]) -> NodeGroup:
+    """The nodes that are meant.
+
+    Raises:
+        CommandError: there is no such alias, it is not of nodes, or a flag is not legal.
+    """
+    try:
+        if options.get("location"):
+            if options.get("using"):
+                raise ConfigurationError("Give --location or an alias, not both.")
+            return _place_of_location(options)
+        return _place_of_alias(options)
+    except KeyspaceError as error:
+        raise CommandError(str(error)) from error
+
+
+def _place_of_location(options: dict[str, Any]) -> NodeGroup:
+    location = options["location"] if "://" in options["location"] else f"keyspace://{options['location']}"
+    found = parse_location(location)
+    tls = {name: options[f"tls_{name}"] for name in ("ca", "cert", "key") if options.get(f"tls_{name}")}
+    security = make_security(uses_tls=found.uses_tls, tls=tls or None)
+    if options.get("secret_file"):
+        security = Security(find_secret(options["secret_file"], {}), security.tls)
+    return NodeGroup(found.endpoints, security, location)
+
+
+def config_from(options: Mapping[str, Any]) -> Config:
+    """Return the settings of the alias that a command names. Raises :class:`ConfigurationError`."""
+    if not options.get("using") and not keyspace_aliases():
+        raise ConfigurationError(
+            "No alias in CACHES uses django-keyspace. Name the store with --location: a folder, or keyspace://HOST:PORT."
+        )
+    return alias_config(options.get("using") or "default")
+
+
+def _place_of_alias(options: Mapping[str, Any]) -> NodeGroup:
+    alias, config = options.get("using") or "default", config_from(options)
+    if not config.is_remote:
+        raise NotSupported(
+            f"The alias {alias!r} uses the folder {config.location}, so there are no nodes. Use keyspace_status for "
+            "its health, or name nodes with --location keyspace://HOST:PORT."
+        )
+    return NodeGroup(parse_location(config.location).endpoints, config.security, config.location)
+
+
+def ask_all(place: NodeGroup, timeout_ms: int = ASK_TIMEOUT_MS) -> Answers:
+    """Ask every node of a place for its status, also those that the location does not list and the others know.
+
+    Arguments:
+        place: the nodes.
+        timeout_ms: how long each may take.
+    Returns:
+        One answer for each node, by name.
+    """
+    found = Answers(_ask_each(place, place.endpoints, timeout_ms))
+    asked = {str(endpoint) for endpoint in place.endpoints}
+    members = (found.freshest or {}).get("members") or []
+    met = {answer.member_id for answer in found.answers if answer.member_id}
+    others = [
+        member for member in members if member["id"] not in met and member["address"] and member["address"] not in asked
+    ]
+    found.answers += _ask_each(place, [endpoint_of(member["address"]) for member in others], timeout_ms)
+    _name_the_silent(found, members)
+    found.answers.sort(key=lambda answer: (not answer.name, answer.name, str(answer.endpoint)))
+    return found
+
+
+def endpoint_of(address: str) -> Endpoint:
+    """The endpoint of a node's address."""
+    return parse_location(f"keyspace://{address}").endpoints[0]
+
+
+def _ask_each(place: NodeGroup, endpoints: Sequence[Endpoint], timeout_ms: int) -> list[Answer]:
+    if not endpoints:
+        return []
+    with ThreadPoolExecutor(min(len(endpoints), ASKED_AT_ONCE)) as threads:
+        return list(threads.map(lambda endpoint: _ask(place, endpoint, timeout_ms), endpoints))
+
+
+def _ask(place: NodeGroup, endpoint: Endpoint, timeout_ms: int) -> Answer:
+    try:
+        status = ask_node(endpoint, place.security, "node_status", timeout_ms=timeout_ms)
+    except KeyspaceError as error:
+        return Answer(endpoint, error=error)
+    return Answer(endpoint, status, name=status["node"], member_id=status.get("member_id") or status["node"])
+
+
+def _name_the_silent(found: Answers, members: Iterable[dict[str, Any]]) -> None:
+    """Name silent nodes by what the others say of their addresses."""
+    met = {answer.member_id for answer in found.answers if answer.member_id}
+    by_address = {member["address"]: member for member in members if member["id"] not in met}
+    for answer in found.answers:
+        member = by_address.get(str(answer.endpoint))
+        if answer.status is None and member is not None:
+            answer.name, answer.member_id = member["name"], member["id"]
+
+
+def ask_leader(place: NodeGroup, name: str, *arguments: Any, timeout_ms: int, patience_ms: int = 10_000) -> Any:
+    """Send a request to the leader, following changes of leadership.
+
+    Arguments:
+        place: the nodes.
+        name: a request of ``operations.CONTROLS``.
+        *arguments: its arguments.
+        timeout_ms: how long the leader may take.
+        patience_ms: how long there may be none.
+    Raises:
+        KeyspaceError: there is no leader, or it refused.
+    """
+    give_up_s = monotonic() + patience_ms / 1000
+    while True:
+        found = ask_all(place)
+        # A node that runs alone says itself what it cannot do.
+        chosen = found.leader or next((answer for answer in found.answers if answer.facts.get("role") == "alone"), None)
+        error: KeyspaceError = NoLeader(" ".join(why_no_leader(found)))
+        if chosen is not None:
+            try:
+                return ask_node(chosen.endpoint, place.security, name, *arguments, timeout_ms=timeout_ms)
+            except (NotLeader, NoConnection) as gone:
+                error = gone
+        if monotonic() >= give_up_s:
+            raise error
+        sleep(LOOK_AGAIN_S)
+
+
+Place = NodeGroup  # its name in 0.1.0

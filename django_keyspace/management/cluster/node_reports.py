@@ -1,0 +1,61 @@
+"""Reports of nodes, gathered from all nodes of a place."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Final
+
+from django_keyspace.client.remote import ask_node
+from django_keyspace.exceptions import KeyspaceError, NoConnection, NotSupported, UnknownOperation
+from django_keyspace.management.cluster.diagnosis import Answer
+from django_keyspace.management.cluster.node_client import NodeGroup, ask_all
+
+PATIENCE_MS: Final = 120_000
+"""A survey of a large store takes its time."""
+
+
+def older_node(name: str) -> NotSupported:
+    """The error for a node that does not know a request of this release."""
+    return NotSupported(f"Node {name} runs an older release that cannot do this. Upgrade the node, and try again.")
+
+
+def ask_reports(place: NodeGroup, subject: str, window_ms: int = 0) -> tuple[dict[str, list[Any]], list[str]]:
+    """Have each node of a place report, all at the same time.
+
+    Arguments:
+        place: the nodes; members that the location does not list are asked as well.
+        subject: one of ``operations.REPORTS``.
+        window_ms: for how long they watch.
+    Returns:
+        The reports by node, and a sentence about each node that gave none.
+    Raises:
+        KeyspaceError: no node reports.
+    """
+    answers = ask_all(place).answers
+    there = [answer for answer in answers if answer.status is not None]
+    silent = [f"{answer.name or answer.endpoint}: {answer.error}" for answer in answers if answer.status is None]
+    if not there:
+        raise next((answer.error for answer in answers if answer.error), NoConnection("No node answers."))
+
+    def ask(answer: Answer) -> Any:
+        call = ("node_report", subject, window_ms)
+        try:
+            return ask_node(answer.endpoint, place.security, *call, timeout_ms=window_ms + PATIENCE_MS)
+        except UnknownOperation:
+            return older_node(answer.name)
+        except KeyspaceError as error:
+            return error
+
+    with ThreadPoolExecutor(len(there)) as threads:
+        found = list(threads.map(ask, there))
+    reports = {
+        answer.name: list(report)
+        for answer, report in zip(there, found, strict=True)
+        if not isinstance(report, Exception)
+    }
+    silent += [
+        f"{answer.name}: {report}" for answer, report in zip(there, found, strict=True) if isinstance(report, Exception)
+    ]
+    if not reports:
+        raise next(report for report in found if isinstance(report, Exception))
+    return reports, silent

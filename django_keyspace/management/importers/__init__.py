@@ -1,0 +1,1 @@
+"""Reads other servers for ``keyspace_import``."""

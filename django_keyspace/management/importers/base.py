@@ -1,0 +1,202 @@
+"""The parts that all sources of ``keyspace_import`` have in common."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final, Protocol
+from urllib.parse import SplitResult
+
+from django_keyspace._utils.quoting import printable, shown
+from django_keyspace.exceptions import ConfigurationError, KeyspaceError, TransportError
+
+PAGE_KEYS: Final = 500
+PAGE_BYTES: Final = 4 * 1024 * 1024
+"""A page ends with the value that brings it to so many bytes."""
+CONNECT_TIMEOUT_S: Final = 10
+READ_TIMEOUT_S: Final = 60
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """One record of a source.
+
+    Attributes:
+        key, value: bytes.
+        deadline_ms: in milliseconds since the epoch; None if it never expires.
+        form: ``text``, ``bytes`` or ``bool`` if the source says that the value is; otherwise empty.
+    """
+
+    key: bytes
+    value: bytes
+    deadline_ms: int | None = None
+    form: str = ""
+
+
+@dataclass(slots=True)
+class Page:
+    """Some records, what was left out, and where to resume.
+
+    Attributes:
+        rows: records to import.
+        mark: pass it to :meth:`Source.pages` to resume after this page; None after the last one.
+        looked_at: how many keys of the server this page stands for.
+        skipped: how many were left out, by reason.
+    """
+
+    rows: list[Row]
+    mark: str | None
+    looked_at: int
+    skipped: dict[str, int] = field(default_factory=dict)
+
+    def skip(self, reason: str) -> None:
+        """Count a key that is left out."""
+        self.skipped[reason] = self.skipped.get(reason, 0) + 1
+
+
+class Source(Protocol):
+    """A server as the command sees it."""
+
+    def identity(self) -> str | None:
+        """Return a word that stays the same for as long as marks of this server can be used; None if there is none."""
+
+    def warnings(self) -> list[str]:
+        """Return what the user should know before the import begins."""
+
+    def total(self) -> int | None:
+        """Return about how many keys there are, or None."""
+
+    def pages(self, mark: str | None) -> Iterator[Page]:
+        """Yield every record, in pages; after ``mark`` if there is one."""
+
+    def close(self) -> None:
+        """End the connection."""
+
+
+@contextlib.contextmanager
+def said_plainly(parts: SplitResult) -> Iterator[None]:
+    """Turn the errors of libraries and sockets into :class:`TransportError`."""
+    try:
+        yield
+    except KeyspaceError:
+        raise
+    except Exception as error:  # each library has a tree of its own, and lets the system's errors through
+        address = parts.netloc.rpartition("@")[2] or parts.path
+        raise TransportError(
+            f"{parts.scheme}://{address} could not be read: {type(error).__name__}: {printable(error, 500)}. Records "
+            "imported so far are kept. Check the server and run the command again; with --mark, it resumes."
+        ) from error
+
+
+def address_of(parts: SplitResult, port: int) -> tuple[str, int]:
+    """Return the host and port of a URL. Raises :class:`ConfigurationError`."""
+    try:
+        return parts.hostname or "127.0.0.1", parts.port or port
+    except ValueError as error:
+        raise ConfigurationError(f"{shown(parts.geturl())} has an invalid port: {error}.") from error
+
+
+def database_of(parts: SplitResult) -> int:
+    """Return the number at the end of a URL. Raises :class:`ConfigurationError`."""
+    text = parts.path.strip("/") or "0"
+    if not text.isascii() or not text.isdigit():
+        raise ConfigurationError(
+            f"The database in {shown(parts.geturl())} must be a number, as in .../0, not {shown(text, 40)}."
+        )
+    return int(text)
+
+
+class Stream:
+    """A connection whose answers are read piece by piece.
+
+    Arguments:
+        address: host and port.
+    """
+
+    def __init__(self, address: tuple[str, int]) -> None:
+        self._socket = socket.create_connection(address, CONNECT_TIMEOUT_S)
+        self._socket.settimeout(READ_TIMEOUT_S)
+        self._file = self._socket.makefile("rb")
+
+    def send(self, data: bytes) -> None:
+        """Send a request."""
+        self._socket.sendall(data)
+
+    def read(self, size: int) -> bytes:
+        """Return exactly so many bytes. Raises :class:`ConnectionError` if the server ends the connection before."""
+        data = self._file.read(size)
+        if len(data) < size:
+            raise ConnectionResetError("the server ended the connection in the middle of an answer")
+        return data
+
+    def line(self) -> bytes:
+        """Return the next line without its end."""
+        line = self._file.readline()
+        if not line.endswith(b"\n"):
+            raise ConnectionResetError("the server ended the connection in the middle of an answer")
+        return line.rstrip(b"\r\n")
+
+    def close(self) -> None:
+        """End the connection."""
+        self._file.close()
+        self._socket.close()
+
+
+class KeyListingSource:
+    """A source that lists all keys at once. They are sorted, and the mark is the last key of a page."""
+
+    request_keys = PAGE_KEYS
+    """How many values are asked for at a time."""
+    _parts: SplitResult
+    _sorted: list[bytes] | None = None
+
+    def _all_keys(self) -> list[bytes]:
+        raise NotImplementedError
+
+    def _rows(self, keys: list[bytes], page: Page) -> Iterator[Row]:
+        """Yield the records of some keys as they arrive; ``page`` counts those that are left out."""
+        raise NotImplementedError
+
+    def identity(self) -> str | None:
+        """Return a constant: a key means the same after a restart."""
+        return "keys"
+
+    def warnings(self) -> list[str]:
+        """Return nothing."""
+        return []
+
+    def _keys(self) -> list[bytes]:
+        if self._sorted is None:
+            with said_plainly(self._parts):
+                self._sorted = sorted(self._all_keys())
+        return self._sorted
+
+    def total(self) -> int | None:
+        """Return the number of keys."""
+        return len(self._keys())
+
+    def pages(self, mark: str | None) -> Iterator[Page]:
+        """Yield the records in the order of their keys."""
+        keys = self._keys()
+        if mark is not None:
+            last = bytes.fromhex(mark)
+            keys = [key for key in keys if key > last]
+        for begin in range(0, len(keys), self.request_keys):
+            some = keys[begin : begin + self.request_keys]
+            page, size = Page([], mark, 0), 0
+            rows = self._rows(some, page)
+            while True:
+                with said_plainly(self._parts):
+                    row = next(rows, None)
+                if row is None:
+                    break
+                page.rows.append(row)
+                size += len(row.value)
+                if size >= PAGE_BYTES:  # until all of the request are there, an interrupted import repeats it
+                    yield Page(page.rows, mark or "", 0, page.skipped)
+                    page.rows, page.skipped, size = [], {}, 0
+            mark = some[-1].hex()
+            more = begin + self.request_keys < len(keys)
+            yield Page(page.rows, mark if more else None, len(some), page.skipped)

@@ -1,0 +1,89 @@
+"""Read a memcached for ``keyspace_import``, by its text protocol."""
+
+from __future__ import annotations
+
+import base64
+import re
+import zlib
+from collections.abc import Iterator
+from typing import Final
+from urllib.parse import SplitResult, unquote_to_bytes
+
+from django_keyspace.exceptions import TransportError
+from django_keyspace.management.importers.base import KeyListingSource, Page, Row, Stream, address_of
+
+PORT: Final = 11211
+_KEY_BYTES_MAX: Final = 250
+_ODD: Final = re.compile(rb"[\x00-\x20\x7f]")
+_ZLIB, _TEXT, _BOOLEAN = 8, 16, 2**31 + 2
+"""Flags of python-memcached, pylibmc and pymemcache."""
+
+
+class MemcachedSource(KeyListingSource):
+    """Reads the items that ``lru_crawler metadump`` lists (1.4.31 or newer)."""
+
+    def __init__(self, url: str, parts: SplitResult) -> None:
+        self._parts = parts
+        self._address = address_of(parts, PORT)
+        self._stream = Stream(self._address)
+        self._stream.send(b"version\r\n")
+        answer = self._stream.line()
+        if not answer.startswith(b"VERSION"):
+            raise TransportError(f"The server is not memcached: it replied {answer!r:.80}. Check the address.")
+        self._deadlines_ms: dict[bytes, int | None] = {}
+
+    def _all_keys(self) -> list[bytes]:
+        """List the keys over a connection of their own: the server may still be sending when this stops."""
+        stream = Stream(self._address)
+        try:
+            stream.send(b"lru_crawler metadump all\r\n")
+            while (line := stream.line()) != b"END":
+                fields = dict(part.partition(b"=")[::2] for part in line.split(b" "))
+                if b"key" not in fields:
+                    raise TransportError(
+                        f"memcached does not list its keys: {line.decode('ascii', 'replace').strip()}. Nothing was imported. "
+                        "Listing requires version 1.4.31 or newer, and works for one client at a time."
+                    )
+                expires_s = int(fields[b"exp"])
+                self._deadlines_ms[unquote_to_bytes(fields[b"key"])] = expires_s * 1000 if expires_s > 0 else None
+        finally:
+            stream.close()
+        return list(self._deadlines_ms)
+
+    def _rows(self, keys: list[bytes], page: Page) -> Iterator[Row]:
+        plain = [key for key in keys if key and len(key) <= _KEY_BYTES_MAX and not _ODD.search(key)]
+        if plain:
+            self._stream.send(b"get " + b" ".join(plain) + b"\r\n")
+            while (line := self._stream.line()) != b"END":
+                words = line.split(b" ")
+                if words[0] != b"VALUE":
+                    raise TransportError(f"memcached refuses to send values: {line!r:.200}.")
+                yield self._row(words[1], int(words[2]), self._value(int(words[3])))
+        for key in set(keys).difference(plain):
+            row = self._odd(key)
+            if row is None:
+                page.skip("keys that this release of memcached cannot send")
+            else:
+                yield row
+
+    def _odd(self, key: bytes) -> Row | None:
+        """Read an item whose key the text protocol cannot name, by the meta command that takes it in base64."""
+        self._stream.send(b"mg %s b f v\r\n" % base64.b64encode(key))
+        words = self._stream.line().split(b" ")
+        if words[0] != b"VA":
+            return None
+        flags = next((int(word[1:]) for word in words[2:] if word[:1] == b"f"), 0)
+        return self._row(key, flags, self._value(int(words[1])))
+
+    def _value(self, size: int) -> bytes:
+        return self._stream.read(size + 2)[:-2]
+
+    def _row(self, key: bytes, flags: int, value: bytes) -> Row:
+        if flags & _ZLIB and value[:1] == b"\x78":
+            value = zlib.decompress(value)
+        form = "text" if flags & _TEXT else "bool" if flags == _BOOLEAN else "" if flags else "bytes"
+        return Row(key, value, self._deadlines_ms.get(key), form)
+
+    def close(self) -> None:
+        """End the connection."""
+        self._stream.close()

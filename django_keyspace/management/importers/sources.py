@@ -1,0 +1,178 @@
+"""Where ``manage.py keyspace_import`` reads from: the live servers whose place a store takes.
+
+A source yields pages of records, each with a mark; given a mark, it resumes after that page. What a server counts as a deadline
+becomes milliseconds since the epoch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from importlib import import_module
+from typing import Any, Final
+from urllib.parse import SplitResult, urlsplit
+
+from django_keyspace._utils.quoting import shown
+from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.management.importers.base import (
+    CONNECT_TIMEOUT_S,
+    PAGE_BYTES,
+    PAGE_KEYS,
+    READ_TIMEOUT_S,
+    Page,
+    Row,
+    Source,
+    address_of,
+    said_plainly,
+)
+from django_keyspace.management.importers.kyoto import KyotoSource, TokyoSource
+from django_keyspace.management.importers.memcached import MemcachedSource
+from django_keyspace.store.clock import wall_ms
+
+__all__ = ["PAGE_KEYS", "SOURCES", "Page", "Row", "Source", "open_source"]
+
+_REDIS_PORT: Final = 6379
+
+
+def open_source(url: str) -> Source:
+    """Connect to a server.
+
+    Arguments:
+        url: ``redis://``, ``rediss://``, ``memcached://``, ``kyoto://`` or ``tokyo://``, with host, port and database.
+    Raises:
+        ConfigurationError: the URL makes no sense, or the library for it is not installed.
+        TransportError: the server can't be reached.
+    """
+    url = url.strip()
+    try:
+        parts = urlsplit(url)
+    except ValueError as error:
+        raise ConfigurationError(f"{shown(url)} is not a valid URL: {error}.") from error
+    source = SOURCES.get(parts.scheme)
+    if source is None:
+        known = ", ".join(f"{scheme}://" for scheme in SOURCES)
+        raise ConfigurationError(
+            f"Cannot import from {shown(url)}. Use one of {known}, followed by host, port and database."
+        )
+    with said_plainly(parts):
+        return source(url, parts)
+
+
+def _library(name: str, distribution: str) -> Any:
+    try:
+        return import_module(name)
+    except ImportError:
+        raise ConfigurationError(
+            f"This source requires the Python package {distribution}. Install it: pip install {distribution}"
+        ) from None
+
+
+class RedisSource:
+    """Reads the strings of one Redis (or Valkey) database, by SCAN. Other types have no counterpart here and are counted."""
+
+    def __init__(self, url: str, parts: SplitResult) -> None:
+        address_of(parts, _REDIS_PORT)
+        library = _library("redis", "redis")
+        self._parts = parts
+        self._refusal = library.exceptions.ResponseError
+        # The older protocol: servers before Redis 6 know no other.
+        self._client = library.Redis.from_url(
+            url, protocol=2, socket_timeout=READ_TIMEOUT_S, socket_connect_timeout=CONNECT_TIMEOUT_S
+        )
+        self._client.ping()
+
+    def identity(self) -> str | None:
+        """Return the run id: each start of Redis draws another order of keys, in which old cursors mean nothing."""
+        try:
+            found = self._client.info("server").get("run_id")
+        except self._refusal:  # some hosted services hide it
+            return None
+        return str(found) if found else None
+
+    def warnings(self) -> list[str]:
+        """Return a sentence if this is one of several masters of a cluster."""
+        try:
+            if not self._client.info("cluster").get("cluster_enabled"):
+                return []
+            masters = {
+                f"{slots[2][0].decode()}:{slots[2][1]}"
+                for slots in self._client.execute_command("CLUSTER SLOTS", keys=[])
+            }
+        except (self._refusal, AttributeError, IndexError, KeyError, TypeError):
+            return []
+        if len(masters) < 2:
+            return []
+        return [
+            f"This is one of {len(masters)} masters of a Redis Cluster, and has only its own keys. Run the command for each: "
+            f"{', '.join(sorted(masters))}."
+        ]
+
+    def total(self) -> int | None:
+        """Return the number of keys."""
+        with said_plainly(self._parts):
+            return int(self._client.dbsize())
+
+    def pages(self, mark: str | None) -> Iterator[Page]:
+        """Yield a page for each step of SCAN, or several if its values are large. The mark is the cursor."""
+        cursor = int(mark or 0)
+        while True:
+            with said_plainly(self._parts):
+                following, keys = self._client.scan(cursor, count=PAGE_KEYS)
+                portions = self._portions(keys)
+            for number, portion in enumerate(portions, 1):
+                is_last = number == len(portions)  # an interrupted import repeats the step
+                with said_plainly(self._parts):
+                    page = self._page(portion, (str(following) if following else None) if is_last else str(cursor))
+                yield page
+            cursor = following
+            if not cursor:
+                return
+
+    def _portions(self, keys: Sequence[bytes]) -> list[list[bytes]]:
+        """Split keys so that the values of each part fit into a page; a larger value has one of its own."""
+        pipeline = self._client.pipeline(transaction=False)
+        for key in keys:
+            pipeline.strlen(key)
+        sizes = pipeline.execute(raise_on_error=False) if keys else []
+        portions: list[list[bytes]] = [[]]
+        total = 0
+        for key, size in zip(keys, sizes, strict=True):
+            size = size if isinstance(size, int) else 0  # the error shows when the value is read
+            if portions[-1] and total + size > PAGE_BYTES:
+                portions.append([])
+                total = 0
+            portions[-1].append(key)
+            total += size
+        return portions
+
+    def _page(self, keys: Sequence[bytes], mark: str | None) -> Page:
+        pipeline = self._client.pipeline(transaction=False)
+        for key in keys:
+            pipeline.get(key)
+            pipeline.pttl(key)
+        answers = pipeline.execute(raise_on_error=False)
+        now_ms = wall_ms()
+        page = Page([], mark, len(keys))
+        for key, value, left_ms in zip(keys, answers[::2], answers[1::2], strict=True):
+            if isinstance(value, self._refusal) and "WRONGTYPE" in str(value):
+                page.skip("not a string")
+            elif isinstance(value, Exception):
+                raise value
+            elif isinstance(left_ms, Exception):
+                raise left_ms
+            elif value is not None and left_ms >= -1:  # or else it has expired since the scan
+                page.rows.append(Row(key, value, None if left_ms == -1 else now_ms + left_ms))
+        return page
+
+    def close(self) -> None:
+        """End the connection."""
+        self._client.close()
+
+
+SOURCES: Final[dict[str, Callable[[str, SplitResult], Source]]] = {
+    "redis": RedisSource,
+    "rediss": RedisSource,
+    "memcached": MemcachedSource,
+    "kyoto": KyotoSource,
+    "tokyo": TokyoSource,
+}
+"""The kinds of server, by the scheme of their URL."""

@@ -1,0 +1,179 @@
+"""Write the records of another server to an alias, for ``keyspace_import``."""
+
+from __future__ import annotations
+
+import random
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from django_keyspace._utils.quoting import shown
+from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.exceptions import KeyspaceError, NoSpace
+from django_keyspace.management.importers.base import Page, Row
+from django_keyspace.management.importers.values import SkippedRecord, value_of
+from django_keyspace.operations import Call, Value, check_key
+from django_keyspace.store.record import Flag
+
+_BATCH_BYTES_MAX: Final = 1024 * 1024
+_NAMED_MAX: Final = 10
+_SAMPLE_KEYS: Final = 100_000
+_DJANGO_HEAD: Final = re.compile(rb"[^:\x00-\x20]*:\d+:")
+_SHARE_OF_KEYS: Final = 0.9
+
+
+def common_head(keys: Iterable[bytes]) -> str:
+    """Return what Django's backends put before their keys, such as ``:1:``, if most of the keys begin with it."""
+    heads: Counter[bytes] = Counter()
+    number = 0
+    for key in keys:
+        number += 1
+        found = _DJANGO_HEAD.match(key)
+        if found:
+            heads[found[0]] += 1
+    head, count = max(heads.items(), key=lambda item: item[1], default=(b"", 0))
+    return head.decode(errors="replace") if number and count >= number * _SHARE_OF_KEYS else ""
+
+
+@dataclass(frozen=True, slots=True)
+class ImportOptions:
+    """The way in which records are written. See the flags of the command."""
+
+    strip: str = ""
+    key_version: int | None = None
+    raw: bool = False
+    values: str = "auto"
+    trusts_pickles: bool = False
+    keeps_existing: bool = False
+    dry_run: bool = False
+
+
+class Importer:
+    """Writes pages of records.
+
+    Arguments:
+        cache: the alias to write to.
+        options: how keys and values are converted.
+
+    Attributes:
+        imported: how many records were written, or would be.
+        left_out: how many were not, by reason.
+        named: some of those that were refused or left out, for display.
+    """
+
+    def __init__(self, cache: KeyspaceCache, options: ImportOptions) -> None:
+        self._cache, self._options = cache, options
+        self._prefix = options.strip.encode()
+        self._is_djangos = bool(_DJANGO_HEAD.fullmatch(self._prefix))
+        self._sample: list[bytes] = []
+        self._lasting = 0
+        self.imported = 0
+        self.left_out: Counter[str] = Counter()
+        self.named: list[str] = []
+
+    def add(self, page: Page) -> None:
+        """Write a page. Raises :class:`KeyspaceError` if the store is full or out of reach."""
+        self.left_out.update(page.skipped)
+        for calls, rows in self._batches(page):
+            if self._options.dry_run:
+                self.imported += len(calls)
+            else:
+                self._write(calls, rows)
+
+    def gone(self) -> tuple[int, bool]:
+        """Return how many of the imported records were evicted meanwhile, and whether that is exact.
+
+        Of a large import, a random sample is looked at.
+        """
+        missing = 0
+        for start in range(0, len(self._sample), 1000):
+            keys = self._sample[start : start + 1000]
+            calls: list[Call] = [("exists", self._cache._database, key) for key in keys]
+            missing += sum(answer == ("ok", False) for answer in map(tuple, self._cache._execute(("batch", calls))))
+        if self._lasting <= len(self._sample):
+            return missing, True
+        return round(missing / len(self._sample) * self._lasting), False
+
+    def _batches(self, page: Page) -> Iterator[tuple[list[Call], list[Row]]]:
+        """Yield the page's writes, in portions that no node finds too large, each with the rows that it comes from."""
+        calls: list[Call] = []
+        rows: list[Row] = []
+        size = 0
+        presence = "absent" if self._options.keeps_existing else "always"
+        for row in page.rows:
+            if not row.key.startswith(self._prefix):
+                self.left_out["without the prefix"] += 1
+                continue
+            made = self._made(row)
+            if made is None:
+                continue
+            key, value = made
+            expire = None if row.deadline_ms is None else ("at", row.deadline_ms)
+            if calls and size + len(value[2]) > _BATCH_BYTES_MAX:
+                yield calls, rows
+                calls, rows, size = [], [], 0
+            calls.append(("set", self._cache._database, key, value, expire, presence))
+            rows.append(row)
+            size += len(value[2])
+        if calls:
+            yield calls, rows
+
+    def _made(self, row: Row) -> tuple[bytes, Value] | None:
+        """Return the key and the value to store, or None if the record is left out."""
+        try:
+            return self._key(row.key[len(self._prefix) :]), self._value(row)
+        except SkippedRecord as left_out:
+            self._leave_out(row, str(left_out), "")
+        except KeyspaceError as error:
+            self._leave_out(row, "refused", str(error))
+        except UnicodeDecodeError as error:
+            what = "The value is" if error.object is row.value else "The key is"
+            self._leave_out(row, "refused", f"{what} not UTF-8: use --values bytes, or --raw for keys.")
+        return None
+
+    def _key(self, key: bytes) -> bytes:
+        if not self._options.raw:
+            return self._cache._key(key.decode(), self._options.key_version)
+        check_key("key", key)
+        return key
+
+    def _value(self, row: Row) -> Value:
+        # Clients of the raw records unpickle for themselves.
+        values = "bytes" if self._options.raw and self._options.values == "auto" and row.value[:1] == b"\x80" else None
+        value = value_of(
+            row,
+            values or self._options.values,
+            trusts_pickles=self._options.trusts_pickles,
+            is_djangos=self._is_djangos,
+        )
+        tag, flags, encoded = self._cache._encode(value)
+        return (tag, flags & ~Flag.EVICTABLE if self._options.raw else flags, encoded)
+
+    def _write(self, calls: list[Call], rows: Iterable[Row]) -> None:
+        answers = self._cache._execute(("batch", calls))
+        for call, row, (word, answer) in zip(calls, rows, answers, strict=True):
+            if word == "no-space":
+                raise NoSpace(answer)
+            if word != "ok":
+                self._leave_out(row, "refused", answer)
+            elif not answer:
+                self.left_out["there already"] += 1
+            else:
+                self.imported += 1
+                if row.deadline_ms is None:
+                    self._note(call[2])
+
+    def _note(self, key: bytes) -> None:
+        """Keep a random sample of the keys, to see in the end what became of them."""
+        self._lasting += 1
+        if len(self._sample) < _SAMPLE_KEYS:
+            self._sample.append(key)
+        elif (place := random.randrange(self._lasting)) < _SAMPLE_KEYS:
+            self._sample[place] = key
+
+    def _leave_out(self, row: Row, reason: str, why: str) -> None:
+        self.left_out[reason] += 1
+        if len(self.named) < _NAMED_MAX:
+            self.named.append(f"{shown(row.key, 60)}: {why or reason}")

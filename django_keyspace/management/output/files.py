@@ -1,0 +1,71 @@
+"""Write the files that people name in a command's flags."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import stat
+import tempfile
+from collections.abc import Iterator
+from typing import IO, Final
+
+from django_keyspace.store.files.file_ownership import give_to_owner
+
+_STREAM_FOLDERS: Final = ("/dev/", "/proc/")
+
+
+@contextlib.contextmanager
+def writing(path: str | os.PathLike[str]) -> Iterator[IO[str]]:
+    """Open a file for text in UTF-8 that takes the place of its content once the block has ended without an error.
+
+    A pipe or a device is written to directly. Links are followed. An existing file keeps its owner, mode and other names.
+
+    Raises:
+        OSError: it cannot be written.
+    """
+    name = os.fspath(path)
+    try:
+        status: os.stat_result | None = os.stat(name)
+    except FileNotFoundError:
+        status = None
+    # /dev/stdout may be a regular file that a shell has open: only writing through the name reaches it.
+    if os.path.abspath(name).startswith(_STREAM_FOLDERS) or (status and not stat.S_ISREG(status.st_mode)):
+        with open(name, "w", encoding="utf-8", newline="\n") as stream:
+            yield stream
+        return
+    target = os.path.realpath(name)
+    if status is not None and not os.access(target, os.W_OK):
+        raise PermissionError(13, os.strerror(13), name)
+    folder = os.path.dirname(target)
+    is_beside = os.access(folder, os.W_OK | os.X_OK)
+    descriptor, temporary = tempfile.mkstemp(prefix=f".{os.path.basename(target)}.", dir=folder if is_beside else None)
+    try:
+        with open(descriptor, "w", encoding="utf-8", newline="\n") as stream:
+            yield stream
+        _put(temporary, target, status)
+    finally:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(temporary)
+
+
+def _put(temporary: str, target: str, status: os.stat_result | None) -> None:
+    """Move a finished file to its name. Copy it into the file that is there if a move would lose something of that."""
+    if status is None:
+        umask = os.umask(0)
+        os.umask(umask)
+        os.chmod(temporary, 0o666 & ~umask)
+        give_to_owner(temporary)
+        os.replace(temporary, target)
+        return
+    with contextlib.suppress(OSError):  # another owner, another filesystem, or a mounted file
+        if status.st_nlink == 1:
+            if os.stat(temporary).st_uid != status.st_uid or os.stat(temporary).st_gid != status.st_gid:
+                os.chown(temporary, status.st_uid, status.st_gid)
+            shutil.copystat(target, temporary)
+            os.utime(temporary)
+            os.replace(temporary, target)
+            return
+    with open(temporary, "rb") as source, open(target, "r+b") as file:
+        shutil.copyfileobj(source, file)
+        file.truncate()

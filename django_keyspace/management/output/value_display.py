@@ -1,0 +1,131 @@
+"""Records as people and programs read them: type, size, time left, and the value as text.
+
+Without a site's settings nothing is unpickled, because signatures cannot be verified.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgpack
+
+from django_keyspace.backend.codec import SIGNATURE_BYTES
+from django_keyspace.exceptions import DamagedStore
+from django_keyspace.management.output.tables import duration, plain, size
+from django_keyspace.operations import VALUE_BYTES_MAX_DEFAULT
+from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, inflate, payload_of, unpack_header
+
+NOT_READ: Final = object()
+"""Stands for a value that must not or cannot be decoded here."""
+_KINDS: Final = {tag.value: tag.name.lower() for tag in Tag}
+_LOADERS: Final[dict[int, Callable[[bytes], Any]]] = {
+    Tag.BYTES: bytes,
+    Tag.TEXT: bytes.decode,
+    Tag.INTEGER: int,
+    Tag.FLOAT: float,
+    Tag.BOOLEAN: b"1".__eq__,
+    Tag.JSON: json.loads,
+    Tag.MSGPACK: lambda payload: msgpack.unpackb(payload, raw=False, strict_map_key=False),
+    Tag.RAW: bytes,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class DisplayedValue:
+    """A record, decoded as far as it may be.
+
+    Attributes:
+        kind: its type: ``text``, ``integer``, ``pickle``...
+        size_bytes: of its payload as it is stored.
+        expires_ms: milliseconds until it expires; None if it never does.
+        is_evictable: whether a full store may drop it.
+        value: the value, or :data:`NOT_READ`.
+    """
+
+    kind: str
+    size_bytes: int
+    expires_ms: int | None
+    is_evictable: bool
+    value: Any
+
+    @property
+    def left(self) -> str:
+        """The time until expiry, for display."""
+        return "never" if self.expires_ms is None else f"in {duration(self.expires_ms)}"
+
+    @property
+    def summary(self) -> str:
+        """Type, size and time left."""
+        kept = "" if self.is_evictable else ", never evicted"
+        expires = "never expires" if self.expires_ms is None else f"expires in {duration(self.expires_ms)}"
+        return f"{self.kind}, {size(self.size_bytes)}, {expires}{kept}"
+
+    def text(self, characters_max: int | None = None) -> str:
+        """The value for a terminal, cut to so many characters if need be."""
+        if self.value is NOT_READ:
+            return f"({self.kind}: not decoded)"
+        value = self.value
+        if isinstance(value, str):
+            text = value
+        else:
+            text = repr(value if characters_max is None or not isinstance(value, bytes) else value[:characters_max])
+        if characters_max is not None and len(text) > characters_max:
+            text = f"{text[:characters_max]}..."
+        return plain(text)
+
+    def as_json(self) -> dict[str, Any]:
+        """For ``--json``."""
+        facts: dict[str, Any] = {
+            "type": self.kind,
+            "size_bytes": self.size_bytes,
+            "expires_ms": self.expires_ms,
+            "evictable": self.is_evictable,
+        }
+        value = self.value
+        if value is NOT_READ:
+            return facts
+        if isinstance(value, bytes):
+            return facts | {"value_base64": base64.b64encode(value).decode("ascii")}
+        try:
+            if isinstance(value, float) and not math.isfinite(value):
+                raise ValueError("JSON has no such number")
+            json.dumps(value, allow_nan=False)
+        except (TypeError, ValueError, RecursionError):
+            return facts | {"value_repr": repr(value)}
+        return facts | {"value": value}
+
+
+def show(record: bytes, now_ms: int, decode: Callable[[bytes], Any] | None = None) -> DisplayedValue:
+    """Decode a record for display.
+
+    Arguments:
+        record: its bytes.
+        now_ms: the time by which it expires.
+        decode: a site's codec; None: what needs no trust is decoded.
+    """
+    tag, flags, _, _, deadline_ms, _ = unpack_header(record)
+    expires_ms = max(deadline_ms - now_ms, 0) if deadline_ms else None
+    size_bytes = len(record) - HEADER_BYTES
+    kind = _KINDS.get(tag, f"type {tag}")
+    return DisplayedValue(kind, size_bytes, expires_ms, bool(flags & Flag.EVICTABLE), (decode or _decode)(record))
+
+
+def _decode(record: bytes) -> Any:
+    tag, flags = record[0], record[1]
+    load = _LOADERS.get(tag)
+    if load is None:
+        return NOT_READ
+    try:
+        payload = payload_of(record)
+        if flags & Flag.SIGNED:
+            payload = payload[SIGNATURE_BYTES:]
+        if flags & Flag.COMPRESSED:
+            payload = inflate(payload, VALUE_BYTES_MAX_DEFAULT)
+        return load(payload)
+    except (DamagedStore, ValueError, TypeError, RecursionError, msgpack.UnpackException):
+        return NOT_READ

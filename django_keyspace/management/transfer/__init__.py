@@ -1,0 +1,1 @@
+"""Moves data between stores and files: backup, restore, copy and load."""

@@ -1,0 +1,241 @@
+"""Backups of a folder, a node or a cluster while it is used: one consistent moment of everything that is stored."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from time import monotonic
+from typing import Any, Final, Protocol
+
+from django_keyspace import __version__
+from django_keyspace._utils.checksum import crc32
+from django_keyspace.client.deduplication import error_of_answer
+from django_keyspace.client.remote import ask_node
+from django_keyspace.client.session_protocol import Link
+from django_keyspace.client.sync_pool import BlockingConnection
+from django_keyspace.exceptions import (
+    ConfigurationError,
+    DiskFailed,
+    KeyspaceError,
+    NoConnection,
+    NoLeader,
+    NoSpace,
+    ProtocolError,
+    StorageError,
+    UnknownOperation,
+)
+from django_keyspace.management.cluster.diagnosis import Answer, Answers, lag_of
+from django_keyspace.management.cluster.node_client import NodeGroup, ask_all
+from django_keyspace.management.cluster.node_reports import older_node
+from django_keyspace.management.targets import Target
+from django_keyspace.management.transfer.backup_file import BackupWriter, Description, require_target
+from django_keyspace.node.server.backup_copies import CRC_BYTES, copy_store
+from django_keyspace.protocol.addresses import Endpoint
+from django_keyspace.protocol.frames import OK
+from django_keyspace.protocol.security import Security
+from django_keyspace.store import Store
+
+ATTEMPTS_MAX: Final = 5
+"""A store cancels a copy when it needs exclusive access, for example to grow its map."""
+PIECE_TIMEOUT_MS: Final = 30_000
+CATCH_UP_TIMEOUT_MS: Final = 60_000
+ALONE: Final = "alone"
+
+
+class Source(Protocol):
+    """Copies of what is to be backed up.
+
+    Attributes:
+        kind: ``folder``, ``node`` or ``cluster``.
+        name: which folder or node is read, for display.
+    """
+
+    kind: str
+    name: str
+
+    def copy(self) -> Any:
+        """A context manager that gives what the copy is of, as a dict, and an iterator over the bytes of a store."""
+
+
+class FolderSource:
+    """Copies of a folder's store: see :class:`Source`."""
+
+    kind = "folder"
+
+    def __init__(self, store: Store) -> None:
+        self.name = store.path
+        self._store = store
+
+    @contextmanager
+    def copy(self) -> Iterator[tuple[dict[str, Any], Iterator[bytes]]]:
+        """See :meth:`Source.copy`."""
+        with copy_store(self._store) as copy:
+            if copy.facts is None:
+                raise StorageError("The backup was cancelled because the store needed exclusive access. Try again.")
+            yield copy.facts, iter(copy)
+
+
+class NodeSource:
+    """Copies of a node's store, over its clients' port: see :class:`Source`."""
+
+    def __init__(self, kind: str, name: str, endpoint: Endpoint, security: Security) -> None:
+        self.kind, self.name = kind, name
+        self._endpoint, self._security = endpoint, security
+
+    @contextmanager
+    def copy(self) -> Iterator[tuple[dict[str, Any], Iterator[bytes]]]:
+        """See :meth:`Source.copy`."""
+        link = Link(self._endpoint, secret=self._security.secret)
+        deadline_at_s = monotonic() + PIECE_TIMEOUT_MS / 1000
+        connection = BlockingConnection(
+            link, security=self._security, deadline_at_s=deadline_at_s, timeout_ms=PIECE_TIMEOUT_MS
+        )
+        try:
+            try:
+                facts = _ask(connection, "copy_begin")
+            except UnknownOperation as error:
+                raise older_node(self.name) from error
+            yield facts, _pieces(connection, facts["copy"])
+        finally:
+            connection.close()
+
+
+def _ask(connection: BlockingConnection, name: str, *arguments: Any) -> Any:
+    deadline_at_s = monotonic() + PIECE_TIMEOUT_MS / 1000
+    try:
+        _, status, result = connection.exchange_within(name, arguments, deadline_at_s)
+    except (KeyspaceError, OSError) as error:
+        raise connection.failure(error).error from error
+    if status != OK:
+        raise error_of_answer(status, result)
+    return result
+
+
+def _pieces(connection: BlockingConnection, copy: int) -> Iterator[bytes]:
+    number = 0
+    while True:
+        number += 1
+        piece = _ask(connection, "copy_read", copy, number)
+        if not piece:
+            return
+        data = piece[CRC_BYTES:]
+        if crc32(data).to_bytes(CRC_BYTES, "big") != piece[:CRC_BYTES]:
+            raise ProtocolError(f"Chunk {number} of the backup was corrupted in transit. Try again.")
+        yield data
+
+
+def source_of(target: Target, member: str | None = None, *, may_be_stale: bool = False) -> Source:
+    """Return the store or node to copy for a backup. Of a cluster, it is a member that has caught up.
+
+    Arguments:
+        target: the folder or the nodes.
+        member: name of the node to read from; None: a follower, or the leader if there is no other.
+        may_be_stale: take what that node has, also if no node leads: writes that others had acknowledged may be missing.
+    Raises:
+        ConfigurationError: there is no such node.
+        KeyspaceError: no node can be read, or no node leads.
+    """
+    if target.store is not None:
+        if member:
+            raise ConfigurationError(f"--node does not apply to {target.name}, which is a folder.")
+        return FolderSource(target.store)
+    place = target.place
+    if place is None:
+        raise ConfigurationError(f"{target.name} cannot be backed up.")
+    answers = ask_all(place)
+    chosen = _choose(answers, member)
+    if chosen.facts["role"] == ALONE:
+        return NodeSource("node", chosen.name, chosen.endpoint, place.security)
+    if not may_be_stale:
+        # All that was acknowledged up to now is in the log up to this index.
+        try:
+            index = target.engine.execute("at", "safe", 0, None, ("exists", 0, b"backup"))[1]
+        except NoLeader as error:
+            raise NoLeader(f"{error} Use --stale to back up {chosen.name} anyway.") from error
+        _await_index(place, chosen, index)
+    return NodeSource("cluster", chosen.name, chosen.endpoint, place.security)
+
+
+def _choose(answers: Answers, member: str | None) -> Answer:
+    """Choose the node to copy from: the named one, or the follower that is least behind."""
+    there = [answer for answer in answers.answers if answer.status is not None]
+    if member:
+        found = next((answer for answer in answers.answers if member in (answer.name, answer.member_id)), None)
+        if found is None:
+            names = ", ".join(answer.name for answer in there) or "none"
+            raise ConfigurationError(f"There is no node {member!r:.80}. Reachable nodes: {names}.")
+        if found.status is None:
+            raise found.error or NoConnection(f"Node {member} is unreachable.")
+        return found
+    if not there:
+        raise next((answer.error for answer in answers.answers if answer.error), NoConnection("No node answers."))
+    able = [answer for answer in there if answer.facts["role"] in (ALONE, "leader", "follower", "learner")] or there
+    return min(able, key=lambda answer: (answer.facts["role"] == "leader", lag_of(answer, answers) or 0))
+
+
+def _await_index(place: NodeGroup, chosen: Answer, index: int) -> None:
+    call = ("at", "session", index, None, ("exists", 0, b"backup"))
+    ask_node(chosen.endpoint, place.security, *call, timeout_ms=CATCH_UP_TIMEOUT_MS)
+
+
+@dataclass(frozen=True, slots=True)
+class Backup:
+    """A backup that was made.
+
+    Attributes:
+        path: its file.
+        size_bytes: the file's size.
+        description: what it is of.
+        read_from: the folder or the node that was read.
+    """
+
+    path: str
+    size_bytes: int
+    description: Description
+    read_from: str
+
+
+def make_backup(
+    source: Source, path: str, begun: Callable[[int], Callable[[int], None]], site: Description | None = None
+) -> Backup:
+    """Write a backup, and read it back.
+
+    Arguments:
+        source: what to copy.
+        path: the file; an earlier backup of that name is replaced once this one is whole.
+        begun: called at each beginning with about how many bytes there will be; returns what is told of each piece's length.
+        site: the part of the description that the settings supply: database and aliases.
+    Raises:
+        ConfigurationError: nothing can be written there.
+        KeyspaceError: there is no backup; an earlier one is still there.
+    """
+    require_target(path)
+    for attempt in range(1, ATTEMPTS_MAX + 1):
+        try:
+            return _attempt(source, path, begun, site or Description())
+        except (NoSpace, DiskFailed):
+            raise
+        except StorageError:
+            if attempt == ATTEMPTS_MAX:
+                raise
+    raise StorageError("Every attempt to copy the store was interrupted. Try again.")
+
+
+def _attempt(source: Source, path: str, begun: Callable[[int], Callable[[int], None]], site: Description) -> Backup:
+    made_at = datetime.now(UTC).isoformat(timespec="seconds")
+    with source.copy() as (facts, pieces):
+        known = {name: facts[name] for name in Description.__dataclass_fields__ if name in facts}
+        description = replace(site, release=__version__, source=source.kind, made_at=made_at, **known)
+        advance = begun(description.used_bytes)
+        writer = BackupWriter(path, description)
+        try:
+            for piece in pieces:
+                writer.write(piece)
+                advance(len(piece))
+            size_bytes = writer.finish()
+        except BaseException:
+            writer.abort()
+            raise
+    return Backup(path, size_bytes, description, source.name)

@@ -1,0 +1,125 @@
+"""Decides which databases a copy or restore writes, and under which numbers, so that the target finds its records."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from django_keyspace.aliases import alias_config, keyspace_cache
+from django_keyspace.exceptions import ConfigurationError, NotSupported
+from django_keyspace.management.targets import Target
+from django_keyspace.management.transfer.object_copy import find_models
+from django_keyspace.management.transfer.record_pages import Database
+from django_keyspace.operations import MODELS_BASE
+
+
+@dataclass(frozen=True, slots=True)
+class CopyPlan:
+    """The databases and keys to copy.
+
+    Attributes:
+        source, target: their names, as the user gave them.
+        databases: numbers of the source's databases.
+        into: the target's number for a single database; None keeps the numbers.
+        prefix: copy only stored keys with this prefix, and no objects of models.
+        keeps_existing: skip keys that exist in the target.
+    """
+
+    source: str
+    target: str
+    databases: tuple[int, ...]
+    into: int | None = None
+    prefix: bytes = b""
+    keeps_existing: bool = False
+
+    def destination(self, database: int) -> int:
+        """Return the target's number for a database of the source."""
+        return database if self.into is None else self.into
+
+    def parts(self) -> Iterator[tuple[int, int]]:
+        """Yield the number in the source and in the target, for each database and for its models."""
+        for database in self.databases:
+            yield database, self.destination(database)
+            if not self.prefix:
+                yield MODELS_BASE + database, MODELS_BASE + self.destination(database)
+
+    @property
+    def renumbering(self) -> str:
+        """The end of a sentence about the copy, if a database gets another number."""
+        return "" if self.into in (None, *self.databases) else f" (database {self.databases[0]} as {self.into})"
+
+
+def choose_databases(
+    source: Target, target: Target, database: int | None, into: int | None
+) -> tuple[tuple[int, ...], int | None]:
+    """Return ``databases`` and ``into`` of a plan.
+
+    Arguments:
+        database, into: the flags ``--database`` and ``--to-database``.
+    Raises:
+        ConfigurationError: a database does not exist, or the choice is ambiguous.
+    """
+    counts = source.record_counts()
+    if database is None and into is not None:
+        raise ConfigurationError("--to-database requires --database.")
+    if database is not None:
+        require_database(source.name, database, len(counts))
+    chosen = tuple(range(len(counts))) if database is None else (database,)
+    if into is not None or not target.names_database:
+        return chosen, into
+    if source.names_database and database in (None, source.database):
+        return (chosen, None) if source.database == target.database else ((source.database,), target.database)
+    used = [number for number in chosen if counts[number]]
+    if not used or target.database in used:
+        return chosen, None
+    # The default alias and a URL with /0 also stand for their whole store.
+    if target.database == 0 and (target.alias is None or set(used) <= set(target.aliases().values())):
+        return chosen, None
+    if len(used) == 1:
+        return (used[0],), target.database
+    raise ConfigurationError(
+        f"{source.name} has records in databases {', '.join(map(str, used))}, but the target reads database "
+        f"{target.database}. Choose one with --database, or name the target by a location without a database number."
+    )
+
+
+def require_database(name: str, number: int, databases: int) -> None:
+    """Raise :class:`ConfigurationError` unless a store with so many databases has this one."""
+    if not 0 <= number < databases:
+        raise ConfigurationError(f"{name} has no database {number}. Its databases are 0 to {databases - 1}.")
+
+
+def records_at_risk(source: Target, target: Target, plan: CopyPlan) -> int:
+    """Return how many records the target has in the databases that the copy writes. Raises if one does not exist."""
+    theirs, ours = source.record_counts(), target.record_counts()
+    written = [plan.destination(number) for number in plan.databases if theirs[number] or plan.into is not None]
+    for number in written:
+        require_database(target.name, number, len(ours))
+    return sum(ours[number] for number in written)
+
+
+def plan_warnings(source: Target, target: Target, plan: CopyPlan, *, is_explicit: bool) -> Iterator[str]:
+    """Yield warnings about records that the site will not find in the target."""
+    left_out = [str(n) for n, count in enumerate(source.record_counts()) if count and n not in plan.databases]
+    if left_out and not is_explicit:
+        yield f"Databases of {source.name} that were left out: {', '.join(left_out)}. Choose one with --database."
+    for number in plan.databases:
+        if target.alias and plan.destination(number) == target.database:
+            yield from _prefix_warnings(source, number, target.alias)
+
+
+def _prefix_warnings(source: Target, number: int, alias: str) -> Iterator[str]:
+    models, _ = find_models(Database(source.engine.execute, MODELS_BASE + number))
+    wanted = alias_config(alias).model_prefix
+    if models and not any(name.startswith(f"{wanted}:".encode()) if wanted else b":" not in name for name in models):
+        yield f"The alias {alias!r} finds these objects only if it has the same model_prefix as the source."
+    try:
+        prefix = keyspace_cache(alias)._prefix_key("", None)
+    except NotSupported:  # a KEY_FUNCTION has no known prefix
+        return
+    records = Database(source.engine.execute, number)
+    if records.has_prefix(b"") and not records.has_prefix(prefix):
+        yield (
+            f"The alias {alias!r} reads keys that begin with {prefix.decode()!r}, and none of these keys does. "
+            "Give it the KEY_PREFIX and VERSION of the source."
+        )

@@ -1,0 +1,182 @@
+"""Load dumps of key-value models: read their objects, and store them in blocks."""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any, BinaryIO, Final, NamedTuple
+
+from django_keyspace._utils.textfiles import decode_text
+from django_keyspace.exceptions import InvalidArgument, KeyspaceError
+from django_keyspace.kv import signals
+from django_keyspace.kv.dump import EXPIRED, KEPT, LOADED, Dumped, read_object, store
+from django_keyspace.kv.persistence import bulk_writes
+
+BLOCK_OBJECTS: Final = 500
+BLOCK_BYTES: Final = 1024 * 1024
+_SPACE: Final = re.compile(r"[\s,]*")
+_READ_CHARACTERS: Final = 2**16
+_UTF8_MARK: Final = b"\xef\xbb\xbf"
+_UTF16_MARKS: Final = (b"\xff\xfe", b"\xfe\xff")
+
+
+class Entry(NamedTuple):
+    """One object in a file.
+
+    Attributes:
+        number: its line, or its position in a JSON list.
+        place: the same for messages, such as ``line 7``.
+        content: a line of JSON, or what was read from a list.
+    """
+
+    number: int
+    place: str
+    content: bytes | dict[str, Any]
+
+
+def entries_of(stream: BinaryIO) -> Iterator[Entry]:
+    """Read JSON lines, or the list that ``dumpdata`` writes, with or without an indent.
+
+    Raises:
+        InvalidArgument: a list is not JSON.
+        ConfigurationError: the file is not UTF-8.
+    """
+    reader = io.BufferedReader(stream) if isinstance(stream, io.RawIOBase) else stream
+    first = reader.readline()
+    if first.startswith(_UTF16_MARKS):
+        decode_text(first, "it")
+    first = first.removeprefix(_UTF8_MARK)
+    if first.lstrip().startswith(b"["):
+        yield from _listed(first, reader)
+        return
+    number = 1
+    while first:
+        if not first.isspace():
+            yield Entry(number, f"line {number:,}", first)
+        first = reader.readline()
+        number += 1
+
+
+def _listed(first: bytes, stream: BinaryIO) -> Iterator[Entry]:
+    """Read the objects of a JSON list, of which only some are in memory at a time."""
+    text = io.TextIOWrapper(stream, encoding="utf-8", errors="surrogateescape")
+    decoder = json.JSONDecoder()
+    buffer, position, number = first.decode(errors="surrogateescape"), 0, 0
+    position = buffer.index("[") + 1
+    while True:
+        position = _SPACE.match(buffer, position).end()  # type: ignore[union-attr]
+        if buffer.startswith("]", position):
+            text.detach()
+            return
+        try:
+            content, position = decoder.raw_decode(buffer, position)
+        except (ValueError, RecursionError) as error:
+            more = text.read(max(len(buffer) - position, _READ_CHARACTERS))
+            if not more:
+                text.detach()
+                raise InvalidArgument(f"object {number + 1:,} is no JSON: {error}.") from error
+            buffer, position = buffer[position:] + more, 0
+            continue
+        number += 1
+        yield Entry(number, f"object {number:,}", content)
+
+
+class Refused(Exception):
+    """An object cannot be stored. Those before it are.
+
+    Arguments:
+        entry: where it stands.
+        error: why.
+    """
+
+    def __init__(self, entry: Entry, error: KeyspaceError) -> None:
+        super().__init__(str(error))
+        self.entry, self.error = entry, error
+
+
+class Loader:
+    """Stores objects in blocks, in their order.
+
+    Arguments:
+        using: an alias; None for each model's own.
+        keep_existing: leave objects alone that are there already.
+        ignore_unknown: leave out every field that a model does not have.
+
+    Attributes:
+        tally: how many objects became what.
+        unknown: how many objects had a field that their model does not have, by the names of both.
+        done: number of the last entry that is stored.
+    """
+
+    def __init__(self, using: str | None, *, keep_existing: bool = False, ignore_unknown: bool = False) -> None:
+        self._using, self._keep_existing, self._ignore_unknown = using, keep_existing, ignore_unknown
+        self._waiting: list[tuple[Entry, Dumped]] = []
+        self._bytes = 0
+        self.tally: Counter[str] = Counter()
+        self.unknown: Counter[str] = Counter()
+        self.done = 0
+
+    def add(self, entry: Entry) -> bool:
+        """Take an object. Returns True if a block was stored thereby.
+
+        Raises:
+            Refused: it cannot be stored, or one before it.
+        """
+        try:
+            item = read_object(entry.content, using=self._using, ignore_unknown=self._ignore_unknown)
+            if item.last_id:
+                item.storage._run(item.storage.raise_sequence(item.last_id))
+        except KeyspaceError as error:
+            self.flush()
+            raise Refused(entry, error) from error
+        stored = False
+        if self._waiting and self._waiting[0][1].storage is not item.storage:
+            stored = self.flush()
+        self._waiting.append((entry, item))
+        self._bytes += len(entry.content) if isinstance(entry.content, bytes) else BLOCK_BYTES // BLOCK_OBJECTS
+        if len(self._waiting) >= BLOCK_OBJECTS or self._bytes >= BLOCK_BYTES:
+            return self.flush()
+        return stored
+
+    def flush(self) -> bool:
+        """Store what waits. Returns False if nothing did.
+
+        Raises:
+            Refused: one of the objects cannot be stored.
+        """
+        waiting, self._waiting, self._bytes = self._waiting, [], 0
+        if not waiting:
+            return False
+        alive = [item for _, item in waiting if not item.has_expired]
+        stored = self._store_block(alive) if alive else 0
+        if stored is None:
+            for entry, item in waiting:
+                self._store_one(entry, item)
+        else:
+            self.tally.update({LOADED: stored, KEPT: len(alive) - stored, EXPIRED: len(waiting) - len(alive)})
+        for _, item in waiting:
+            self.unknown.update(f"{item.storage.meta.label}.{name}" for name in item.unknown)
+        self.done = waiting[-1][0].number
+        return True
+
+    def _store_block(self, items: list[Dumped]) -> int | None:
+        storage = items[0].storage
+        if signals.pre_save.has_listeners(storage.model) or signals.post_save.has_listeners(storage.model):
+            return None
+        steps = bulk_writes.load(storage, [(item.obj, item.timeout) for item in items], self._keep_existing)
+        try:
+            return storage._run(steps)
+        except KeyspaceError:
+            return None  # one by one shows which object it is
+
+    def _store_one(self, entry: Entry, item: Dumped) -> None:
+        if item.has_expired:
+            self.tally[EXPIRED] += 1
+            return
+        try:
+            self.tally[store(item, keep_existing=self._keep_existing)] += 1
+        except KeyspaceError as error:
+            raise Refused(entry, error) from error

@@ -1,0 +1,239 @@
+"""Copies the objects of key-value models between stores, keeping indexes, unique values and ids consistent.
+
+It works from the stored keys (``kv/persistence/key_layout.py``), so it needs no model classes: the value of an index
+entry is the key of its object.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgpack
+
+from django_keyspace.backend.locks import TOKEN_COUNTER
+from django_keyspace.kv.persistence.index_status import BUILDING, READY
+from django_keyspace.kv.persistence.ordered_encoding import read_ordered
+from django_keyspace.management.output.tables import counted
+from django_keyspace.management.transfer.record_pages import BATCH_BYTES_MAX, Database, call_for
+from django_keyspace.operations import Call
+from django_keyspace.store.record import Tag, payload_of, revision_of, unchanged
+
+OBJECT, INDEX, UNIQUE, SEQUENCE, SCHEMA = b"r", b"i", b"u", b"s", b"m"
+_LAYOUT: Final = b"layout"
+_ROUNDS: Final = 5
+"""How often a merge retries objects that the site changes meanwhile."""
+_BLOCK_OBJECTS: Final = 200
+_KEYS_NAMED: Final = 10
+
+
+def find_models(database: Database) -> tuple[list[bytes], list[bytes]]:
+    """Return the prefixes of the models in a database, and the keys that belong to no model."""
+    prefixes, others, start = set(), [], b""
+    while keys := database.execute("list", database.number, b"", start, False, True, 1, False)[0]:
+        head, separator, _ = keys[0].partition(b"\0")
+        if separator and head[:1] in (OBJECT, INDEX, UNIQUE, SEQUENCE, SCHEMA):
+            prefixes.add(head[1:] + separator)
+            start = head + b"\1"
+        else:
+            others.append(keys[0])
+            start = keys[0] + b"\0"
+    return sorted(prefixes), [key for key in others if key != TOKEN_COUNTER[1]]
+
+
+@dataclass(slots=True)
+class _Object:
+    """An object as a scan found it. Its revision is None if there are only index entries."""
+
+    revision: int | None = None
+    size_bytes: int = 0
+    entries: list[bytes] = field(default_factory=list)
+
+
+@dataclass
+class ModelCopy:
+    """The copy of one model.
+
+    Attributes:
+        prefix: the model's prefix, with its separator.
+        advance: called with the number of records written.
+        warn: called with each problem that the operator has to resolve.
+    """
+
+    source: Database
+    target: Database
+    prefix: bytes
+    advance: Callable[[int], None]
+    warn: Callable[[str], None]
+
+    def run(self, *, keeps_existing: bool, skip_ids: int) -> None:
+        """Copy the model. If the target's sequence is behind the source's, it continues ``skip_ids`` after it."""
+        before = self._source_state()
+        self._raise_sequence(skip_ids)
+        if self.target.get(SCHEMA + self.prefix) is None and not self.target.has_prefix(OBJECT + self.prefix):
+            for kind in (SCHEMA, INDEX, UNIQUE, OBJECT):  # objects last, so that none exists without its entries
+                for rows in self.source.pages(kind + self.prefix):
+                    self.target.put(rows)
+                    self.advance(len(rows))
+        else:
+            self._merge(keeps_existing)
+        if self._source_state() != before:
+            self._raise_sequence(skip_ids)
+            self._trust_indexes(None, "changed during the copy")
+
+    def _source_state(self) -> int:
+        """Return a hash that changes when an object is written or deleted."""
+        return sum(hash((key, revision_of(record))) for key, record in self.source.rows(OBJECT + self.prefix))
+
+    def _raise_sequence(self, skip_ids: int) -> None:
+        key = SEQUENCE + self.prefix
+        theirs, ours = self.source.get(key), self.target.get(key)
+        if theirs is not None and (ours is None or int(payload_of(ours)) < int(payload_of(theirs))):
+            self.target.raise_counter(key, int(payload_of(theirs)) + skip_ids)
+            self.advance(1)
+
+    def _report(self, text: str) -> None:
+        self.warn(f"{self.prefix[:-1].decode(errors='replace')}: {text}")
+
+    def _trust_indexes(self, schema: bytes | None, reason: str) -> list[str]:
+        """Return the target's indexes that are complete in a source's schema record. Mark the others for rebuilding."""
+        key = SCHEMA + self.prefix
+        theirs = msgpack.unpackb(payload_of(schema)) if schema else {"indexes": {}}
+        while (record := self.target.get(key)) is not None:
+            ours = msgpack.unpackb(payload_of(record))
+            states = theirs["indexes"] if theirs.get("version") == ours.get("version") else {}
+            trusted = [name for name in ours["indexes"] if states.get(name) == READY]
+            if len(trusted) == len(ours["indexes"]):
+                return trusted
+            ours["indexes"] |= {name: BUILDING for name in ours["indexes"] if name not in trusted}
+            value = (int(Tag.MSGPACK), 0, msgpack.packb(ours))
+            if self.target.execute("cas", self.target.number, unchanged(key, record), value, None)[0]:
+                self._report(
+                    f"the source {reason}. Run keyspace_reindex on the target. Until then, queries scan all objects "
+                    "and unique values are not guaranteed."
+                )
+                return trusted
+        return []
+
+    def _scan(self, database: Database, indexes: Iterable[bytes] = (b"",)) -> defaultdict[bytes, _Object]:
+        """Return the objects by stored key. Revisions are read first, so an unchanged one vouches for the entries."""
+        objects: defaultdict[bytes, _Object] = defaultdict(_Object)
+        for key, record in database.rows(OBJECT + self.prefix):
+            objects[key] = _Object(revision_of(record)[0], len(record))
+        for index in indexes:
+            for kind in (INDEX, UNIQUE):
+                for entry, record in database.rows(kind + self.prefix + index):
+                    objects[OBJECT + self.prefix + payload_of(record)].entries.append(entry)
+        return objects
+
+    def _compare_definitions(self) -> bytes | None:
+        """Return the source's schema record, or None if its entries were built by other definitions than the target's."""
+        schema, key = self.source.get(SCHEMA + self.prefix), SCHEMA + self.prefix + _LAYOUT
+        records = self.source.get(key), self.target.get(key)
+        theirs, ours = (msgpack.unpackb(payload_of(record)) if record else None for record in records)
+        if ours and theirs != ours:
+            self.target.execute("delete", self.target.number, key)  # it no longer describes all objects
+            if theirs and any(theirs.get(part) != ours.get(part) for part in ("key", "definitions")):
+                return None
+        for kind, other in ((INDEX, UNIQUE), (UNIQUE, INDEX)):  # the schema does not say which indexes are unique
+            for name in msgpack.unpackb(payload_of(schema))["indexes"] if schema else ():
+                index = self.prefix + f"{name}\0".encode()
+                if self.source.has_prefix(kind + index) and self.target.has_prefix(other + index):
+                    return None
+        return schema
+
+    def _merge(self, keeps_existing: bool) -> None:
+        if not self.source.has_prefix(OBJECT + self.prefix):
+            return
+        indexes = self._trust_indexes(self._compare_definitions(), "has different indexes")
+        scanned = self._scan(self.source, [f"{name}\0".encode() for name in indexes])
+        pending = {key: new for key, new in scanned.items() if new.revision is not None}
+        duplicates: list[bytes] = []
+        for _ in range(_ROUNDS):
+            present = self._scan(self.target)
+            if keeps_existing:
+                pending = {key: new for key, new in pending.items() if present[key].revision is None}
+            groups, refused = _plan_merge(pending, present)
+            duplicates += refused
+            failed = [key for block in _blocks(groups, pending) for key in self._replace(block, pending, present)]
+            pending = {key: pending[key] for key in failed}
+            if not pending:
+                break
+        self._report_skipped(duplicates, "other objects in the target have the same unique values. Change those")
+        self._report_skipped(list(pending), "the site kept changing them. Stop its writers")
+
+    def _replace(
+        self, groups: list[list[bytes]], pending: dict[bytes, _Object], present: dict[bytes, _Object]
+    ) -> list[bytes]:
+        """Replace objects with their entries atomically. Returns the keys of groups that changed since the scan."""
+        into, keys = self.target.number, [key for group in groups for key in group]
+        stale = {entry for key in keys for entry in present[key].entries}
+        names = [name for key in keys for name in (key, *pending[key].entries)]
+        conditions: list[Call] = [("absent", name) for name in names if name[:1] == UNIQUE and name not in stale]
+        for key in keys:
+            revision = present[key].revision
+            conditions.append(("absent", key) if revision is None else ("revision", key, revision))
+        records = dict(zip(names, self.source.execute("get_many", self.source.number, names), strict=True))
+        live = [key for key in keys if records[key]]
+        if len(live) == len(keys):
+            writes = [call_for(into, name, record) for name, record in records.items() if record]
+            deletes = [("delete", into, entry) for entry in stale]
+            if self.target.execute("atomic", [(into, one) for one in conditions], [*deletes, *writes])[0]:
+                self.advance(len(writes))
+                return []
+        if len(groups) == 1:
+            return live
+        return [key for group in groups for key in self._replace([group], pending, present)]
+
+    def _report_skipped(self, keys: list[bytes], reason: str) -> None:
+        if keys:
+            named = [repr(read_ordered(key, 1 + len(self.prefix))[0]) for key in sorted(keys)[:_KEYS_NAMED]]
+            more = ", ..." if len(keys) > _KEYS_NAMED else ""
+            self._report(
+                f"skipped {counted(len(keys), 'object')} (key {', '.join(named)}{more}) because {reason}, then run the "
+                "command again."
+            )
+
+
+def _plan_merge(pending: dict[bytes, _Object], present: dict[bytes, _Object]) -> tuple[list[list[bytes]], list[bytes]]:
+    """Return groups of objects to write together, and the objects that cannot be written.
+
+    An object can take a unique value from another object only if that one is replaced in the same transaction.
+    """
+    holders = {entry: key for key, old in present.items() for entry in old.entries if entry[:1] == UNIQUE}
+    takers, linked = defaultdict(list), defaultdict(list)
+    for key, new in pending.items():
+        for holder in {holders.get(entry, key) for entry in new.entries} - {key}:
+            takers[holder].append(key)
+            linked[holder].append(key)
+            linked[key].append(holder)
+    free = set(pending)
+
+    def take(keys: list[bytes], edges: dict[bytes, list[bytes]]) -> list[bytes]:
+        """Remove from ``free`` these keys and all that they lead to, and return them."""
+        taken = []
+        while keys:
+            if (key := keys.pop()) in free:
+                free.remove(key)
+                taken.append(key)
+                keys += edges.get(key, ())
+        return taken
+
+    refused = take([key for holder, keys in takers.items() if holder not in pending for key in keys], takers)
+    return [take([key], linked) for key in pending if key in free], refused
+
+
+def _blocks(groups: list[list[bytes]], objects: dict[bytes, _Object]) -> Iterator[list[list[bytes]]]:
+    block: list[list[bytes]] = []
+    size_bytes = 0
+    for group in groups:
+        added = sum(objects[key].size_bytes for key in group)
+        if block and (len(block) >= _BLOCK_OBJECTS or size_bytes + added > BATCH_BYTES_MAX):
+            yield block
+            block, size_bytes = [], 0
+        block.append(group)
+        size_bytes += added
+    if block:
+        yield block

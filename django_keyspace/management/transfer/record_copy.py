@@ -1,0 +1,168 @@
+"""Copies records between stores in use: folders, nodes or clusters. An interrupted copy can be resumed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, field
+from itertools import islice
+from typing import Final
+
+from django_keyspace.backend.locks import TOKEN_COUNTER
+from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.management.output.tables import counted
+from django_keyspace.management.targets import Target
+from django_keyspace.management.transfer.copy_plan import CopyPlan
+from django_keyspace.management.transfer.object_copy import ModelCopy, find_models
+from django_keyspace.management.transfer.record_pages import Database, write_all
+from django_keyspace.management.transfer.resume_files import NoteFile
+from django_keyspace.operations import MODELS_BASE, Call
+from django_keyspace.store import Store
+from django_keyspace.store.clock import revision_floor
+from django_keyspace.store.record import Flag, payload_of
+from django_keyspace.store.retention.expiry_by_name import entries
+
+FORMAT: Final = 1
+
+
+@dataclass(slots=True)
+class Mark:
+    """The progress of a copy.
+
+    Attributes:
+        part: how many of the plan's parts are done.
+        key: the last key that was copied of the next one.
+        records: how many records were copied.
+    """
+
+    part: int = 0
+    key: bytes = b""
+    records: int = 0
+
+
+class MarkFile:
+    """Saves the progress of a copy in a file, so that the next run resumes there.
+
+    Arguments:
+        path: the file; None keeps nothing.
+        plan: what is copied.
+    """
+
+    def __init__(self, path: str | None, plan: CopyPlan) -> None:
+        self._file = NoteFile(path, "keyspace_copy")
+        self._plan = asdict(plan) | {"prefix": plan.prefix.hex(), "databases": list(plan.databases)}
+
+    def read(self) -> Mark | None:
+        """The mark of a copy that was interrupted; None if there is none.
+
+        Raises:
+            CommandError: the file is something else.
+            ConfigurationError: it is the mark of another copy.
+        """
+        found = self._file.read()
+        if found is None:
+            return None
+        try:
+            plan, mark = found["plan"], Mark(int(found["part"]), bytes.fromhex(found["key"]), int(found["records"]))
+            source, target = plan["source"], plan["target"]
+        except (ValueError, LookupError, TypeError) as error:
+            raise self._file.refusal(error) from error
+        if found.get("format") != FORMAT or plan != self._plan:
+            raise ConfigurationError(
+                f"{self._file.path} belongs to another copy, from {source!r:.100} to {target!r:.100}. Nothing was copied. "
+                "Name another file, or delete it to start over."
+            )
+        return mark
+
+    def write(self, mark: Mark) -> None:
+        """Save the progress. Raises :class:`CommandError` if that cannot be written."""
+        noted = {"part": mark.part, "key": mark.key.hex(), "records": mark.records}
+        self._file.write({"format": FORMAT, "plan": self._plan, **noted})
+
+    def remove(self) -> None:
+        """Delete the file once the copy is complete."""
+        self._file.remove()
+
+
+@dataclass
+class RecordCopy:
+    """Carries out a plan. ``keyspace_restore`` uses it too, with the unpacked backup as the source.
+
+    Attributes:
+        advance: called with the number of records written.
+        marks: saves the progress after each page.
+        copies_locks: False for a backup, whose locks have no holders any more.
+        skip_ids: how many automatic ids the source may have handed out that it does not know of.
+        warnings: problems that the operator has to resolve; filled by :meth:`run`.
+    """
+
+    source: Target
+    target: Target
+    plan: CopyPlan
+    advance: Callable[[int], None]
+    marks: MarkFile
+    copies_locks: bool = True
+    skip_ids: int = 0
+    warnings: list[str] = field(default_factory=list)
+
+    def run(self) -> int:
+        """Return the number of records copied, including those of an interrupted run. An error undoes nothing."""
+        self._mark = mark = self.marks.read() or Mark()
+        write = self.target.engine.execute
+        evicted = write("status").get("evicted", 0)
+        self._raise_tokens()
+        for database, into in islice(self.plan.parts(), mark.part, None):
+            copy = self._copy_records if database < MODELS_BASE else self._copy_models
+            copy(Database(self.source.engine.execute, database), Database(write, into))
+            if self.source.store is not None and not self.plan.keeps_existing:
+                write_all(write, _expiry_calls(self.source.store, database, into, self.plan.prefix))
+            mark.part, mark.key = mark.part + 1, b""
+            self.marks.write(mark)
+        self.marks.remove()
+        if (evicted := write("status").get("evicted", 0) - evicted) > 0:
+            self.warnings.append(
+                f"{self.target.name} is full and evicted {counted(evicted, 'record')} meanwhile. Raise max_bytes to keep all."
+            )
+        return mark.records
+
+    def _raise_tokens(self) -> None:
+        """Make the target's fencing tokens continue above those of the source, which may still be handing them out."""
+        if self.source.is_same_as(self.target):
+            return
+        database, key = TOKEN_COUNTER
+        figures, counter = self.source.engine.execute("status"), self.source.engine.execute("get", database, key)
+        last = max(figures["revision"], int(payload_of(counter)) if counter else 0)
+        floor = max(revision_floor(figures["log_time_ms"]), last)
+        # With these flags it is never evicted, and yet a pure cache stays one that may start empty.
+        Database(self.target.engine.execute, database).raise_counter(key, floor, int(Flag.EVICTABLE | Flag.LEASE))
+
+    def _count(self, records: int) -> None:
+        self._mark.records += records
+        self.advance(records)
+
+    def _copy_records(self, source: Database, target: Database) -> None:
+        for rows in source.pages(self.plan.prefix, self._mark.key):
+            locks = [row for row in rows if row[1][1] & Flag.LEASE]
+            values = [row for row in rows if not row[1][1] & Flag.LEASE]
+            self._count(target.put(values, keeps_existing=self.plan.keeps_existing))
+            if self.copies_locks:
+                self._count(target.put(locks, keeps_existing=True))  # never take a lock from its holder
+            self._mark.key = rows[-1][0]
+            self.marks.write(self._mark)
+
+    def _copy_models(self, source: Database, target: Database) -> None:
+        prefixes, others = find_models(source)
+        for prefix in prefixes:
+            copy = ModelCopy(source, target, prefix, self._count, self.warnings.append)
+            copy.run(keeps_existing=self.plan.keeps_existing, skip_ids=self.skip_ids)
+        rows = [(key, record) for key in others if (record := source.get(key))]
+        self._count(target.put(rows, keeps_existing=self.plan.keeps_existing))
+
+
+def _expiry_calls(store: Store, database: int, into: int, prefix: bytes) -> list[Call]:
+    """Return writes that recreate the expiries set on keys. Each record gets its own deadline back first."""
+    calls: list[Call] = []
+    for key, deadline_ms, own_ms in store.look("list expiries", lambda txn, env: list(entries(txn, env, database))):
+        if key.startswith(prefix):
+            calls.append(("touch", into, key, ("at", own_ms) if own_ms else None))
+            calls.append(("set_expiry", into, key, ("at", deadline_ms)))
+    return calls

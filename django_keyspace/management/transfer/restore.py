@@ -1,0 +1,209 @@
+"""Turns a backup into a new store, or into the first member of a new cluster."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import uuid
+from collections.abc import Callable, Iterable, Iterator
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+from django_keyspace.client.embedded import EmbeddedEngine
+from django_keyspace.exceptions import ConfigurationError, KeyspaceError
+from django_keyspace.management.targets import Target, open_folder
+from django_keyspace.management.transfer.backup import FolderSource
+from django_keyspace.management.transfer.backup_file import Description, open_backup
+from django_keyspace.management.transfer.object_copy import SEQUENCE
+from django_keyspace.management.transfer.record_pages import Database
+from django_keyspace.node.identity import Identity, member_info, new_cluster_id, write_identity
+from django_keyspace.node.io.disk import NEW_SUFFIX, HostDisk
+from django_keyspace.node.journal import Batch, Journal
+from django_keyspace.node.raft import HardState, SnapshotMeta, make_membership
+from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
+from django_keyspace.operations import MODELS_BASE
+from django_keyspace.store import Store, forget_store
+from django_keyspace.store.clock import revision_floor
+from django_keyspace.store.files.file_ownership import give_to_owner, make_folders
+from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, STATE_FILE, Folder, FolderState, boot_id
+
+_PARTIAL: Final = DATA_FILE + NEW_SUFFIX
+_LEFTOVERS: Final = {_PARTIAL, STATE_FILE, STATE_FILE + NEW_SUFFIX, LOCK_FILE}
+"""Files left by an interrupted restore. They do not open as a store, and the next restore replaces them."""
+_TERM: Final = 1
+SKIP_IDS_DEFAULT: Final = 1_000_000
+"""A backup does not know the ids that were handed out after it, so each model's sequence skips so many."""
+
+Advance = Callable[[int], None]
+
+
+def describe(path: str, advance: Advance) -> Description | None:
+    """Read a whole backup and check every byte of it. What it is of; None for a node's snapshot.
+
+    Raises:
+        KeyspaceError: it is no whole backup.
+    """
+    with open_backup(path) as (description, pieces):
+        for piece in pieces:
+            advance(len(piece))
+    return description
+
+
+def restore_folder(path: str, data: str, advance: Advance, skip_ids: int = 0) -> dict[str, Any]:
+    """Make a store of a backup: good as ``LOCATION`` of a site, and as ``--data`` of a node that runs alone.
+
+    Arguments:
+        path: the backup.
+        data: the folder; it must not exist, or be empty.
+        advance: told of each piece's length.
+    Returns:
+        The figures of the new store.
+    Raises:
+        KeyspaceError: the folder is used, the backup is not whole, or there is no room. No store was made.
+    """
+    require_empty(data)
+    with open_backup(path) as (description, pieces):
+        folder = Folder(os.path.abspath(data))
+        folder.create()
+        # Until the data is complete, the folder refuses to open.
+        folder.state = FolderState(store_id=uuid.uuid4().hex, boot_id=boot_id(), keeps_records=True)
+        folder.state.revision_floor = revision_floor(description.log_ms if description else 0)
+        folder.save()
+        disk = HostDisk(folder.path)
+        try:
+            _write_file(disk, _PARTIAL, pieces, advance)
+        except BaseException:
+            for name in _LEFTOVERS:
+                with contextlib.suppress(KeyspaceError):
+                    disk.remove(name)
+            raise
+        disk.rename(_PARTIAL, DATA_FILE)
+        disk.sync_folder()
+    store = open_folder(folder.path)
+    try:
+        engine = EmbeddedEngine(store)
+        figures = Target(data, engine).status()
+        for number in range(len(figures["records_by_database"])):
+            for key, _ in Database(engine.execute, MODELS_BASE + number).rows(SEQUENCE):
+                store.write("incr", MODELS_BASE + number, key, skip_ids, None, None, 0)
+        keeps = any(figures["kept_records_by_database"]) or any(figures["model_records_by_database"])
+    finally:
+        forget_store(store)
+    folder.state.keeps_records = keeps
+    folder.save()
+    _give_all_to_owner(folder.path)
+    return figures
+
+
+def _give_all_to_owner(data: str) -> None:
+    """Files that root has made here belong to whom the folder belongs."""
+    for folder, folders, files in os.walk(data):
+        for name in (*folders, *files):
+            give_to_owner(os.path.join(folder, name))
+
+
+def replacement_advice(folder: str) -> str:
+    """Return how to restore in place of a folder that holds a store, damaged or not."""
+    name, aside = shlex.quote(folder), shlex.quote(f"{os.path.normpath(folder)}.old")
+    return (
+        f"To replace the store, stop the processes that use it, move it aside (mv {name} {aside}), and restore with "
+        f"--data {name}. If it is damaged, keyspace_salvage recovers what is still readable."
+    )
+
+
+def _write_file(disk: HostDisk, name: str, pieces: Iterable[bytes], advance: Advance) -> None:
+    disk.remove(name)
+    file = disk.create(name)
+    try:
+        end = 0
+        for piece in pieces:
+            file.write_at(end, piece)
+            end += len(piece)
+            advance(len(piece))
+        file.sync()
+    finally:
+        file.close()
+
+
+def require_empty(data: str) -> None:
+    """Refuse a folder that has something in it, unless that is what an interrupted restore has left.
+
+    Raises:
+        ConfigurationError: it is not empty, or a file.
+    """
+    if not os.path.lexists(data):
+        return
+    if not os.path.isdir(data):
+        raise ConfigurationError(f"{data} is a file. Nothing was restored. Name a folder that does not exist yet.")
+    names = set(os.listdir(data))
+    if names and not (_PARTIAL in names and names <= _LEFTOVERS):
+        what = (
+            "is the data folder of a node"
+            if "node.json" in names
+            else "holds a store"
+            if names & {DATA_FILE, STATE_FILE}
+            else ""
+        )
+        merge = f"{replacement_advice(data)} To merge the backup into a working store, use --location."
+        remedy = merge if what else "Name a new or empty folder."
+        raise ConfigurationError(f"{data} {what or 'is not empty'}. Nothing was restored. {remedy}")
+
+
+def restore_member(path: str, data: str, node: str, address: str, advance: Advance, skip_ids: int = 0) -> Identity:
+    """Make the data folder of a new cluster's first member. Other nodes join it with empty folders.
+
+    Arguments:
+        path: the backup.
+        data: the folder; it must not exist, or be empty.
+        node: the member's name.
+        address: where it will be reached.
+        advance: told of each piece's length.
+    Returns:
+        Who the node is.
+    Raises:
+        KeyspaceError: the folder is used, the backup is not whole, or there is no room.
+    """
+    require_empty(data)
+    with open_backup(path) as (description, _):
+        if description is None:
+            raise ConfigurationError(
+                f"{path} is a node's snapshot, not a backup. Run keyspace_recover on that node's data folder."
+            )
+    make_folders(data)
+    disk = HostDisk(os.path.abspath(data))
+    identity = Identity(node).with_incarnation()
+    members = make_membership([identity.member_id], info={identity.member_id: member_info(node, address)})
+    identity = identity.in_cluster(new_cluster_id(), members).begun()
+    try:
+        # By way of a store, whose raised revision becomes the first index of the log.
+        with unpacked(path, advance, skip_ids, disk.root) as store, FolderSource(store).copy() as (facts, pieces):
+            head = Snapshot(facts["revision"], _TERM, members, facts["log_ms"], identity.cluster)
+            SnapshotStore(disk).build(head, pieces)
+        journal = Journal.open(disk, bootstrap=SnapshotMeta(head.place, _TERM, members))
+        journal.append([Batch(HardState(_TERM, "", head.place))])
+        journal.close()
+    except BaseException:
+        for name in disk.list():
+            disk.remove(name)
+        raise
+    write_identity(disk, identity)  # last: this makes it a node's folder
+    disk.sync_folder()
+    _give_all_to_owner(disk.root)
+    return identity
+
+
+@contextlib.contextmanager
+def unpacked(path: str, advance: Advance, skip_ids: int = 0, parent: str | None = None) -> Iterator[Store]:
+    """Unpack a backup into a temporary store, below ``parent`` or ``TMPDIR``.
+
+    Raises:
+        KeyspaceError: the backup is not whole, or there is no room.
+    """
+    with TemporaryDirectory(prefix="keyspace-restore-", dir=parent) as folder:
+        restore_folder(path, folder, advance, skip_ids)
+        store = open_folder(folder)
+        try:
+            yield store
+        finally:
+            forget_store(store)

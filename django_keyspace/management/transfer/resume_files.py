@@ -1,0 +1,70 @@
+"""Files in which long commands note how far they came."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from django.core.management.base import CommandError
+
+from django_keyspace.management.output.files import writing
+
+
+class NoteFile:
+    """A small JSON file that a command keeps up to date and deletes at its end.
+
+    Arguments:
+        path: the file; None keeps nothing.
+        command: the command's name, for errors.
+    """
+
+    def __init__(self, path: str | None, command: str) -> None:
+        self.path = Path(path).expanduser() if path else None
+        self._command = command
+
+    def __bool__(self) -> bool:
+        return self.path is not None
+
+    def read(self) -> dict[str, Any] | None:
+        """Return what was noted; None if there is no such file.
+
+        Raises:
+            CommandError: the file is something else.
+        """
+        if self.path is None or not self.path.exists():
+            return None
+        try:
+            noted = json.loads(self.path.read_text(encoding="utf-8"))
+        except (OSError, ValueError) as error:
+            raise self.refusal(error) from error
+        if not isinstance(noted, dict):
+            raise self.refusal("not a JSON object")
+        return noted
+
+    def refusal(self, why: object) -> CommandError:
+        """Return the error for a file that this command did not write."""
+        return CommandError(
+            f"{self.path} is no mark of {self._command} ({why!r:.200}). Nothing was changed. Name another file."
+        )
+
+    def write(self, noted: dict[str, Any]) -> None:
+        """Replace what was noted.
+
+        Raises:
+            CommandError: the file cannot be written.
+        """
+        if self.path is None:
+            return
+        try:
+            with writing(self.path) as stream:
+                stream.write(json.dumps(noted) + "\n")
+        except OSError as error:
+            raise CommandError(
+                f"The mark {self.path} can't be written: {error}. What was done so far stays."
+            ) from error
+
+    def remove(self) -> None:
+        """Delete the file: the work is done."""
+        if self.path is not None:
+            self.path.unlink(missing_ok=True)

@@ -1,0 +1,1 @@
+"""The read path of a replicated node: consistency levels and staleness."""

@@ -1,0 +1,201 @@
+"""The read path that Raft (``reads.py``) and etcd (``node/etcd/reads.py``) share."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import Any, Final, Protocol
+
+from django_keyspace.exceptions import KeyspaceError, TooStale
+from django_keyspace.node.commit_log import UNKNOWN_AGE_MS, Ready, View
+from django_keyspace.node.io.clock import LogClock
+from django_keyspace.node.io.interfaces import Scheduler
+from django_keyspace.node.replication.reading.pending_reads import Batch, Readable, StoreView, WaitingReads
+from django_keyspace.node.runtime_settings import RuntimeSettings
+
+SAFE: Final = "safe"
+LEASE: Final = "lease"
+
+
+class ReadingCore(Protocol):
+    """The driver's interface for reads."""
+
+    name: str
+
+    @property
+    def can_read(self) -> bool:
+        """Return whether the store is at a place in the log that this node may show."""
+
+    def members(self) -> dict[str, Any]:
+        """The members, as the operation ``members`` answers it."""
+
+    def hurry(self) -> None:
+        """Apply what can be applied now."""
+
+    def flush_soon(self) -> None:
+        """Have :meth:`LogReads.ask` called in the next turn of the loop."""
+
+    def answered(self, count: int, *, now: bool = False) -> None:
+        """Note that calls were answered."""
+
+
+class LogReads(ABC):
+    """One node's reads: see :class:`~django_keyspace.node.commit_log.Reads`.
+
+    Arguments:
+        core: the runtime.
+        machine, log_clock, scheduler, settings: parts of the node.
+    """
+
+    def __init__(
+        self,
+        core: ReadingCore,
+        machine: Readable,
+        log_clock: LogClock,
+        scheduler: Scheduler,
+        settings: RuntimeSettings,
+    ) -> None:
+        self._core = core
+        self._machine = machine
+        self._log_clock = log_clock
+        self._scheduler = scheduler
+        self._settings = settings
+        self._waiting = WaitingReads(self._answer, self._refuse)
+        self._gathering: dict[bool, Batch] = {}
+        self._floor_ms = 0
+
+    @property
+    @abstractmethod
+    def age_ms(self) -> int | None:
+        """Return how long ago, at most, this node's copy was known to be current; None if that is unknown."""
+
+    @abstractmethod
+    def _leased_view(self) -> View | None:
+        """The view of a read by lease, if it need not wait."""
+
+    @abstractmethod
+    def _refusal(self) -> KeyspaceError | None:
+        """Why this node cannot have a safe read confirmed; None if it can try."""
+
+    @abstractmethod
+    def ask(self) -> None:
+        """Have confirmed what has come together."""
+
+    @abstractmethod
+    def _answer(self, batch: Batch) -> None:
+        """Answer reads from the store as it is now."""
+
+    # --- Asked by those who serve -------------------------------------------------------------------------------------
+
+    @property
+    def applied_index(self) -> int:
+        """The last entry that this node has applied."""
+        return self._machine.applied_index
+
+    def members(self) -> dict[str, Any]:
+        """The members, as the operation ``members`` answers it."""
+        return self._core.members()
+
+    def at_once(self, level: str, min_index: int = 0, max_staleness_ms: int | None = None) -> View | None:
+        """See :meth:`Reads.at_once`."""
+        if level == SAFE or not self._core.can_read:
+            return None
+        if level == LEASE:
+            return self._leased_view()
+        self._core.hurry()
+        age_ms = self.age_ms
+        if min_index > self._machine.applied_index or _is_older(age_ms, max_staleness_ms):
+            return None
+        return self._view(self._log_clock.now_ms(), age_ms)
+
+    def read(self, level: str, ready: Ready, min_index: int = 0, max_staleness_ms: int | None = None) -> None:
+        """See :meth:`Reads.read`. Errors go to ``ready``, too."""
+        if not self._core.can_read:
+            ready(self._catching_up())
+        elif (view := self.at_once(level, min_index, max_staleness_ms)) is not None:
+            ready(view)
+        elif level in (SAFE, LEASE):
+            self._gather(level == LEASE, ready)
+        elif _is_older(age_ms := self.age_ms, max_staleness_ms):
+            age = "is of unknown age" if age_ms is None else f"was last known to be current {age_ms:,} ms ago"
+            ready(
+                TooStale(
+                    f"The copy of node {self._core.name} {age}, and the read allows {max_staleness_ms:,} ms. Ask another node."
+                )
+            )
+        else:
+            self._wait_for(min_index, ready)
+
+    def _gather(self, is_lease: bool, ready: Ready) -> None:
+        """Let a read wait for its confirmation, together with those that come in this turn of the loop."""
+        refusal = self._refusal()
+        if refusal is not None:
+            ready(refusal)
+            return
+        batch = self._gathering.get(is_lease)
+        if batch is None:
+            batch = self._gathering[is_lease] = Batch(self._log_clock.now_ms(), [])
+            self._core.flush_soon()
+        batch.ready.append(ready)
+
+    def _wait_for(self, min_index: int, ready: Ready) -> None:
+        """A session has seen more than this node has: it waits a moment for that."""
+        waiting = [ready]
+
+        def answer(view: View | KeyspaceError) -> None:
+            waiting.pop()(view)
+
+        def give_up() -> None:
+            if waiting:
+                answer(TooStale(f"Node {self._core.name} has not applied entry {min_index} yet. Ask the leader."))
+                self._waiting.give_up(batch)
+                self._core.answered(1, now=True)
+
+        batch = Batch(0, [answer], is_confirmed=False)
+        self._waiting.wait_for(min_index, batch)
+        self._scheduler.call_later(self._settings.session_wait_ms, give_up)
+
+    @property
+    def is_awaited(self) -> bool:
+        """Return whether reads wait for something to be applied."""
+        return bool(self._waiting)
+
+    # --- Told by the runtime ------------------------------------------------------------------------------------------
+
+    def applied(self, index: int) -> None:
+        """The store has applied everything up to that index."""
+        self._waiting.applied(index)
+
+    def confirmations_ended(self, error: KeyspaceError) -> None:
+        """Nobody will confirm what waits for it."""
+        gathering, self._gathering = self._gathering, {}
+        for batch in gathering.values():
+            self._refuse(batch, error)
+        self._waiting.refuse_unconfirmed(error)
+
+    def refuse_all(self, error: KeyspaceError | None = None) -> None:
+        """The store is being replaced, or the node stops."""
+        error = error or self._catching_up()
+        self.confirmations_ended(error)
+        self._waiting.refuse_all(error)
+
+    # --- Inside -------------------------------------------------------------------------------------------------------
+
+    def _give(self, batch: Batch, answer: View | KeyspaceError) -> None:
+        self._core.answered(len(batch.ready))
+        for ready in batch.ready:
+            ready(answer)
+
+    def _refuse(self, batch: Batch, error: KeyspaceError) -> None:
+        self._give(batch, error)
+
+    def _view(self, now_ms: int, age_ms: int | None) -> StoreView:
+        now_ms = max(now_ms, self._machine.log_ms)
+        return StoreView(self._machine, now_ms, UNKNOWN_AGE_MS if age_ms is None else age_ms, self._core.name)
+
+    def _catching_up(self) -> TooStale:
+        return TooStale(f"Node {self._core.name} is catching up with its cluster. Ask another node.")
+
+
+def _is_older(age_ms: int | None, max_staleness_ms: int | None) -> bool:
+    """Return whether a copy of that age is older than a read allows."""
+    return max_staleness_ms is not None and (age_ms is None or age_ms > max_staleness_ms)

@@ -1,0 +1,112 @@
+"""Answers reads on a node of a bundled cluster, by consistency level.
+
+=========  ===========================================================================================================
+safe       the leader, after a majority has confirmed that it still leads; everything that was acknowledged is seen
+lease      the same without asking, as long as the promise of a majority lasts that elects nobody else
+session    any node that has applied what the session has seen
+dirty      any node, as old as its copy may be
+=========  ===========================================================================================================
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.node import raft as consensus
+from django_keyspace.node.io.clock import LogClock, NodeClock
+from django_keyspace.node.io.interfaces import Scheduler
+from django_keyspace.node.replication.reading.log_reads import LogReads
+from django_keyspace.node.replication.reading.pending_reads import Batch, Readable, StoreView
+from django_keyspace.node.replication.reading.staleness import Freshness
+from django_keyspace.node.runtime_settings import RuntimeSettings
+
+if TYPE_CHECKING:
+    from django_keyspace.node.replication.driver import RaftDriver
+
+
+class NodeReads(LogReads):
+    """Reads that a majority of the members confirms.
+
+    Arguments:
+        core: the runtime.
+        machine, clock, log_clock, scheduler, settings: parts of the node.
+    """
+
+    def __init__(
+        self,
+        core: RaftDriver,
+        machine: Readable,
+        clock: NodeClock,
+        log_clock: LogClock,
+        scheduler: Scheduler,
+        settings: RuntimeSettings,
+    ) -> None:
+        super().__init__(core, machine, log_clock, scheduler, settings)
+        self._driver = core
+        self._freshness = Freshness(clock)
+
+    def _leased_view(self) -> StoreView | None:
+        """The view of a read by lease, if the lease holds now and the store has all that is committed."""
+        self._driver.pass_time()  # first: this process may have slept through the end of its lease
+        lease = self._driver.raft.lease
+        if lease is None or lease.index > self._machine.applied_index:
+            return None
+        if lease.log_time_ms > self._floor_ms:  # otherwise the clock would change nothing
+            return self._confirmed_view(self._log_clock.now_ms(), lease.log_time_ms)
+        return self._view(self._floor_ms, 0)
+
+    def _refusal(self) -> KeyspaceError | None:
+        return None if self._driver.raft.role is consensus.Role.LEADER else self._driver.not_leader()
+
+    @property
+    def age_ms(self) -> int | None:
+        """See :attr:`LogReads.age_ms`."""
+        raft = self._driver.raft
+        if raft.role is consensus.Role.LEADER:
+            return raft.quorum_contact_ticks * self._settings.tick_ms
+        return self._freshness.age_ms(self._machine.applied_index)
+
+    def heard_leader(self, leader_commit: int, log_time_ms: int) -> None:
+        """A leader has said that it leads, and how much may have been acknowledged by then."""
+        self._freshness.heard(leader_commit, log_time_ms)
+        self._log_clock.hear_leader(log_time_ms)
+
+    def ask(self) -> None:
+        """Have a majority confirm that this node leads, once for all reads that have come together."""
+        if not self._gathering:
+            return
+        raft = self._driver.raft
+        gathering, self._gathering = self._gathering, {}
+        for is_lease, batch in gathering.items():
+            if not is_lease:
+                raft.raise_log_time(batch.came_ms)  # the round that confirms the reads carries it
+            try:
+                self._waiting.ask(raft.read_index(lease=is_lease), batch)
+            except consensus.Refused as error:
+                self._refuse(batch, self._driver.public(error))
+
+    def take(self, ready: consensus.Ready) -> None:
+        """Take what the core says about reads."""
+        for read in ready.reads:
+            self._waiting.confirmed(read.read_id, read.index)
+        for read_id in ready.refused_reads:
+            self._waiting.refuse(read_id, self._driver.not_leader())
+        self._waiting.applied(self._machine.applied_index)
+
+    def _answer(self, batch: Batch) -> None:
+        if batch.is_confirmed:
+            view = self._confirmed_view(batch.came_ms, self._driver.raft.confirmed_log_time_ms)
+        else:
+            view = self._view(self._log_clock.now_ms(), self.age_ms)
+        self._give(batch, view)
+
+    def _confirmed_view(self, came_ms: int, majority_ms: int) -> StoreView:
+        """The store for reads that came at a log time and see everything that was acknowledged before.
+
+        By which time? What one safe read saw expire must not come back, under the next leader either, which begins from the
+        latest time that a majority has heard of. So a safe read takes the time when it came, which its own round has told a
+        majority; a lease read, which has no round, the latest time that some round has.
+        """
+        self._floor_ms = max(self._floor_ms, min(came_ms, majority_ms))
+        return self._view(self._floor_ms, 0)

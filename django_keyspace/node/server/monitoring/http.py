@@ -1,0 +1,189 @@
+"""Serves /healthz, /readyz, /metrics and /status over plain HTTP, on a separate address.
+
+Four fixed pages that are only read, and the smallest HTTP that probes, Prometheus and browsers understand: GET and HEAD, one
+request per connection, bounded in size and time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+import json
+import logging
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Any, Final
+
+from django_keyspace.exceptions import ConfigurationError, KeyspaceError
+from django_keyspace.node.config import NodeConfig, format_address
+from django_keyspace.node.server.http_head import HEAD_END, format_head, parse_head
+from django_keyspace.node.server.monitoring.metrics import CONTENT_TYPE
+from django_keyspace.protocol.security import is_loopback
+
+logger = logging.getLogger("django_keyspace.node")
+
+REQUEST_BYTES_MAX: Final = 8 * 1024
+REQUEST_TIMEOUT_S: Final = 5.0
+CONNECTIONS_MAX: Final = 64
+_TEXT: Final = "text/plain; charset=utf-8"
+_JSON: Final = "application/json"
+
+
+@dataclass(frozen=True, slots=True)
+class Pages:
+    """Functions that produce the content of the pages.
+
+    Attributes:
+        not_ready: why the node takes no requests, or None if it does.
+        metrics: the figures in Prometheus's text format.
+        status: the same and more, as what JSON can hold.
+    """
+
+    not_ready: Callable[[], str | None]
+    metrics: Callable[[], str]
+    status: Callable[[], dict[str, Any]]
+
+
+class HttpServer:
+    """Serves the pages.
+
+    Arguments:
+        config: the address, and the token.
+        pages: what they show.
+    """
+
+    def __init__(self, config: NodeConfig, pages: Pages) -> None:
+        self._config = config
+        self._pages = pages
+        self._server: asyncio.Server | None = None
+        self._open = 0
+
+    async def listen(self, listening: socket.socket | None = None) -> str:
+        """Serve, and return the address.
+
+        Arguments:
+            listening: the socket of :func:`http_socket`, if it is open already.
+        Raises:
+            ConfigurationError: there is no address, or it cannot be listened on.
+        """
+        listening = listening or http_socket(self._config)
+        self._server = await asyncio.start_server(self._serve, sock=listening, limit=REQUEST_BYTES_MAX)
+        name: Any = listening.getsockname()
+        return format_address(name[0], name[1])
+
+    async def stop(self) -> None:
+        """Close the listener."""
+        if self._server is not None:
+            self._server.close()
+
+    async def drain(self, timeout_s: float) -> None:
+        """Wait until all requests are answered, or for the timeout."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while self._open:
+                    await asyncio.sleep(0.005)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._open += 1
+        try:
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                if self._open > CONNECTIONS_MAX:
+                    answer = _answer(HTTPStatus.SERVICE_UNAVAILABLE, _TEXT, "Too many connections.\n")
+                else:
+                    answer = self._answer_to(await reader.readuntil(HEAD_END))
+                writer.write(answer)
+                await writer.drain()
+        except asyncio.LimitOverrunError:
+            writer.write(_answer(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, _TEXT, "The request is too large.\n"))
+        except (TimeoutError, OSError, EOFError):
+            pass  # the client disconnected, or never finished its request
+        except Exception:
+            logger.exception("Unexpected error in a status page")
+            writer.write(
+                _answer(HTTPStatus.INTERNAL_SERVER_ERROR, _TEXT, "The node failed to render this page. See its log.\n")
+            )
+        finally:
+            self._open -= 1
+            writer.close()
+            with contextlib.suppress(OSError):
+                await writer.wait_closed()
+
+    def _answer_to(self, request: bytes) -> bytes:
+        """Return the whole answer to a request's head."""
+        head = parse_head(request)
+        if head is None:
+            return _answer(HTTPStatus.BAD_REQUEST, _TEXT, "This is not HTTP.\n")
+        method, path, headers = head.method, head.path, head.headers
+        if method not in ("GET", "HEAD"):
+            return _answer(HTTPStatus.METHOD_NOT_ALLOWED, _TEXT, "These pages are read-only. Use GET.\n")
+        if path in ("/metrics", "/status") and not self._may_see_figures(headers.get("authorization", "")):
+            return _answer(
+                HTTPStatus.UNAUTHORIZED,
+                _TEXT,
+                "This page requires the token in KEYSPACE_HTTP_TOKEN. Send Authorization: Bearer TOKEN.\n",
+            )
+        status, content_type, body = self._page(path)
+        return _answer(status, content_type, body, with_body=method == "GET")
+
+    def _may_see_figures(self, authorization: str) -> bool:
+        token = self._config.http_token
+        if token is None:
+            return self._config.http is not None and is_loopback(self._config.http[0])
+        return hmac.compare_digest(authorization.encode(), f"Bearer {token}".encode())
+
+    def _page(self, path: str) -> tuple[HTTPStatus, str, str]:
+        if path == "/healthz":
+            return HTTPStatus.OK, _TEXT, "ok\n"
+        if path == "/readyz":
+            reason = self._pages.not_ready()
+            return (
+                (HTTPStatus.OK, _TEXT, "ready\n")
+                if reason is None
+                else (HTTPStatus.SERVICE_UNAVAILABLE, _TEXT, f"{reason}\n")
+            )
+        try:
+            if path == "/metrics":
+                return HTTPStatus.OK, CONTENT_TYPE, self._pages.metrics()
+            if path == "/status":
+                return HTTPStatus.OK, _JSON, json.dumps(self._pages.status(), indent=2) + "\n"
+        except KeyspaceError as error:
+            return HTTPStatus.SERVICE_UNAVAILABLE, _TEXT, f"{error}\n"
+        return HTTPStatus.NOT_FOUND, _TEXT, "Not found. The pages are /healthz, /readyz, /metrics and /status.\n"
+
+
+def http_socket(config: NodeConfig) -> socket.socket:
+    """Return a socket that listens at the address for operators.
+
+    Raises:
+        ConfigurationError: there is no address, or it cannot be listened on.
+    """
+    if config.http is None:
+        raise ConfigurationError("There is no address for HTTP: give one with --http HOST:PORT.")
+    host, port = config.http
+    try:
+        family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
+        listening = socket.create_server((host, port), family=family, backlog=CONNECTIONS_MAX)
+    except OSError as error:
+        raise ConfigurationError(
+            f"The node cannot listen for HTTP on {format_address(host, port)}: {error.strerror or error}. Choose another "
+            "address with --http."
+        ) from error
+    listening.setblocking(False)
+    return listening
+
+
+def _answer(status: HTTPStatus, content_type: str, body: str, *, with_body: bool = True) -> bytes:
+    data = body.encode()
+    headers = {
+        "Content-Type": content_type,
+        "Content-Length": len(data),
+        "Cache-Control": "no-store",
+        "X-Content-Type-Options": "nosniff",
+        "Connection": "close",
+    }
+    if status is HTTPStatus.UNAUTHORIZED:
+        headers["WWW-Authenticate"] = "Bearer"
+    return format_head(status.value, status.phrase, headers) + (data if with_body else b"")

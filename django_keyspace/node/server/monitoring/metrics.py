@@ -1,0 +1,368 @@
+"""A node's counters, in Prometheus's text format.
+
+Counting is on the way of every request, so it is plain additions; everything else is read when somebody asks.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import sys
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from time import monotonic, time_ns
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple
+
+from django_keyspace import __version__
+from django_keyspace.node.server.monitoring.slow_calls import Client, SlowCalls
+from django_keyspace.operations import CONTROLS, Call
+from django_keyspace.store.stats.slow_calls import SLOW_S
+
+BUCKETS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
+"""Upper bounds of the histograms."""
+DURATIONS_S: Final = (0.00001, 0.000025, 0.00005, *BUCKETS_S)
+"""The same for single calls, which are short."""
+GETS_PER_TIMED_ONE: Final = 64
+"""Of the gets that a node answers at once, one in so many is timed, and stands for the others. A power of two."""
+_WRAPPERS: Final = {"once": 5, "at": 4}
+"""Where operations that carry another one have it."""
+Sample = tuple[Mapping[str, str], float]
+"""Labels and value."""
+CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+
+
+class Histogram:
+    """How many observations there were up to each bound.
+
+    Arguments:
+        bounds: upper bounds of the buckets, in seconds.
+    """
+
+    __slots__ = ("bounds", "counts", "total_s")
+
+    def __init__(self, bounds: tuple[float, ...] = BUCKETS_S) -> None:
+        self.bounds = bounds
+        self.counts = [0] * (len(bounds) + 1)
+        self.total_s = 0.0
+
+    def observe(self, seconds: float, times: int = 1) -> None:
+        """Count one, or several of the same length."""
+        self.counts[bisect_left(self.bounds, seconds)] += times
+        self.total_s += seconds * times
+
+    @property
+    def observations(self) -> int:
+        """Return how many there were."""
+        return sum(self.counts)
+
+
+class _Durations(dict[str, Histogram]):
+    """A histogram for each operation."""
+
+    def __missing__(self, operation: str) -> Histogram:
+        self[operation] = histogram = Histogram(DURATIONS_S)
+        return histogram
+
+
+class Metrics:
+    """Counters of one node, since it started.
+
+    Attributes:
+        requests: by operation.
+        errors: answers that were not "ok", by code.
+        connections: clients that came.
+        refused: connections that were ended by the node, by code.
+        writes: writes that were done.
+        groups: how long each group of writes took, from the log's hand to its answers.
+        loop_lag: how late the event loop was for a timer.
+        durations: by operation, how long calls took from their arrival to their answer.
+        slow_calls: the latest ones that took long.
+    """
+
+    def __init__(self) -> None:
+        self.started_s = monotonic()
+        self.started_at_s = time_ns() / 1e9
+        self.requests: defaultdict[str, int] = defaultdict(int)
+        self.errors: defaultdict[str, int] = defaultdict(int)
+        self.connections = 0
+        self.refused: defaultdict[str, int] = defaultdict(int)
+        self.writes = 0
+        self.groups = Histogram()
+        self.loop_lag = Histogram()
+        self.durations = _Durations()
+        self.slow_calls = SlowCalls()
+        self._timed_gets = 0
+
+    def group_written(self, calls: int, seconds: float) -> None:
+        """Count a group of writes."""
+        self.writes += calls
+        self.groups.observe(seconds)
+
+    def took(self, call: Call, seconds: float, client: Client) -> None:
+        """Count how long a call took.
+
+        Arguments:
+            call: the operation as it came.
+            seconds: from its arrival to its answer.
+            client: who has called.
+        """
+        name = call[0]
+        if name in _WRAPPERS:
+            call = call[_WRAPPERS[name]]
+            name = call[0]
+        elif name in CONTROLS:
+            return
+        self.durations[name].observe(seconds)
+        if seconds >= SLOW_S:
+            self.slow_calls.note(call, seconds, client)
+
+    def took_sampled_get(self, call: Call, seconds: float, client: Client) -> None:
+        """Count how long a ``get`` took that stands for those since the last one that was timed."""
+        number = self.requests["get"]
+        self.durations["get"].observe(seconds, number - self._timed_gets)
+        self._timed_gets = number
+        if seconds >= SLOW_S:
+            self.slow_calls.note(call, seconds, client)
+
+    @property
+    def uptime_s(self) -> float:
+        """Seconds since the node started."""
+        return monotonic() - self.started_s
+
+    def text(
+        self,
+        gauges: Mapping[str, float],
+        store: Mapping[str, Any],
+        counters: Mapping[str, int],
+        cluster: Mapping[str, Any] | None = None,
+    ) -> str:
+        """Everything in Prometheus's text format.
+
+        Arguments:
+            gauges: figures of the moment, by name and help text: see :data:`GAUGES`.
+            store: what the operation ``status`` answers.
+            counters: the store's own counters.
+            cluster: what ``LogDriver.describe`` says; None for a node that runs alone.
+        """
+        lines = _family("info", "gauge", "The node's release.", [({"release": __version__}, 1)])
+        lines += _family("uptime_seconds", "gauge", "Seconds since the node started.", [({}, round(self.uptime_s, 3))])
+        lines += _family("requests_total", "counter", "Requests by operation.", _by("operation", self.requests))
+        lines += _family("errors_total", "counter", "Answers that are errors, by code.", _by("code", self.errors))
+        lines += _family("connections_total", "counter", "Accepted connections.", [({}, self.connections)])
+        lines += _family(
+            "connections_refused_total",
+            "counter",
+            "Connections that the node closed, by code.",
+            _by("code", self.refused),
+        )
+        lines += _family("writes_total", "counter", "Completed writes.", [({}, self.writes)])
+        lines += _family("slow_calls_total", "counter", "Slow calls.", [({}, self.slow_calls.number)])
+        for name, help_text in GAUGES.items():
+            lines += _family(name, "gauge", help_text, [({}, gauges[name])])
+        for name, help_text in MORE_GAUGES.items():
+            lines += _family(name, "gauge", help_text, [({}, gauges[name])]) if name in gauges else []
+        lines += _store_lines(store, counters)
+        if cluster is not None:
+            lines += _cluster_lines(cluster)
+        lines += _histogram("write_group_seconds", "How long groups of writes took.", [({}, self.groups)])
+        lines += _histogram("loop_lag_seconds", "How late the event loop was for a timer.", [({}, self.loop_lag)])
+        self._settle_gets()
+        by_operation = [({"operation": name}, histogram) for name, histogram in sorted(self.durations.items())]
+        help_text = "How long calls took in the node, from their arrival to their answer."
+        lines += _histogram("operation_duration_seconds", help_text, by_operation)
+        lines += _process_lines(gauges, self.started_at_s)
+        return "\n".join(lines) + "\n"
+
+    def _settle_gets(self) -> None:
+        """Count the gets since the last one that was timed as long as the average."""
+        gets, number = self.durations.get("get"), self.requests["get"]
+        if gets is not None and 0 < self._timed_gets < number:
+            gets.observe(gets.total_s / self._timed_gets, number - self._timed_gets)
+            self._timed_gets = number
+
+
+GAUGES: Final = {
+    "connections": "Clients that are connected.",
+    "pending_writes": "Writes that are queued or in progress.",
+    "pending_write_bytes": "Size of the pending writes, in bytes.",
+    "ready": "1 while the node takes requests.",
+    "oldest_reader_seconds": "For how long a process has been reading an old state of the store, which grows meanwhile.",
+    "resident_bytes": "Memory of the process.",
+    "cpu_seconds": "Processor time of the process. See process_cpu_seconds_total, which is a counter.",
+}
+"""Figures of the moment."""
+
+STORE_FIGURES: Final = {
+    "records": "Records in the numbered databases.",
+    "used_bytes": "Bytes of the pages that hold data.",
+    "max_bytes": "The soft limit of used_bytes.",
+    "file_bytes": "Size of the data file.",
+    "map_bytes": "Address space of the data file.",
+    "readers": "The most reader slots that were ever taken at a time.",
+    "revision": "Number of the last write transaction.",
+}
+"""Figures of the store that are worth a line of their own."""
+
+DATABASE_FIGURES: Final = {
+    "records": "Records by database.",
+    "kept_records": "Records that are never evicted, by database.",
+    "model_records": "Records of key-value models, by database.",
+}
+"""Figures of each database."""
+
+SHARED_COUNTERS: Final = ("hits", "misses", "evicted")
+"""Those that the store counts for all its processes, where it does."""
+
+MORE_GAUGES: Final = {
+    "disk_free_bytes": "Free space on the disk of the data folder.",
+    "store_reader_slots": "Reader slots that are taken now.",
+    "certificate_expiry_timestamp_seconds": "When the node's certificate expires, in seconds since the epoch.",
+}
+"""Figures of the moment that not every node has."""
+
+
+CLUSTER_FIGURES: Final = {
+    "term": "The term of the consensus.",
+    "commit": "The last entry that is known to be committed.",
+    "applied": "The last entry that the store has applied.",
+    "last_index": "The last entry of the log.",
+    "log_ms": "The log clock, in milliseconds since the epoch.",
+}
+"""Figures of a node of a cluster."""
+
+
+class Family(NamedTuple):
+    """A metric with its samples; the name is without ``keyspace_``."""
+
+    name: str
+    kind: str
+    help_text: str
+    samples: Sequence[Sample]
+
+
+def store_families(store: Mapping[str, Any], counters: Mapping[str, int] = MappingProxyType({})) -> Iterator[Family]:
+    """Return what there is to say about a store.
+
+    Arguments:
+        store: what the operation ``status`` answers.
+        counters: what a process counts about it.
+    """
+    for name, help_text in STORE_FIGURES.items():
+        yield Family(f"store_{name}", "gauge", help_text, [({}, store[name])])
+    shared = {name: store[name] for name in SHARED_COUNTERS if name in store}
+    for name, number in sorted({**counters, **shared}.items()):
+        yield Family(f"store_{name}_total", "counter", f"The store's counter {name}.", [({}, number)])
+    idle_s = store.get("evicted_idle_s")
+    idle: list[Sample] = [] if idle_s is None else [({}, idle_s)]
+    help_text = "For how long the records that were evicted lately had not been used."
+    yield Family("store_evicted_idle_seconds", "gauge", help_text, idle)
+    for name, help_text in DATABASE_FIGURES.items():
+        counts = enumerate(store.get(f"{name}_by_database", ()))
+        samples: list[Sample] = [({"database": str(number)}, count) for number, count in counts]
+        yield Family(f"database_{name}", "gauge", help_text, samples)
+
+
+def gauges_text(gauges: Mapping[str, float]) -> str:
+    """Return some of the :data:`GAUGES` in Prometheus's text format."""
+    families = (_family(name, "gauge", GAUGES[name], [({}, value)]) for name, value in gauges.items())
+    return "".join(f"{line}\n" for family in families for line in family)
+
+
+def _store_lines(store: Mapping[str, Any], counters: Mapping[str, int]) -> list[str]:
+    return [line for family in store_families(store, counters) for line in _family(*family)]
+
+
+def _cluster_lines(cluster: Mapping[str, Any]) -> list[str]:
+    role, leader = cluster["role"], cluster["leader"]
+    lines = _family("cluster_role", "gauge", "1 for this node's role.", [({"role": role}, 1)])
+    lines += _family("cluster_has_leader", "gauge", "1 while this node knows of a leader.", [({}, 1 if leader else 0)])
+    writable: list[Sample] = [({}, 0 if cluster["etcd_trouble"] else 1)] if cluster.get("log") == "etcd" else []
+    lines += _family("cluster_etcd_writable", "gauge", "1 while the log in etcd accepts writes.", writable)
+    for name, help_text in CLUSTER_FIGURES.items():
+        lines += _family(f"cluster_{name}", "gauge", help_text, [({}, cluster[name])])
+    members = [(member["name"], member["lag"]) for member in cluster["members"] if member["lag"] is not None]
+    help_text = "Entries by which a member is behind, as the leader knows it."
+    lines += _family("cluster_lag", "gauge", help_text, [({"member": name}, lag) for name, lag in members])
+    voters = [member for member in cluster["members"] if member["role"] == "voter"]
+    lines += _family("cluster_voters", "gauge", "Members that vote.", [({}, len(voters))])
+    reached = sum(1 for voter in voters if voter["is_connected"])
+    lines += _family(
+        "cluster_voters_connected", "gauge", "Voters that this node reaches, itself included.", [({}, reached)]
+    )
+    log_s = cluster["log_ms"] / 1000
+    lines += _family(
+        "cluster_log_timestamp_seconds", "gauge", "The log clock, in seconds since the epoch.", [({}, log_s)]
+    )
+    heard_ms = cluster["heard_ms_ago"]
+    samples: list[Sample] = [] if heard_ms is None else [({}, heard_ms / 1000)]
+    return lines + _family("cluster_leader_contact_seconds", "gauge", "Time since the leader was heard.", samples)
+
+
+def process_figures() -> dict[str, float]:
+    """Memory and processor time of this process."""
+    usage = resource.getrusage(resource.RUSAGE_SELF)
+    # Kilobytes on Linux, bytes on macOS. The peak; where there is a better figure, it follows.
+    resident = usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+    try:
+        with open("/proc/self/statm", encoding="ascii") as file:
+            resident = int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except OSError:
+        pass
+    return {"resident_bytes": resident, "cpu_seconds": usage.ru_utime + usage.ru_stime}
+
+
+def _process_lines(gauges: Mapping[str, float], started_at_s: float) -> list[str]:
+    """Return what every program that Prometheus watches says of its process, by the names that all of them use."""
+    found: list[tuple[str, str, str, float]] = [
+        ("process_cpu_seconds_total", "counter", "Processor time, in seconds.", gauges["cpu_seconds"]),
+        ("process_resident_memory_bytes", "gauge", "Resident memory, in bytes.", gauges["resident_bytes"]),
+        ("process_start_time_seconds", "gauge", "When the process started, in seconds since the epoch.", started_at_s),
+    ]
+    try:
+        found.append(("process_open_fds", "gauge", "Open file descriptors.", len(os.listdir("/proc/self/fd")) - 1))
+    except OSError:
+        pass  # not every system has the folder
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    found.append(("process_max_fds", "gauge", "The limit of open file descriptors.", limit))
+    return [line for name, kind, text, value in found for line in _named_family(name, kind, text, [({}, value)])]
+
+
+def _by(label: str, counts: Mapping[str, int]) -> list[Sample]:
+    return [({label: name}, number) for name, number in sorted(counts.items())]
+
+
+def _family(name: str, kind: str, help_text: str, samples: Iterable[Sample]) -> list[str]:
+    return _named_family(f"keyspace_{name}", kind, help_text, samples)
+
+
+def _named_family(name: str, kind: str, help_text: str, samples: Iterable[Sample]) -> list[str]:
+    lines = [_sample(name, *sample) for sample in samples]
+    return [f"# HELP {name} {help_text}", f"# TYPE {name} {kind}", *lines]
+
+
+def _sample(name: str, labels: Mapping[str, str], value: float) -> str:
+    inside = ",".join(f'{label}="{_escaped(text)}"' for label, text in labels.items())
+    return f"{name}{{{inside}}} {value}" if inside else f"{name} {value}"
+
+
+def _escaped(text: str) -> str:
+    return text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
+
+
+def _histogram(name: str, help_text: str, histograms: Iterable[tuple[Mapping[str, str], Histogram]]) -> list[str]:
+    samples: list[str] = []
+    full = f"keyspace_{name}"
+    for labels, histogram in histograms:
+        so_far = 0
+        for bound, count in zip((*map(_bound, histogram.bounds), "+Inf"), histogram.counts, strict=True):
+            so_far += count
+            samples.append(_sample(f"{full}_bucket", {**labels, "le": bound}, so_far))
+        samples.append(_sample(f"{full}_sum", labels, round(histogram.total_s, 6)))
+        samples.append(_sample(f"{full}_count", labels, so_far))
+    return [*_family(name, "histogram", help_text, []), *samples]
+
+
+def _bound(seconds: float) -> str:
+    return f"{seconds:f}".rstrip("0") if seconds < 0.0001 else str(seconds)

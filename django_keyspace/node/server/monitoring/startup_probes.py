@@ -1,0 +1,83 @@
+"""Answers health probes while a node starts.
+
+A thread of its own does that, because the node's event loop stands still while files are opened. Once the node serves, its loop
+takes over the listening socket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from collections.abc import Callable
+from typing import Any, Final
+
+from django_keyspace import __version__
+from django_keyspace.node.config import NodeConfig
+from django_keyspace.node.server.monitoring.http import HttpServer, Pages, http_socket
+from django_keyspace.node.server.monitoring.metrics import gauges_text, process_figures
+
+STARTING: Final = "The node is starting."
+DRAIN_S: Final = 0.5
+
+
+class StartingPages:
+    """Serves the pages for operators from construction until :meth:`stop`.
+
+    Arguments:
+        config: the address, and the token.
+    Raises:
+        ConfigurationError: the address cannot be listened on.
+
+    Attributes:
+        socket: the listening socket; another server may go on with it.
+        reason: returns the reason for which the node is not ready, or an empty text.
+    """
+
+    def __init__(self, config: NodeConfig) -> None:
+        self.socket = http_socket(config)
+        self.reason: Callable[[], str] = lambda: ""
+        self._config = config
+        self._loop = asyncio.new_event_loop()
+        self._stopping = asyncio.Event()
+        self._thread = threading.Thread(target=self._run, name="keyspace-probes", daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Stop the thread, and leave the socket listening."""
+        if self._thread.is_alive():
+            self._loop.call_soon_threadsafe(self._stopping.set)
+            self._thread.join()
+
+    def close(self) -> None:
+        """End the thread and close the socket."""
+        self.stop()
+        self.socket.close()
+
+    def _run(self) -> None:
+        try:
+            self._loop.run_until_complete(self._serve())
+        finally:
+            self._loop.close()
+
+    async def _serve(self) -> None:
+        server = HttpServer(self._config, Pages(self._not_ready, self._metrics, self._status))
+        await server.listen(self.socket.dup())
+        await self._stopping.wait()
+        await server.stop()
+        await server.drain(DRAIN_S)
+
+    def _not_ready(self) -> str:
+        return self.reason() or STARTING
+
+    def _metrics(self) -> str:
+        return gauges_text({"ready": 0, **process_figures()})
+
+    def _status(self) -> dict[str, Any]:
+        return {
+            "node": self._config.node_id,
+            "release": __version__,
+            "process": os.getpid(),
+            "ready": 0,
+            "not_ready": self._not_ready(),
+        }

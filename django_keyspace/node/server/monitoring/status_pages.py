@@ -1,0 +1,111 @@
+"""Collects the status and metrics that ``http.py`` serves to operators."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from time import time_ns
+from typing import Any, Final
+
+from django_keyspace import __version__
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.node.replication.served_member import ServedMember
+from django_keyspace.node.server.backup_copies import Copies
+from django_keyspace.node.server.monitoring.http import Pages
+from django_keyspace.node.server.monitoring.metrics import Metrics, process_figures
+from django_keyspace.node.server.monitoring.reports import Reports
+from django_keyspace.node.server.server import Server
+from django_keyspace.node.tls import ServerTls
+from django_keyspace.store import Store
+from django_keyspace.store.errors import free_disk_bytes
+
+_LAG_INTERVAL_S: Final = 0.5
+
+
+def pages_of(server: Server, current: Callable[[], Store], cluster: ServedMember | None = None) -> Pages:
+    """The pages of a node.
+
+    Arguments:
+        server: the node's server.
+        current: gives the store that counts now.
+        cluster: the node's part in a cluster, None if it runs alone.
+    """
+    copies = Copies(current)
+    reports = Reports(server, current)
+    server.control.handlers |= {
+        "copy_begin": copies.begin,
+        "copy_read": copies.read,
+        "node_report": reports.answer,
+    }
+
+    def not_ready() -> str | None:
+        if server.draining:
+            return "The node is shutting down."
+        try:
+            server.store.read("status")
+        except KeyspaceError as error:
+            return f"The store cannot be read: {error}"
+        return cluster.not_ready() if cluster is not None else None
+
+    def gauges() -> dict[str, float]:
+        return {
+            "connections": len(server.connections),
+            "pending_writes": server.log.pending_calls,
+            "pending_write_bytes": server.log.pending_bytes,
+            "oldest_reader_seconds": round(current().oldest_reader_s, 3),
+            "ready": 0 if not_ready() else 1,
+            "disk_free_bytes": free_disk_bytes(server.config.data),
+            "store_reader_slots": reader_slots(current()),
+            **process_figures(),
+            **certificate_figures(server.tls),
+        }
+
+    def figures() -> dict[str, Any] | None:
+        """Of its part in the cluster."""
+        return cluster.describe() if cluster is not None else None
+
+    def metrics() -> str:
+        return server.metrics.text(gauges(), server.store.read("status"), current().counters.as_dict(), figures())
+
+    def status() -> dict[str, Any]:
+        config, counted = server.config, server.metrics
+        return {
+            "node": config.node_id,
+            "release": __version__,
+            "process": os.getpid(),
+            "uptime_s": round(counted.uptime_s, 3),
+            "durability": config.durability if cluster is None else "majority",
+            "secret": config.secret is not None,
+            "tls": config.tls_cert is not None,
+            **gauges(),
+            **({"cluster": figures()} if cluster is not None else {}),
+            "requests": dict(counted.requests),
+            "errors": dict(counted.errors),
+            "connections_refused": dict(counted.refused),
+            "store": server.store.read("status"),
+            "store_counters": current().counters.as_dict(),
+        }
+
+    return Pages(not_ready, metrics, status)
+
+
+def certificate_figures(tls: ServerTls | None) -> dict[str, float]:
+    """Return when the node's certificate ends; nothing without one."""
+    ends_in_s = tls.ends_in_s if tls is not None else None
+    return {} if ends_in_s is None else {"certificate_expiry_timestamp_seconds": round(time_ns() / 1e9 + ends_in_s)}
+
+
+def reader_slots(store: Store) -> int:
+    """Return how many slots of the table of readers are taken now."""
+    lines = store.reader_table()[0].splitlines()
+    return sum(line.split()[:1] != [] and line.split()[0].isdigit() for line in lines)
+
+
+async def watch_lag(metrics: Metrics) -> None:
+    """Measure for ever how late the event loop is: whatever holds it up holds up every client."""
+    loop = asyncio.get_running_loop()
+    while True:
+        due_s = loop.time() + _LAG_INTERVAL_S
+        await asyncio.sleep(_LAG_INTERVAL_S)
+        metrics.loop_lag.observe(max(loop.time() - due_s, 0.0))

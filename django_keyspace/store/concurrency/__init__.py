@@ -1,0 +1,1 @@
+"""Coordinates the threads and processes that share a store."""

@@ -1,0 +1,50 @@
+"""The writer lock held over several transactions, for scripts that keep losing conflicts."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from django_keyspace.operations import Call
+
+if TYPE_CHECKING:
+    from django_keyspace.store.concurrency.locking import WriterLock
+    from django_keyspace.store.store import Store
+
+
+class ExclusiveWrites:
+    """Context manager that holds the writer lock; its target takes the place of ``Store.write_many``.
+
+    Where an outer call of the thread holds the lock already, other processes may write between the transactions.
+
+    Arguments:
+        store: an embedded store.
+        wait_s: how long to wait for the lock, in seconds.
+    """
+
+    def __init__(self, store: Store, wait_s: float) -> None:
+        self._store = store
+        self._wait_s = wait_s
+        self._lock: WriterLock | None = None
+
+    def __enter__(self) -> Callable[[Sequence[Call]], list[Any]]:
+        held = self._store._lock
+        if held is not None and held.is_mine():
+            return functools.partial(self._store.write_many, wait_s=self._wait_s)
+        try:
+            self._lock = self._store._locked(self._wait_s)
+            return functools.partial(self._store._write_held, self._lock)
+        except BaseException:  # also one that came between the two steps of the assignment
+            for lock in (self._lock, self._store._lock):
+                if lock is not None:
+                    lock.release()
+            raise
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+    def release(self) -> None:
+        """Release the lock, unless that is done. For an exception of a signal handler that came before the end of the block."""
+        if self._lock is not None:
+            self._lock.release()

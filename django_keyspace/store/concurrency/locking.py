@@ -1,0 +1,257 @@
+"""The writer lock: one writer at a time among all threads and processes, with a deadline.
+
+LMDB has a writer lock of its own, which cannot time out: one frozen process (a debugger, a paused container) would hang
+every writer of the host. So writers pass this lock first: a mutex among the threads of a process, then ``flock`` on a file
+of ours. The kernel releases the lock of a process that was killed.
+
+**Waiting.** ``flock`` cannot time out either, so it is tried again and again: at once a few times, since most commits are over
+soon, then after short sleeps. They go through ``time.sleep``, which gevent and eventlet replace: other greenlets run.
+
+**Interrupts.** A signal handler may raise between any two steps. Every release is safe to repeat and does nothing in a thread
+that does not hold the lock, so callers release in an ``except BaseException`` around the acquisition itself.
+
+**Reentrant calls.** A signal handler, a destructor or a logging filter may write while its thread already writes. The inner
+write cannot wait for the outer one, and its caller wants an answer. So it aborts the outer transaction, runs, and commits;
+the outer write notices and starts over.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import threading
+import time
+from collections.abc import Callable
+from fcntl import LOCK_EX, LOCK_NB, LOCK_UN, flock
+from functools import lru_cache, partial
+from typing import Any, Final
+
+from django_keyspace.exceptions import LockTimeout, StorageError
+from django_keyspace.store.clock import steady_s
+from django_keyspace.store.errors import advice
+from django_keyspace.store.files.file_ownership import create_file, move_up
+
+_EXCLUSIVE_NOW = LOCK_EX | LOCK_NB
+_CLOSE_WAIT_S = 5.0
+_YIELDS: Final = 3
+"""How often the processor is offered to others, the holder perhaps, before the first sleep."""
+_SLEEP_S_MIN: Final = 0.00001
+_SLEEP_S_MAX: Final = 0.002
+_SLEEP_GROWTH: Final = 1.05
+"""A sleep lasts about a twentieth of the time waited so far. docs/internals/store.md has the measurements."""
+RESTARTS_MAX: Final = 5
+"""A write that reentrant ones have aborted so often is no longer aborted: they are refused."""
+
+
+class LockClosed(Exception):
+    """The store was closed in this process while the caller waited: open it again, and take its new lock."""
+
+
+class WriterLock:
+    """The writer lock of one store in this process. Never shared across a fork: the child makes a new one.
+
+    Arguments:
+        path: the lock file; made if it is missing.
+        on_lost: called when another part of the program has closed the file, as daemons do.
+
+    Attributes:
+        is_mine: return True if the calling thread holds the lock.
+        overtaken: a reentrant call has aborted what its outer call had begun, and released the file.
+        restarts: how often the write that holds the lock has started over.
+        begin: return the write transaction that is under way, or begin one. Its ``cache_clear`` must follow the end of the
+            transaction. None until :meth:`bind`.
+    """
+
+    def __init__(self, path: str, on_lost: Callable[[], None] = lambda: None) -> None:
+        self._path = path
+        self._on_lost = on_lost
+        # Reentrant only to know its owner: that is set in one step with the acquisition, whatever interrupts it.
+        mutex: Any = threading.RLock()
+        self._mutex = mutex
+        self.is_mine: Callable[[], bool] = mutex._is_owned
+        self.overtaken = False
+        self.restarts = 0
+        self.begin: Any = None
+        try:
+            self._file = move_up(create_file(path))
+        except OSError as error:
+            raise StorageError(
+                f"The lock file {path} cannot be opened by this user (uid {os.geteuid()}): {error.strerror}. "
+                f"{advice(error.errno)}"
+            ) from error
+        self._closed = False
+
+    def acquire(self, wait_s: float) -> None:
+        """Acquire the lock. The calling thread must not hold it.
+
+        Arguments:
+            wait_s: how long to wait for it at most, in seconds.
+        Raises:
+            LockTimeout: it was held by others all that time.
+            LockClosed: :meth:`close` came first.
+        """
+        try:
+            if not self._mutex.acquire(False):
+                started_s = steady_s()
+                if not self._mutex.acquire(timeout=max(wait_s, 0)):
+                    raise self._timeout(wait_s, "another thread of this process")
+                wait_s -= steady_s() - started_s
+            if self._closed:
+                raise LockClosed
+            self.overtaken = False
+            self.restarts = 0
+            try:
+                flock(self._file, _EXCLUSIVE_NOW)
+            except BlockingIOError:
+                self._wait_for_file(wait_s)
+            except OSError as error:
+                if error.errno != errno.EBADF:
+                    raise
+                self._closed, self._file = True, -1
+                self._on_lost()
+                raise LockClosed from None
+        except BaseException:
+            self.release()
+            raise
+
+    def try_acquire(self) -> bool:
+        """Acquire the lock if it is free. The calling thread must not hold it, and calls :meth:`release` after an exception."""
+        if not self._mutex.acquire(False):
+            return False
+        self.overtaken = False
+        self.restarts = 0
+        try:
+            flock(self._file, _EXCLUSIVE_NOW)
+        except (OSError, ValueError):  # held by another process, or closed: acquire() tells which
+            self._mutex.release()
+            return False
+        return True
+
+    def release(self) -> None:
+        """Release the lock; does nothing in a thread that does not hold it."""
+        is_mine = self.is_mine
+        if is_mine():
+            if self._closed:
+                self._close_file()
+            else:
+                flock(self._file, LOCK_UN)
+            self._mutex.release()
+
+    def check_reentry(self) -> None:
+        """Raise LockTimeout if reentrant calls have made the outer one start over too often already."""
+        if self.restarts >= RESTARTS_MAX:
+            raise LockTimeout(
+                f"The writer lock {self._path} is held by an outer call of this thread, which has started over "
+                f"{self.restarts} times because of calls like this one. Nothing was written. A signal handler that writes "
+                "should run less often."
+            )
+
+    def enter_again(self, wait_s: float) -> None:
+        """Take over from an outer call of this thread, which holds the lock.
+
+        :meth:`leave_again` must follow, also after an error.
+
+        Arguments:
+            wait_s: how long to wait if the outer call was still waiting for another process.
+        Raises:
+            LockTimeout: another process held the lock all that time.
+            LockClosed: the store was closed in this process.
+        """
+        if self._closed:
+            raise LockClosed
+        self.overtaken = True
+        self.abort()
+        self._wait_for_file(wait_s)
+        self.overtaken = False
+
+    def leave_again(self) -> None:
+        """End what :meth:`enter_again` began. The outer call finds itself overtaken, and starts over."""
+        self.overtaken = True
+        self.abort()
+        if not self._closed:
+            flock(self._file, LOCK_UN)
+
+    def resume(self, wait_s: float) -> None:
+        """Acquire the file again if a reentrant call has released it. The calling thread holds the lock.
+
+        Arguments:
+            wait_s: how long to wait for other processes.
+        Raises:
+            LockTimeout: another process held it all that time.
+        """
+        if self.overtaken:
+            self._wait_for_file(wait_s)
+            self.overtaken = False
+
+    def bind(self, begin: Any) -> Any:
+        """Say which environment this lock is for.
+
+        Arguments:
+            begin: LMDB's ``begin``.
+        Returns:
+            :attr:`begin`.
+        """
+        # A cache of one result, because it is filled in one step with the call: between a call and the assignment of its
+        # result, a signal handler may run, and has to find the transaction.
+        self.begin = lru_cache(maxsize=None)(partial(begin, None, None, True))
+        return self.begin
+
+    def abort(self) -> None:
+        """Abort the write transaction that :attr:`begin` has begun, if it has not ended. The calling thread holds the lock."""
+        if self.begin is not None and self.begin.cache_info().currsize:
+            self.begin().abort()
+            self.begin.cache_clear()
+
+    def close(self) -> None:
+        """Close the file, as soon as no thread holds the lock; those that wait for it get :class:`LockClosed`.
+
+        A thread that does not release it for long keeps the file open: closed under it, the number could be another file's.
+        """
+        if self.is_mine():
+            self._closed = True  # an outer call of this thread closes the file when it ends
+            return
+        try:
+            if self._mutex.acquire(timeout=_CLOSE_WAIT_S) and not self._closed:
+                self._closed = True
+                self._close_file()
+        finally:
+            if self.is_mine():
+                self._mutex.release()
+
+    def close_inherited(self) -> None:
+        """In a forked child: close its descriptor. The lock stays the parent's, and no inherited lock object is touched."""
+        self._closed = True
+        self._close_file()
+
+    def _close_file(self) -> None:
+        file, self._file = self._file, -1
+        if file >= 0:
+            with contextlib.suppress(OSError):  # a daemon has closed it
+                os.close(file)
+
+    def _wait_for_file(self, wait_s: float) -> None:
+        """Lock the file; also if this process has it locked already."""
+        ends_s = steady_s() + wait_s
+        yields, pause_s = 0, _SLEEP_S_MIN
+        while True:
+            try:
+                flock(self._file, _EXCLUSIVE_NOW)
+                return
+            except BlockingIOError:
+                pass
+            if yields < _YIELDS:
+                yields += 1
+                os.sched_yield()
+                continue
+            left_s = ends_s - steady_s()
+            if left_s <= 0:
+                raise self._timeout(wait_s, "another process")
+            time.sleep(min(pause_s, left_s))
+            pause_s = min(pause_s * _SLEEP_GROWTH, _SLEEP_S_MAX)
+
+    def _timeout(self, wait_s: float, holder: str) -> LockTimeout:
+        return LockTimeout(
+            f"The writer lock {self._path} was held by {holder} for all of the {max(wait_s, 0):.3g} s that this call may "
+            "wait. Nothing was written. Is a process paused in mid-write, or a very long write running?"
+        )

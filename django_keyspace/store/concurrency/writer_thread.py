@@ -1,0 +1,115 @@
+"""The writer thread of a store: group commits for callers that must not block.
+
+An event loop hands its operations over and goes on. Whatever has come together while the last commit ran goes into the
+next transaction: a hundred tasks that set a key cost one commit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Sequence
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, Any, Final
+
+from django_keyspace.exceptions import KeyspaceError, StorageError
+from django_keyspace.operations import Call
+from django_keyspace.store.concurrency.background_thread import BackgroundThread
+from django_keyspace.store.retention.capacity import incoming_bytes
+
+if TYPE_CHECKING:
+    from django_keyspace.store.store import Store
+
+logger = logging.getLogger("django_keyspace.store")
+
+Done = Callable[[list[Any]], None]
+"""Takes the result of each operation, or the error of those that failed. Called from the writer thread."""
+
+GROUP_CALLS_MAX: Final = 1000
+"""A transaction ends after the submission that brings it to so many operations."""
+
+GROUP_BYTES_MAX: Final = 8 * 2**20
+"""The same for bytes."""
+
+_Submission = tuple[Sequence[Call], Done]
+
+
+class WriterThread(BackgroundThread):
+    """The writer thread of one store in one process; started by its first use.
+
+    Arguments:
+        store: whose ``write_many`` it calls.
+    """
+
+    def __init__(self, store: Store) -> None:
+        super().__init__("keyspace-writer")
+        self._store = store
+        self._queue: SimpleQueue[_Submission | None] = SimpleQueue()
+
+    def submit(self, calls: Sequence[Call], done: Done) -> None:
+        """Queue operations. Where no thread can be started, they are done before this returns."""
+        self._queue.put((calls, done))
+        if not self.start():
+            self._commit_queued()
+
+    def is_needed(self) -> bool:
+        """Return True if operations are queued."""
+        return not self._queue.empty()
+
+    def stop(self) -> None:
+        """Finish what is queued and end the thread. The next submission starts it again."""
+        while self.is_needed() and not self.is_running:
+            if not self.start():
+                self._commit_queued()
+            time.sleep(0.0001)  # until it has begun
+        super().stop()
+
+    def wake(self) -> None:
+        """Let the thread look at :attr:`is_stopping`."""
+        self._queue.put(None)
+
+    def work(self) -> None:
+        """Commit what is queued, in groups."""
+        while not self.is_stopping or not self._queue.empty():
+            first = self._queue.get()
+            if first is not None:
+                self._commit(self._gather(first))
+
+    def _commit_queued(self) -> None:
+        """Commit what is queued, on this thread."""
+        with contextlib.suppress(Empty):
+            while True:
+                first = self._queue.get_nowait()
+                if first is not None:
+                    self._commit(self._gather(first))
+
+    def _gather(self, first: _Submission) -> list[_Submission]:
+        """Return what is queued, up to the limits of a group."""
+        group, calls, size_bytes = [first], len(first[0]), sum(map(incoming_bytes, first[0]))
+        # A group that is larger than the store could never find room, although each of its operations does.
+        group_bytes_max = min(GROUP_BYTES_MAX, self._store.options.max_bytes >> 5)
+        while calls < GROUP_CALLS_MAX and size_bytes < group_bytes_max and not self._queue.empty():
+            submission = self._queue.get()
+            if submission is None:
+                break
+            group.append(submission)
+            calls += len(submission[0])
+            size_bytes += sum(map(incoming_bytes, submission[0]))
+        return group
+
+    def _commit(self, group: list[_Submission]) -> None:
+        results: list[Any]
+        calls = [call for submission, _ in group for call in submission]
+        try:
+            results = self._store.write_many(calls)
+        except KeyspaceError as error:
+            results = [error] * len(calls)
+        except Exception as error:
+            logger.exception("A group of %d writes failed unexpectedly; nothing of it was written.", len(calls))
+            failure = StorageError(f"The write failed unexpectedly and was not done: {error!r}. Please report this.")
+            results = [failure] * len(calls)
+        position = 0
+        for submission, done in group:
+            done(results[position : position + len(submission)])
+            position += len(submission)

@@ -1,0 +1,1 @@
+"""The files of a store: opening, syncing, checkpoints, compaction and recovery."""

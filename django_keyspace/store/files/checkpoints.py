@@ -1,0 +1,209 @@
+"""Keeps the last synced state of a store intact, so that the store can return to it after a power cut.
+
+LMDB never reuses a page that a reader may see. So each write transaction runs beside a *pin*: a read transaction that is
+backdated to the checkpoint. No process holds a pin between writes, so idle and frozen processes do not make the file grow.
+Writers tell each other where to pin through the *stamp*, a record that each covered commit rewrites.
+
+While a checkpoint covers the store, the meta record keeps ``META_CLEAN``. A writer that does not pin, of any release, therefore
+marks the state file dirty before it commits, which withdraws the checkpoint. docs/internals/store.md has the whole argument.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import struct
+from typing import TYPE_CHECKING, Final
+
+import lmdb
+
+from django_keyspace.exceptions import StorageError
+from django_keyspace.store.concurrency.signal_safe_thread import run_apart
+from django_keyspace.store.errors import advice
+from django_keyspace.store.files.checkpoint_file import Checkpoint, read_checkpoint, save_checkpoint
+from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE
+from django_keyspace.store.files.page_check import LmdbFile
+from django_keyspace.store.record import META_KEY
+
+if TYPE_CHECKING:
+    from django_keyspace.store.environment import Environment
+
+logger = logging.getLogger("django_keyspace.store")
+
+STAMP_KEY: Final = b"\0checkpoint"
+STAMP: Final = struct.Struct("<QQQQ")
+"""Id of the commit that wrote it, and the bytes written up to there; then the same two for the checkpoint."""
+BUDGET_BYTES_MAX: Final = 32 * 2**20
+"""At most so many bytes are written between two checkpoints. The file needs that much more room."""
+_BUDGET_BYTES_MIN: Final = 2**20
+_PAGES_PER_COMMIT: Final = 7
+"""About how many pages a commit writes besides the leaves with its records."""
+_CAPTURES_MAX: Final = 1000
+
+
+class Checkpoints:
+    """The checkpoints of one environment. All methods but :meth:`take` and :meth:`is_abandoned` need the writer lock.
+
+    A write transaction that finds ``META_CLEAN`` calls :meth:`pin` first, and :meth:`cover` just before its commit.
+
+    Attributes:
+        is_urgent: the last covered commit must not return before :meth:`catch_up`.
+        is_due: the last covered commit has used half of the budget, so a background thread should call :meth:`take`.
+    """
+
+    def __init__(self, environment: Environment) -> None:
+        self._environment = environment
+        self._folder = environment.folder
+        self._path = self._folder.file(CHECKPOINT_FILE)
+        self._durability = environment.options.durability
+        self._budget_bytes = BUDGET_BYTES_MAX
+        self._latest = (0, 0)  # id and bytes written of the last checkpoint that this process took
+        self._pinned: tuple[int, int, int] | None = None  # the rest of the stamp, for the running transaction
+        self._has_started = False  # a stamp from before this process opened the store proves nothing
+        self._seen: Checkpoint | None = None
+        self.is_urgent = self.is_due = False
+
+    def pin(self, txn: lmdb.Transaction, limit_bytes: int) -> lmdb.Transaction | None:
+        """Keep a write transaction from reusing pages of the checkpoint.
+
+        Arguments:
+            txn: it has written nothing yet.
+            limit_bytes: how much data the store may hold.
+        Returns:
+            The pin, to be aborted after the transaction. None if :meth:`cover` has to take a new checkpoint instead.
+        """
+        self._pinned = None
+        stamp = txn.get(STAMP_KEY) if self._has_started else None
+        if stamp is None:
+            return None
+        stamped, written_bytes, checkpoint, checkpoint_bytes = STAMP.unpack(stamp)
+        if self._latest[0] > checkpoint:
+            checkpoint, checkpoint_bytes = self._latest
+        self._budget_bytes = min(max(limit_bytes >> 4, _BUDGET_BYTES_MIN), BUDGET_BYTES_MAX)
+        if stamped + 1 != txn.id() or written_bytes - checkpoint_bytes >= self._budget_bytes:
+            return None
+        reader: lmdb.Transaction | None = None
+        try:
+            reader = self._environment.lmdb.begin()
+            if self._environment.readers.backdate(reader, checkpoint):
+                self._pinned = written_bytes, checkpoint, checkpoint_bytes
+            return reader
+        except BaseException:  # a traceback that is kept must not keep the pin
+            if reader is not None:
+                reader.abort()
+            raise
+
+    def cover(self, txn: lmdb.Transaction, size_bytes: int, records: int, is_urgent: bool) -> bool:
+        """Make a transaction safe to commit without marking the state file dirty.
+
+        One without a pin gets a checkpoint of the state before it, whose pages LMDB does not reuse in any case.
+
+        Arguments:
+            txn: about to be committed.
+            size_bytes, records: how many bytes it has written, and how many records it has changed.
+            is_urgent: a power cut must not undo it once it has returned.
+        Returns:
+            False if that is not possible, or not wanted.
+        """
+        pinned = self._pinned
+        if pinned is None:
+            if self._durability == "commit" and not self._is_covered():
+                return True
+            if not self._start():
+                return False
+            pinned = self._latest[1], *self._latest
+        written_bytes, checkpoint, checkpoint_bytes = pinned
+        self.is_urgent = is_urgent or self._durability == "commit"
+        if self.is_urgent:
+            size_bytes = BUDGET_BYTES_MAX  # if this process is killed first, the next writer takes the checkpoint
+        size_bytes += (_PAGES_PER_COMMIT + records) * self._environment.page_bytes
+        self.is_due = 0 < checkpoint_bytes + self._budget_bytes // 2 - written_bytes <= size_bytes
+        txn.put(STAMP_KEY, STAMP.pack(txn.id(), written_bytes + size_bytes, checkpoint, checkpoint_bytes))
+        return True
+
+    def is_possible(self) -> bool:
+        """Return whether this process could cover its writes now."""
+        return not (
+            self._durability == "none"
+            or self._folder.has_failed_sync()
+            or self._environment.readers.has_earlier_releases()
+        )
+
+    def _is_covered(self) -> bool:
+        return os.access(self._path, os.F_OK) and self._folder.refresh().clean is None
+
+    def _start(self) -> bool:
+        if not (self._folder.refresh().keeps_records and self.is_possible() and self._try_to_take()):
+            return False
+        self._folder.mark_covered()
+        self._has_started = True
+        return True
+
+    def catch_up(self) -> bool:
+        """Move the checkpoint, if there is one, to the last commit, or else withdraw it. The next commit then needs no pin.
+
+        Returns:
+            True if the checkpoint has moved.
+        Raises:
+            StorageError: the state file cannot be written.
+        """
+        self.is_urgent = self.is_due = False
+        before = self._latest
+        if self._is_covered() and before[0] != self._last_commit() and not self._try_to_take():
+            self._folder.mark_dirty()
+        return self._latest != before
+
+    def _try_to_take(self) -> bool:
+        try:
+            return self.take()
+        except (lmdb.Error, StorageError) as error:
+            if self._folder.has_failed_sync():
+                with contextlib.suppress(StorageError):
+                    self._folder.write_anew()
+            logger.error("%s will not survive a power cut until a checkpoint succeeds: %s", self._folder.path, error)
+            return False
+
+    def take(self) -> bool:
+        """Sync the store and make its last commit the checkpoint. Other threads and processes may write meanwhile.
+
+        Returns:
+            False if the checkpoint stays where it was, as after a failed sync.
+        Raises:
+            lmdb.Error, StorageError: the disk has failed.
+        """
+        environment = self._environment
+        try:
+            previous = read_checkpoint(self._path)
+            captured = run_apart(self._capture)
+            environment.sync()
+            if captured is None or self._folder.has_failed_sync() or self._folder.identity() != environment.identity:
+                return False
+            checkpoint, written_bytes = captured
+            run_apart(lambda: save_checkpoint(self._path, checkpoint, previous))
+        except OSError as error:
+            raise StorageError(f"{self._path} cannot be written: {error.strerror}. {advice(error.errno)}") from error
+        self._latest = max(self._latest, (checkpoint.transaction, written_bytes))
+        environment.lmdb.reader_check()  # a killed writer leaves its pin behind
+        return True
+
+    def _capture(self) -> tuple[Checkpoint, int] | None:
+        """Return the current state and the bytes written up to it. None if writers kept overtaking this thread."""
+        with LmdbFile(self._folder.file(DATA_FILE)) as file:
+            for _ in range(_CAPTURES_MAX):
+                with contextlib.suppress(lmdb.BadTxnError), self._environment.begin() as txn:
+                    roots = file.read_roots(txn.id())
+                    if self._last_commit() == txn.id():  # otherwise the next but one may be overwriting that meta page
+                        stamp = txn.get(STAMP_KEY)
+                        return Checkpoint(txn.id(), roots, txn.get(META_KEY)), STAMP.unpack(stamp)[1] if stamp else 0
+        return None
+
+    def _last_commit(self) -> int:
+        return int(self._environment.lmdb.info()["last_txnid"])
+
+    def is_abandoned(self) -> bool:
+        """Return whether the checkpoint is behind and has not moved since the last call, as when a writer was killed."""
+        seen = self._seen
+        with contextlib.suppress(OSError):
+            self._seen = read_checkpoint(self._path)
+        return seen == self._seen and (seen is None or seen.transaction != self._last_commit())

@@ -1,0 +1,98 @@
+"""Moves a store into a new data file when the old one has grown far beyond its data.
+
+LMDB cannot use a page again that a reader may still see. Beside a process that was frozen in the middle of a read, the file
+grows with each write. So the data is copied into a new file, which takes the old one's place. The frozen process keeps the
+old file, sees that it was replaced when it wakes, and leaves it; then the disk gets that room back.
+
+Writers in other processes find a flag in the old file, and leave it before they write. Readers look every two seconds.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+
+import lmdb
+
+from django_keyspace.store.environment import READERS_BYTES, Environment
+from django_keyspace.store.errors import free_disk_bytes
+from django_keyspace.store.files.disk_space import create_with_room
+from django_keyspace.store.files.file_ownership import create_file, sync_folder
+from django_keyspace.store.files.folder import DATA_FILE, NEW_SUFFIX, READERS_FILE
+
+logger = logging.getLogger("django_keyspace.store")
+
+
+def renew(environment: Environment) -> bool:
+    """Replace the data file of a store that is in use, and retire the old one.
+
+    The file stays while a process of an earlier release has it open, which would keep writing to the old one. It also stays if
+    it holds non-evictable records, whose readers must not lag. Both are copied when a process opens the store alone.
+
+    Arguments:
+        environment: the store, whose writer lock the caller holds.
+    Returns:
+        True if the environment has to be closed, since another file counts.
+    """
+    size_bytes = os.path.getsize(environment.folder.file(DATA_FILE))
+    readers = [line.strip() for line in str(environment.lmdb.readers()).splitlines()[1:]]
+    must_stay = environment.folder.holds_kept_records() or environment.readers.has_earlier_releases()
+    if must_stay or not replace_file(environment):
+        environment.outgrown_bytes = size_bytes * 5 // 4  # the next attempt
+        return False
+    environment.retire()
+    logger.warning(
+        "The data file of %s had grown to %d MB and was replaced by a smaller one. Readers of the old one (process, thread, "
+        "transaction): %s",
+        environment.folder.path,
+        size_bytes >> 20,
+        "; ".join(readers) or "none",
+    )
+    return True
+
+
+def replace_file(environment: Environment) -> bool:
+    """Put a copy of the data in the place of the data file. Return False if that was not possible."""
+    folder = environment.folder
+    new = folder.file(DATA_FILE + NEW_SUFFIX)
+    try:
+        if not copy_data(environment, new):
+            return False
+        if folder.state.clean is None:  # the checkpoint does not apply to the copy
+            environment.sync()
+            folder.mark_clean()
+        create_with_room(folder.file(READERS_FILE), READERS_BYTES)  # the old table stays that of the old file
+        os.replace(new, folder.file(DATA_FILE))
+        sync_folder(folder.path)
+    except (lmdb.Error, OSError) as error:
+        logger.warning("The data of %s could not be copied into a smaller file: %s", folder.path, error)
+        return False
+    return True
+
+
+def copy_data(environment: Environment, path: str) -> bool:
+    """Copy the data of a store, without its free pages, into a file that is synced to the disk.
+
+    Arguments:
+        environment: the store, whose writer lock the caller holds.
+        path: the file to make.
+    Returns:
+        False if the disk has no room for it.
+    Raises:
+        lmdb.Error, OSError: the copy failed. Nothing is left of the file.
+    """
+    if free_disk_bytes(environment.folder.path) < environment.committed_bytes() * 5 // 4:
+        return False
+    with contextlib.suppress(FileNotFoundError):
+        os.remove(path)
+    descriptor = create_file(path)
+    try:
+        environment.lmdb.copyfd(descriptor, compact=True)
+        os.fsync(descriptor)
+    except BaseException:
+        os.remove(path)
+        raise
+    finally:
+        os.close(descriptor)
+    return True

@@ -1,0 +1,155 @@
+"""Keeps a store within its disk's free space, with a reserve for deletes.
+
+LMDB never writes a page in place. A delete needs fresh pages, too, so on a disk that is full to the last block nothing could
+be deleted any more. A small file keeps some blocks for that moment. Beyond it, the store stays so far below what the disk
+allows that its own free pages are enough.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import resource
+from collections.abc import Callable
+from time import monotonic
+from typing import Final
+
+from django_keyspace.store.errors import free_disk_bytes
+from django_keyspace.store.files.file_ownership import create_file
+from django_keyspace.store.files.folder import DATA_FILE, RESERVE_FILE
+
+_RESERVE_BYTES: Final = 2 * 2**20
+_STEP_BYTES: Final = 2**20
+_REFUSALS_MAX: Final = 8
+_IN_A_ROW_S: Final = 0.5
+_SMALL_BYTES: Final = 2**30
+"""A disk with less free room than that gets a reserve."""
+_PART_FOR_DATA: Final = 3 / 4
+_UNSUPPORTED: Final = (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)
+
+
+def room_for_store(folder: str) -> int:
+    """Bytes that a store in a folder may hold: a part of what its data file takes and of what is free on the disk.
+
+    A limit on the size of files (``ulimit -f``) counts as a smaller disk.
+
+    Arguments:
+        folder: the store's; it need not exist yet.
+    Raises:
+        OSError: the disk cannot be looked at.
+    """
+    taken = 0
+    with contextlib.suppress(FileNotFoundError):
+        taken = os.stat(os.path.join(folder, DATA_FILE)).st_blocks * 512
+    place = os.path.abspath(folder)
+    while not os.path.exists(place) and place != os.path.dirname(place):
+        place = os.path.dirname(place)
+    room_bytes = taken + free_disk_bytes(place)
+    file_bytes_max = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
+    if file_bytes_max != resource.RLIM_INFINITY:
+        room_bytes = min(room_bytes, file_bytes_max)
+    return int(room_bytes * _PART_FOR_DATA)
+
+
+class DiskLimit:
+    """Keeps a store so far below what its disk has room for that deletes always work.
+
+    Arguments:
+        folder: the store's.
+        max_bytes: its soft limit, which counts while the disk has room for more.
+    """
+
+    def __init__(self, folder: str, max_bytes: int) -> None:
+        self._folder = folder
+        self._max_bytes = self._limit_bytes = max_bytes
+        self._reserve = os.path.join(folder, RESERVE_FILE)
+        self._refusals = 0
+        self._last_refusal_s = 0.0
+
+    def look(self, data_bytes: Callable[[], int]) -> int | None:
+        """Look at the disk, as is done once a second.
+
+        Arguments:
+            data_bytes: returns how much the store holds.
+        Returns:
+            The new limit, if it has changed by much.
+        """
+        try:
+            _keep_reserve(self._folder, self._reserve)
+            limit_bytes = min(room_for_store(self._folder), self._max_bytes)
+        except OSError:
+            return None
+        if limit_bytes < self._max_bytes:  # little at a time: what evicts takes pages itself
+            limit_bytes = max(limit_bytes, min(data_bytes() - _STEP_BYTES, self._max_bytes))
+        if abs(limit_bytes - self._limit_bytes) <= self._limit_bytes >> 6:
+            return None
+        self._limit_bytes = limit_bytes
+        return limit_bytes
+
+    def after_refusal(self, data_bytes: int) -> int | None:
+        """The disk has refused a write: give it the reserve back, and evict a little with the next attempt.
+
+        Arguments:
+            data_bytes: how much the store holds.
+        Returns:
+            The new limit; None if that has not helped several times in a row.
+        """
+        now_s = monotonic()
+        self._refusals = self._refusals + 1 if now_s - self._last_refusal_s < _IN_A_ROW_S else 1
+        self._last_refusal_s = now_s
+        with contextlib.suppress(OSError):
+            os.remove(self._reserve)
+        if self._refusals > _REFUSALS_MAX:
+            return None
+        # A file that is mostly free has pages enough for the next attempts: evicting would not help them.
+        taken = os.stat(os.path.join(self._folder, DATA_FILE)).st_blocks * 512
+        self._limit_bytes = max(data_bytes - self._refusals * _STEP_BYTES // 16, taken // 2)
+        return self._limit_bytes
+
+
+def _keep_reserve(folder: str, path: str) -> None:
+    """Make the reserve if the disk is small, and still has room for more than that."""
+    if 4 * _RESERVE_BYTES < free_disk_bytes(folder) < _SMALL_BYTES and not os.path.exists(path):
+        with contextlib.suppress(OSError):
+            create_with_room(path, _RESERVE_BYTES)
+
+
+def create_with_room(path: str, size_bytes: int) -> None:
+    """Make a file of zeros whose blocks are there: a process that writes to a mapped page without one is killed.
+
+    Raises:
+        OSError: the disk has no room. Nothing is left of the file.
+    """
+    temporary = f"{path}.new"
+    with contextlib.suppress(FileNotFoundError):
+        os.remove(temporary)
+    descriptor = create_file(temporary)
+    try:
+        _take_room(descriptor, size_bytes)
+        os.replace(temporary, path)
+    except BaseException:
+        os.remove(temporary)
+        raise
+    finally:
+        os.close(descriptor)
+
+
+def fill_holes(path: str, size_bytes: int) -> None:
+    """Give a file the blocks that it lacks. Raises OSError if the disk has no room."""
+    descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+    try:
+        _take_room(descriptor, size_bytes)
+    finally:
+        os.close(descriptor)
+
+
+def _take_room(descriptor: int, size_bytes: int) -> None:
+    try:
+        os.posix_fallocate(descriptor, 0, size_bytes)
+    except (AttributeError, OSError) as error:
+        if isinstance(error, OSError) and error.errno not in _UNSUPPORTED:
+            raise
+        # Where that is unknown, a new file is written in full. An old one has been written to: it is left as it is.
+        if os.fstat(descriptor).st_size < size_bytes:
+            os.pwrite(descriptor, bytes(size_bytes), 0)

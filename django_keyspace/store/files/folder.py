@@ -1,0 +1,532 @@
+"""The files of a store's folder, and whether its data can be trusted after a crash.
+
+docs/files.md lists the files.
+
+Without an fsync per commit, a power cut can leave a data file that looks sound and is wrong. So the state file says whether
+unsynced writes may exist, and in which boot of the machine. If they may and the boot has changed, a cache starts empty. A store
+with non-evictable records returns to its checkpoint, or refuses to open if it has none.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import json
+import logging
+import os
+import subprocess
+import sys
+import uuid
+from dataclasses import asdict, dataclass
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+import lmdb
+
+from django_keyspace.exceptions import DamagedStore, ForeignStore, StorageError, UncleanStore
+from django_keyspace.store import clock
+from django_keyspace.store.errors import OUT_OF_FILES, advice, salvage_advice
+from django_keyspace.store.files.checkpoint_file import Checkpoint, read_checkpoint
+from django_keyspace.store.files.failed_sync import write_anew
+from django_keyspace.store.files.file_ownership import (
+    create_file,
+    give_to_owner,
+    make_folders,
+    occupy_standard_files,
+    sync_folder,
+)
+from django_keyspace.store.files.open_elsewhere import is_in_use, is_present
+from django_keyspace.store.files.page_check import LmdbFile, write_roots
+
+logger = logging.getLogger("django_keyspace.store")
+
+FORMAT: Final = 1
+DATA_FILE: Final = "data.mdb"
+READERS_FILE: Final = "lock.mdb"
+LOCK_FILE: Final = "keyspace.lock"
+STATE_FILE: Final = "keyspace.json"
+CHECKPOINT_FILE: Final = "keyspace.checkpoint"
+FAILED_SYNC_FILE: Final = "keyspace.failed"
+RESERVE_FILE: Final = "keyspace.reserve"
+DAMAGED_SUFFIX: Final = ".damaged"
+NEW_SUFFIX: Final = ".new"
+_FILES: Final = (
+    DATA_FILE,
+    READERS_FILE,
+    LOCK_FILE,
+    STATE_FILE,
+    CHECKPOINT_FILE,
+    FAILED_SYNC_FILE,
+    DATA_FILE + DAMAGED_SUFFIX,
+)
+
+_CLOCK_SLACK_MS: Final = 60_000
+"""By how much the wall clock may be corrected after the machine has started."""
+_RECOVERING: Final = "recovering"
+"""Stands for the boot id while a store returns to its checkpoint."""
+
+
+@dataclass(slots=True)
+class FolderState:
+    """What the state file says.
+
+    Attributes:
+        format: version of the files' layout.
+        store_id: random name of this store, made with it.
+        boot_id: the boot of the machine in which the store was last opened.
+        clean: True if all writes are synced, None if a checkpoint covers the unsynced ones, otherwise False. Release 0.1 reads
+            None as not clean, and replaces it with False before it writes.
+        keeps_records: True once the store has held a record that is not evictable.
+        made: False while the data file is being made. Whoever finds it so knows that the maker was killed, and begins anew.
+        revision_floor: opening the store raises its revision to this, so that lost revisions are not used again.
+    """
+
+    format: int = FORMAT
+    store_id: str = ""
+    boot_id: str = ""
+    clean: bool | None = True
+    keeps_records: bool = False
+    made: bool = True
+    revision_floor: int = 0
+
+
+def boot_id() -> str:
+    """A word that changes with each boot of this machine: the kernel's own on Linux and macOS, empty elsewhere.
+
+    Raises:
+        StorageError: nothing more can be opened now.
+    """
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    except OSError as error:
+        if error.errno in OUT_OF_FILES:
+            # A cache whose boot seems to be another one may be emptied.
+            raise StorageError(
+                f"The boot of this machine cannot be looked at: {error}. {advice(error.errno)}"
+            ) from error
+        return _darwin_boot_id() if sys.platform == "darwin" else ""
+
+
+def process_space() -> str:
+    """A word for the processes that this one can tell from each other by their ids; empty where the system does not tell.
+
+    LMDB knows its readers by process id alone: only processes of one space may have a store open.
+    """
+    try:
+        return os.readlink("/proc/self/ns/pid")
+    except OSError:
+        return ""
+
+
+@cache
+def _darwin_boot_id() -> str:
+    command = ["/usr/sbin/sysctl", "-n", "kern.bootsessionuuid"]
+    return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+
+
+class Folder:
+    """One store's folder. Methods that change something expect that the caller holds the lock file's lock.
+
+    Arguments:
+        path: the folder, absolute.
+        boot: this boot of the machine; default: what :func:`boot_id` says.
+    """
+
+    def __init__(self, path: str, boot: str | None = None) -> None:
+        self.path = path
+        self.state = FolderState()
+        self.last_write_ms = 0  # of the data file as a power cut has left it
+        self._boot = boot
+        self._has_unnoted_failure = False
+
+    def file(self, name: str) -> str:
+        """The path of a file of this folder."""
+        return os.path.join(self.path, name)
+
+    def create(self) -> None:
+        """Make the folder, private to its owner, if it is missing; give what root has left in it to that owner.
+
+        Raises:
+            StorageError: it is a file, or cannot be made or written.
+        """
+        occupy_standard_files()
+        try:
+            make_folders(self.path)
+        except FileExistsError:
+            raise StorageError(f"{self.path} is a file; a store needs a folder. Choose another LOCATION.") from None
+        except OSError as error:
+            raise StorageError(
+                f"The store's folder {self.path} cannot be made: {error.strerror}. Choose another LOCATION or mend its "
+                "permissions."
+            ) from error
+        if os.statvfs(self.path).f_flag & os.ST_RDONLY:
+            raise StorageError(
+                f"The store's folder {self.path} is on a disk that is mounted read-only; LMDB writes also to read. Mount it for "
+                "writing (after errors of the disk, Linux mounts it read-only: see the system's log), or choose another LOCATION."
+            )
+        if not os.access(self.path, os.W_OK | os.X_OK):
+            raise StorageError(
+                f"The store's folder {self.path} cannot be written by this user (uid {os.geteuid()}). Mend its owner or "
+                "permissions: readers of a store also write to its reader table."
+            )
+        for name in _FILES:
+            give_to_owner(self.file(name))
+
+    def prepare(self) -> bool:
+        """Look at what lies here and make it fit for opening.
+
+        Returns:
+            True if there is no data file and a new store has to be made.
+        Raises:
+            ForeignStore: the folder holds a database of something else, or of a newer release.
+            UncleanStore: the data cannot be trusted and must not be dropped.
+            DamagedStore: the data file is gone, and it must not be.
+        """
+        has_data = os.path.exists(self.file(DATA_FILE))
+        state = self._read_state(has_data)
+        if state is None:
+            self.state = FolderState(store_id=uuid.uuid4().hex, boot_id=self._boot_now(), made=False)
+            self.save()
+            return True
+        self.state = state
+        if self.has_failed_sync():
+            state.clean = False
+        if not state.made:
+            has_data = False  # what lies there was never a store
+        if not has_data and state.keeps_records:
+            raise self._damaged(f"its file {DATA_FILE} is missing")
+        if not has_data:
+            # Somebody deleted it, perhaps beneath living processes. Two data files must not share one of LMDB's lock files.
+            self._remove_data()
+        now = self._boot_now()
+        if state.boot_id == now and now:
+            return not has_data
+        if has_data and not state.clean:
+            if self._has_outlived_its_writes(state.boot_id, now):
+                if now and not state.boot_id:
+                    state.boot_id = now
+                    self.save()
+                return False
+            if state.keeps_records:
+                self._roll_back()
+                return False
+            self._drop_unsynced_data()
+            has_data = False
+        if state.boot_id != now or not state.clean:
+            state.boot_id = now
+            state.clean = True
+            self.save()
+        return not has_data
+
+    def is_settled(self) -> bool:
+        """Return whether there is nothing for :meth:`prepare` to change: a store that was made, in this boot, whole."""
+        try:
+            state = self._read_state(has_data=False) if os.path.exists(self.file(DATA_FILE)) else None
+        except StorageError:
+            return False  # whoever holds the lock finds out
+        if state is None or not state.made or not state.boot_id or state.boot_id != self._boot_now():
+            return False
+        self.state = state
+        return True
+
+    def _has_outlived_its_writes(self, then: str, now: str) -> bool:
+        """Return whether the machine has stayed up since the last write, as far as can be known when the boot ids do not agree.
+
+        A service may see no boot id, or a container one of its own. Processes that have the store open prove that the machine
+        is up. Otherwise an unknown boot counts as this one, unless the file was last written before the machine started.
+        """
+        if then == _RECOVERING:
+            return False
+        if self.is_in_use():
+            return True
+        if then and now:
+            return False
+        started_ms = clock.wall_ms() - clock.boot_ms()
+        return os.stat(self.file(DATA_FILE)).st_mtime * 1000 > started_ms - _CLOCK_SLACK_MS
+
+    def refusal(self) -> StorageError | None:
+        """Return the error that opening the store would raise after a power cut or damage, as far as a quick look shows.
+
+        Changes nothing, and is safe in a process that has the store open.
+        """
+        try:
+            state = self.refresh()
+            if not state.keeps_records:
+                return None
+            if not os.path.exists(self.file(DATA_FILE)):
+                return self._damaged(f"its file {DATA_FILE} is missing")
+            if is_present(self.path):
+                return None
+            now = self._boot_now()
+            if now and state.boot_id not in ("", now) and (not state.clean or self.has_failed_sync()):
+                return None if self.trusted_checkpoint() else self._unclean()
+            with LmdbFile(self.file(DATA_FILE)) as file:
+                file.check_length()
+                file.check_roots()
+        except DamagedStore as error:
+            return error
+        except lmdb.CorruptedError as error:
+            return None if is_present(self.path) else self._damaged(str(error))  # a writer may have come meanwhile
+        except (StorageError, OSError):
+            pass  # no damage: opening the store explains these
+        return None
+
+    def trusted_checkpoint(self) -> Checkpoint | None:
+        """Return the checkpoint if it covers the unsynced writes and its pages are intact. Raises OSError."""
+        if self.state.clean is not None or self.has_failed_sync():
+            return None
+        checkpoint = read_checkpoint(self.file(CHECKPOINT_FILE))
+        return checkpoint if checkpoint is not None and checkpoint.is_intact(self.file(DATA_FILE)) else None
+
+    def _roll_back(self) -> None:
+        """Put the data file back to its checkpoint. Raises UncleanStore if there is none to trust."""
+        checkpoint = self.trusted_checkpoint()
+        if checkpoint is None:
+            raise self._unclean()
+        self.last_write_ms = self._last_known_ms()
+        self._change(boot_id=_RECOVERING)
+        with contextlib.suppress(FileNotFoundError):
+            os.remove(self.file(READERS_FILE))  # it names the last commit
+        write_roots(self.file(DATA_FILE), checkpoint.roots)
+
+    @property
+    def is_recovering(self) -> bool:
+        """Whether :meth:`prepare` has put the data file back to its checkpoint, and :meth:`mark_recovered` has to follow."""
+        return self.state.boot_id == _RECOVERING
+
+    def mark_recovered(self) -> None:
+        """Record that the recovered store is synced and may be used."""
+        self._change(boot_id=self._boot_now(), clean=True)
+
+    def _unclean(self) -> UncleanStore:
+        return UncleanStore(
+            f"The machine went down while {self.path} had unsynced writes and no usable checkpoint, so its data may be "
+            f"wrong. It holds records that must not be dropped. {salvage_advice(self.path)}"
+        )
+
+    def _damaged(self, reason: str) -> DamagedStore:
+        return DamagedStore(
+            f"The store {self.path} is damaged ({reason}) and holds records that must not be dropped. "
+            f"{salvage_advice(self.path)}"
+        )
+
+    def _drop_unsynced_data(self) -> None:
+        """Remove the data of a cache that a crash of the machine may have spoilt."""
+        logger.warning(
+            "The machine went down while the cache %s held unsynced writes: it starts empty. "
+            "Durability 'commit' would have kept it.",
+            self.path,
+        )
+        self._remove_data()
+
+    def lacks_state(self) -> bool:
+        """Return whether there is a data file without a state file."""
+        return os.path.exists(self.file(DATA_FILE)) and not os.path.exists(self.file(STATE_FILE))
+
+    def restore_state(self, state: FolderState) -> None:
+        """Write a state file in the place of one that was removed."""
+        logger.warning("The file %s is missing: it is written anew.", self.file(STATE_FILE))
+        self.state = state
+        self.save()
+
+    def is_missing_locks(self) -> bool:
+        """Return whether a store lies here without one of its lock files: processes that have it open hold locks of their own."""
+        return os.path.exists(self.file(DATA_FILE)) and not all(
+            os.path.exists(self.file(name)) for name in (LOCK_FILE, READERS_FILE)
+        )
+
+    def is_in_use(self) -> bool:
+        """Return whether another process has the store open. This process must not."""
+        return is_in_use(self.path, self.file(READERS_FILE))
+
+    def identities(self) -> tuple[tuple[int, int], ...]:
+        """Device and inode of the files that all processes have to share; zeros for one that is missing."""
+        return tuple(self.identity(name) for name in (DATA_FILE, LOCK_FILE, READERS_FILE))
+
+    def identity(self, name: str = DATA_FILE) -> tuple[int, int]:
+        """Device and inode of a file that lies here now; zeros if there is none."""
+        try:
+            found = os.stat(self.file(name))
+        except OSError:
+            return (0, 0)
+        return (found.st_dev, found.st_ino)
+
+    def touch(self) -> None:
+        """Set the times of the files, so that cleaners of temporary folders do not take them for forgotten."""
+        for name in _FILES:
+            with contextlib.suppress(OSError):
+                os.utime(self.file(name))
+
+    def _boot_now(self) -> str:
+        return boot_id() if self._boot is None else self._boot
+
+    def set_aside(self, reason: str) -> None:
+        """A damaged data file: move it out of the way, so that a cache can start empty.
+
+        Raises:
+            DamagedStore: the store holds records that must not be dropped.
+        """
+        if self.holds_kept_records():
+            raise self._damaged(reason)
+        with contextlib.suppress(FileNotFoundError):
+            os.replace(self.file(DATA_FILE), self.file(DATA_FILE + DAMAGED_SUFFIX))
+        self._remove_data()
+        # Last: a logging filter may use the cache, and would meet the damage again.
+        logger.error(
+            "The cache %s is damaged (%s): it starts empty. The damaged file is kept as %s%s.",
+            self.path,
+            reason,
+            DATA_FILE,
+            DAMAGED_SUFFIX,
+        )
+
+    def holds_kept_records(self) -> bool:
+        """Return whether the store has ever held records that must not be dropped, as far as any process knows."""
+        return self.refresh().keeps_records
+
+    def refresh(self) -> FolderState:
+        """Read :attr:`state` again, which another process may have changed, and return it."""
+        state = self.state = self._read_state(has_data=False) or self.state
+        return state
+
+    def mark_covered(self) -> None:
+        """Record durably that unsynced writes may exist, and that the saved checkpoint covers them."""
+        self._change(clean=None)
+
+    def mark_dirty(self) -> None:
+        """Say, durably, that unsynced writes may exist from now on."""
+        self._change(clean=False)
+
+    def mark_clean(self) -> None:
+        """Say that all writes are synced. The caller has synced them and no write came since.
+
+        Raises:
+            StorageError: a sync had failed before, and writing the data anew has failed, too.
+        """
+        if self.has_failed_sync():
+            self.write_anew()
+            self._has_unnoted_failure = False
+            with contextlib.suppress(FileNotFoundError):
+                os.remove(self.file(FAILED_SYNC_FILE))
+        self._change(clean=True)
+
+    def has_failed_sync(self) -> bool:
+        """Return whether a sync has failed, and the data has not been written anew since."""
+        return self._has_unnoted_failure or os.path.exists(self.file(FAILED_SYNC_FILE))
+
+    def note_failed_sync(self) -> None:
+        """Say, durably if the disk allows it, that the next syncs prove nothing. Needs no lock."""
+        try:
+            os.close(create_file(self.file(FAILED_SYNC_FILE)))
+            sync_folder(self.path)
+        except OSError as error:
+            self._has_unnoted_failure = True
+            logger.error("The failed sync of %s could not be noted: %s", self.path, error.strerror)
+
+    def write_anew(self) -> None:
+        """Write the data over itself and sync it: see ``failed_sync.py``. Raises StorageError."""
+        try:
+            write_anew(self.file(DATA_FILE))
+        except OSError as error:
+            raise StorageError(
+                f"A sync of {self.path} has failed, and its data could not be written anew: {error.strerror}. The store goes "
+                f"on, but may not survive a power cut. {advice(error.errno)}"
+            ) from error
+        logger.warning("After a failed sync, the data of %s was written anew.", self.path)
+
+    def mark_made(self, *, keeps_records: bool) -> None:
+        """Say that the data file is complete, and whether it must not be dropped from now on."""
+        self._change(made=True, keeps_records=keeps_records or self.state.keeps_records)
+
+    def mark_keeps_records(self) -> None:
+        """Say, durably, that the store holds records that must not be dropped."""
+        self._change(keeps_records=True)
+
+    def _change(self, **fields: bool | str | None) -> None:
+        state = self.refresh()
+        if all(getattr(state, name) == value for name, value in fields.items()):
+            try:
+                return sync_folder(self.path)  # the process that wrote this may have been killed before its sync
+            except OSError as error:
+                raise StorageError(f"{self.path} cannot be synced: {error.strerror}. {advice(error.errno)}") from error
+        state = copy.copy(state)
+        for name, value in fields.items():
+            setattr(state, name, value)
+        try:
+            self._write_state(state)
+        except StorageError as error:
+            if not (isinstance(error.__cause__, FileNotFoundError) and os.path.exists(self.file(STATE_FILE))):
+                raise
+            self._change(**fields)  # a reentrant write has taken the temporary file
+        else:
+            self.state = state
+
+    def save(self) -> None:
+        """Write :attr:`state` to the state file."""
+        self._write_state(self.state)
+
+    def _write_state(self, state: FolderState) -> None:
+        """Replace the state file atomically and durably."""
+        path = self.file(STATE_FILE)
+        temporary = f"{path}.new"
+        try:
+            with contextlib.suppress(FileNotFoundError):
+                os.remove(temporary)  # that of a process that was killed, perhaps another user's
+            with open(create_file(temporary, os.O_WRONLY | os.O_CREAT, for_path=path), "w", encoding="utf-8") as file:
+                json.dump(asdict(state), file, indent=1)
+                file.write("\n")
+                file.flush()
+                os.fsync(file.fileno())
+            os.replace(temporary, path)
+            sync_folder(self.path)
+        except OSError as error:
+            raise StorageError(
+                f"The state file {path} cannot be written: {error.strerror}. Nothing was changed. {advice(error.errno)}"
+            ) from error
+
+    def _read_state(self, has_data: bool) -> FolderState | None:
+        path = self.file(STATE_FILE)
+        try:
+            with open(path, encoding="utf-8") as file:
+                fields = json.load(file)
+            state_format = fields["format"]
+        except FileNotFoundError:
+            if has_data:
+                raise ForeignStore(
+                    f"{self.path} holds a data.mdb that this package did not make (there is no {STATE_FILE}). It was not "
+                    "touched. Choose another LOCATION."
+                ) from None
+            return None
+        except OSError as error:
+            raise StorageError(
+                f"The state file {path} cannot be opened: {error.strerror}. Nothing was changed. {advice(error.errno)}"
+            ) from error
+        except (ValueError, TypeError, KeyError) as error:
+            raise DamagedStore(
+                f"The state file {path} cannot be read ({error}). {salvage_advice(self.path)}"
+            ) from error
+        if state_format != FORMAT:
+            raise ForeignStore(
+                f"The store {self.path} has format {state_format!r}; this release knows format {FORMAT}. It was not "
+                "touched. Use the release that made it, or choose another LOCATION."
+            )
+        known = {name: fields[name] for name in FolderState.__dataclass_fields__ if name in fields}
+        return FolderState(**known)
+
+    def _last_known_ms(self) -> int:
+        try:
+            return os.stat(self.file(DATA_FILE)).st_mtime_ns // 1_000_000
+        except OSError:
+            return 0
+
+    def _remove_data(self) -> None:
+        if self.state.made:
+            self.state.revision_floor = clock.revision_floor(
+                max(self._last_known_ms(), self.state.revision_floor // 1000)
+            )
+        for name in (DATA_FILE, READERS_FILE, FAILED_SYNC_FILE, CHECKPOINT_FILE):
+            with contextlib.suppress(FileNotFoundError):
+                os.remove(self.file(name))
+        self.state.made = False
+        self.save()

@@ -1,0 +1,190 @@
+"""Copies the readable non-evictable records of a refused or damaged store into a new one."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+import lmdb
+
+from django_keyspace._utils.checksum import crc32
+from django_keyspace.exceptions import ConfigurationError, DamagedStore, StorageError
+from django_keyspace.operations import DATABASES_DEFAULT, KEY_BYTES_MAX, MODELS_BASE
+from django_keyspace.store import clock
+from django_keyspace.store.environment import Environment
+from django_keyspace.store.errors import advice, explain
+from django_keyspace.store.files.damaged_file import ALL_KEYS, DamagedFile, KeyRange, entries_of
+from django_keyspace.store.files.file_ownership import sync_folder
+from django_keyspace.store.files.folder import DATA_FILE, Folder
+from django_keyspace.store.files.open_elsewhere import is_present
+from django_keyspace.store.files.startup import open_environment
+from django_keyspace.store.options import MAP_BYTES_DEFAULT, Counters, StoreOptions
+from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, revision_of, unpack_header
+from django_keyspace.store.sequences import skip_blocks
+from django_keyspace.store.write_transaction import WriteContext
+
+_DATABASE_NAME: Final = re.compile(rb"(database|models)([0-9]{1,4})\0?").fullmatch
+_MODEL_KEY: Final = re.compile(rb"[a-z][^\0]+\0").match
+_TAGS: Final = frozenset(Tag)
+_COMMIT_BYTES: Final = 16 * 2**20
+_SKIPPED_BLOCKS: Final = 1000
+
+Found = tuple[int, bytes, bytes]
+"""Database, key and record."""
+
+
+@dataclass(slots=True)
+class Report:
+    """What was salvaged.
+
+    Attributes:
+        records, model_records: how many the new store has. Index entries count as records of models.
+        unlinked: those of them that no tree led to. They may be outdated, or have been deleted.
+        evictable: records that were left out, because they may have been invalidated.
+        unreadable: about how many records are lost, of any kind.
+        exact: the new store has all non-evictable records of a state that really existed.
+    """
+
+    records: int = 0
+    model_records: int = 0
+    unlinked: int = 0
+    evictable: int = 0
+    unreadable: int = 0
+    exact: bool = False
+
+
+def salvage(source: str, target: str) -> Report:
+    """Make a new store of what can be read in another, which is not changed.
+
+    Arguments:
+        source: the folder of a store that no process has open.
+        target: a folder that is missing or empty.
+    Raises:
+        ConfigurationError, StorageError: no store was made.
+    """
+    old, target = Folder(os.path.abspath(source)), os.path.realpath(target)
+    new = Folder(f"{target}.partial-{os.getpid()}")
+    try:
+        _check_folders(old, target)
+        checkpoint, is_synced = None, False
+        with contextlib.suppress(DamagedStore):  # the state file is unreadable
+            is_synced = bool(old.refresh().clean) and not old.lacks_state() and not old.has_failed_sync()
+            checkpoint = old.trusted_checkpoint()
+        with DamagedFile(old.file(DATA_FILE), checkpoint.roots if checkpoint else None) as file:
+            map_bytes = max(MAP_BYTES_DEFAULT, 3 * os.path.getsize(old.file(DATA_FILE)))
+            report = _Salvage(file, is_synced or checkpoint is not None).into(new, map_bytes)
+        os.rename(new.path, target)
+        sync_folder(os.path.dirname(target))
+    except lmdb.Error as error:
+        raise explain(error, new.path) from error
+    except StorageError:
+        raise
+    except OSError as error:
+        raise StorageError(f"{source} could not be salvaged into {target}: {error}. {advice(error.errno)}") from error
+    finally:
+        shutil.rmtree(new.path, ignore_errors=True)
+    return report
+
+
+def _check_folders(old: Folder, target: str) -> None:
+    if not os.path.isfile(old.file(DATA_FILE)):
+        raise ConfigurationError(f"{old.path} has no {DATA_FILE} to salvage. Check the path, or restore a backup.")
+    if is_present(old.path):
+        raise ConfigurationError(f"{old.path} is in use. Stop the processes that have it open first.")
+    if os.path.exists(target) and (not os.path.isdir(target) or os.listdir(target)):
+        raise ConfigurationError(f"{target} is not an empty folder. Name a folder that does not exist yet.")
+
+
+class _Salvage:
+    """Follows the trees of a file, then searches all its pages for the keys that they no longer lead to."""
+
+    def __init__(self, file: DamagedFile, is_synced: bool) -> None:
+        self._file = file
+        catalogue, is_current = file.catalogue()
+        self._is_synced = is_synced and is_current
+        self._trees = {
+            int(match[2]) % MODELS_BASE + (MODELS_BASE if match[1] == b"models" else 0): record
+            for name, record in catalogue.items()
+            if (match := _DATABASE_NAME(name)) and entries_of(record)
+        }
+        self._gaps: dict[int, list[KeyRange]] = {number: [] for number in self._trees}
+        if not self._trees and not is_current:
+            self._gaps = {0: [ALL_KEYS], MODELS_BASE: [ALL_KEYS]}
+        self._report = Report()
+
+    def into(self, folder: Folder, map_bytes: int) -> Report:
+        """Make the new store."""
+        report = self._report
+        databases = max([DATABASES_DEFAULT, *(number % MODELS_BASE + 1 for number in self._trees)])
+        folder.create()
+        options = StoreOptions("commit", databases, map_bytes=map_bytes)
+        with contextlib.closing(open_environment(folder, options, Counters())) as environment:
+            linked = self._write(environment, self._linked())
+            if any(self._gaps.values()):
+                report.unlinked = self._write(environment, self._unlinked())
+            with environment.begin(write=True) as txn:
+                revision = clock.revision_floor()
+                skip_blocks(WriteContext(txn, environment, 0, revision), _SKIPPED_BLOCKS)
+                environment.write_meta(txn, environment.read_meta(txn)._replace(revision=revision))
+                report.records = sum(environment.kept_records(txn, number) for number in range(databases))
+        saved = linked + report.unlinked
+        if saved:
+            folder.mark_keeps_records()
+        report.model_records = saved - report.records
+        report.unreadable = max(sum(map(entries_of, self._trees.values())) - saved - report.evictable, 0)
+        report.exact = self._is_synced and not any(self._gaps.values())
+        return report
+
+    def _linked(self) -> Iterator[Found]:
+        for database, tree in self._trees.items():
+            gaps, rows = self._gaps[database], 0
+            for key, record in self._file.rows(tree, gaps):
+                if record is None or not _is_intact(key, record):
+                    gaps.append((key, key + b"\0"))
+                elif record[1] & Flag.EVICTABLE:
+                    self._report.evictable += 1
+                elif self._is_synced or database < MODELS_BASE or _MODEL_KEY(key):
+                    yield database, key, record
+                rows += 1
+            if (rows != entries_of(tree) and not gaps) or (gaps and not self._is_synced):
+                gaps[:] = [ALL_KEYS]  # the tree may have led to pages of another time
+
+    def _unlinked(self) -> Iterator[Found]:
+        for rows in self._file.scan(skips_free=self._is_synced):
+            for key, record in rows:
+                if record is None or not _is_intact(key, record) or record[1] & Flag.EVICTABLE:
+                    continue
+                # A page does not name its database. A record that could belong to several is left out.
+                kind = [number for number in self._gaps if (number >= MODELS_BASE) == bool(_MODEL_KEY(key))]
+                homes = [number for number in kind if any(low <= key < high for low, high in self._gaps[number])]
+                if len(homes) == 1 and (self._is_synced or len(kind) == 1):
+                    yield homes[0], key, record
+
+    def _write(self, environment: Environment, found: Iterator[Found]) -> int:
+        """Store records with their revisions, the latest one of each key. Return the number of new keys."""
+        added, has_more = 0, True
+        while has_more:
+            with environment.begin(write=True) as txn:
+                context, has_more = WriteContext(txn, environment, 0, 0), False
+                for database, key, record in found:
+                    tag, flags, _, context.revision, deadline_ms, _ = unpack_header(record)
+                    stored, _ = context.find(database, key)
+                    if stored is None or revision_of(stored)[0] < context.revision:
+                        context.put(database, key, tag, flags, record[HEADER_BYTES:], deadline_ms, stored)
+                    if has_more := context.written_bytes > _COMMIT_BYTES:
+                        break
+                environment.change_kept_records(txn, context.kept)
+                added += sum(context.kept.values())
+        return added
+
+
+def _is_intact(key: bytes, record: bytes) -> bool:
+    if not 0 < len(key) <= KEY_BYTES_MAX or len(record) < HEADER_BYTES:
+        return False
+    tag, _, checksum, revision, _, _ = unpack_header(record)
+    return tag in _TAGS and 0 < revision < 2**53 and checksum == crc32(record[HEADER_BYTES:])

@@ -1,0 +1,171 @@
+"""Opens a store's environment, and first repairs what a crash, a power cut or a move has left."""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextlib import closing
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Final
+
+import lmdb
+
+from django_keyspace.exceptions import StorageError
+from django_keyspace.store import clock
+from django_keyspace.store.apply import apply
+from django_keyspace.store.environment import (
+    GROWTH_LEAST,
+    META_CLEAN,
+    Environment,
+    Meta,
+    count_databases,
+    state_of_data,
+)
+from django_keyspace.store.errors import DAMAGE, MissingDatabases, explain
+from django_keyspace.store.files.compaction import replace_file
+from django_keyspace.store.files.folder import DATA_FILE, Folder
+from django_keyspace.store.files.page_check import LmdbFile
+from django_keyspace.store.options import Counters, StoreOptions
+from django_keyspace.store.sequences import skip_blocks
+from django_keyspace.store.write_transaction import WriteContext
+
+logger = logging.getLogger("django_keyspace.store")
+
+_LOST_COMMITS_MAX: Final = 10_000
+"""More than the budget between two checkpoints allows."""
+
+
+def open_environment(folder: Folder, options: StoreOptions, counters: Counters) -> Environment:
+    """Open a store for writing. The caller holds the writer lock.
+
+    Raises:
+        StorageError, OSError: it cannot be opened.
+    """
+    if folder.lacks_state() and (state := state_of_data(folder)) is not None:
+        folder.restore_state(state)
+    boot_before = folder.refresh().boot_id
+    is_new = folder.prepare()
+    try:
+        try:
+            if folder.is_recovering:
+                _recover(folder, options)
+            environment = Environment(folder, options, is_new=True) if is_new else _open_existing(folder, options)
+        except DAMAGE as error:
+            counters.damaged += 1
+            folder.set_aside(str(error))
+            environment = Environment(folder, options, is_new=True)
+        try:
+            meta = _current_meta(environment, has_rebooted=boot_before not in ("", folder.state.boot_id))
+            if meta != environment.opening_meta and not options.replicated:
+                environment.close()
+                _write_meta(folder, options, meta)
+                environment = Environment(folder, options, is_new=False)
+            if not folder.state.made:
+                folder.mark_made(keeps_records=options.replicated)
+        except BaseException:
+            environment.close()
+            raise
+    except lmdb.Error as error:
+        raise explain(error, folder.path) from error
+    return environment
+
+
+def _open_existing(folder: Folder, options: StoreOptions) -> Environment:
+    """Open a data file. The only process that has it open syncs what a killed one has left, and shrinks the file."""
+    size_bytes = os.path.getsize(folder.file(DATA_FILE))
+    is_large = size_bytes > options.max_bytes * 5 // 4 + GROWTH_LEAST and not options.replicated
+    is_alone = (is_large or folder.state.clean is None) and not folder.is_in_use()
+    try:
+        environment = Environment(folder, options, is_new=False)
+    except MissingDatabases:
+        _open_synced(folder, options).close()
+        environment = Environment(folder, options, is_new=False)
+    try:
+        if is_alone and folder.state.clean is None:
+            environment.checkpoints.catch_up()
+        if not (is_alone and is_large and environment.is_mostly_free() and replace_file(environment)):
+            return environment
+    except BaseException:
+        environment.close()
+        raise
+    environment.close()
+    return Environment(folder, options, is_new=False)
+
+
+def _open_synced(folder: Folder, options: StoreOptions) -> Environment:
+    """Open a store for a commit that a power cut cannot tear, since the state file may say that all is synced."""
+    return Environment(folder, replace(options, durability="commit"), is_new=False)
+
+
+def _current_meta(environment: Environment, has_rebooted: bool) -> Meta:
+    """Return the meta record as it should be, given the state file and this boot of the machine."""
+    state = environment.folder.state
+    found = environment.opening_meta
+    # A restored backup has the flags of a store that was in use.
+    flags = found.flags | META_CLEAN if state.clean else found.flags
+    meta = found._replace(revision=max(found.revision, state.revision_floor), flags=flags)
+    if has_rebooted:
+        log_ms, boot_ms = clock.restarted(meta.log_ms)
+        meta = meta._replace(log_ms=log_ms, boot_ms=boot_ms)
+    return meta
+
+
+def _write_meta(folder: Folder, options: StoreOptions, meta: Meta) -> None:
+    with closing(_open_synced(folder, options)) as environment:
+        environment.checkpoints.catch_up()
+        with environment.begin(write=True) as txn:
+            environment.write_meta(txn, meta)
+
+
+def _recover(folder: Folder, options: StoreOptions) -> None:
+    """Finish the return to a checkpoint: drop evictable records, and skip the revisions and ids that may have been used.
+
+    This is one transaction, which leaves the checkpoint's pages alone. After another power cut it simply runs again.
+    """
+    with LmdbFile(folder.file(DATA_FILE)) as file:
+        databases = count_databases(dict(file.main_records()))  # other processes may use more than this one
+    map_bytes = max(options.map_bytes, 3 * os.path.getsize(folder.file(DATA_FILE)))
+    environment = Environment(folder, replace(options, databases=databases, map_bytes=map_bytes), is_new=False)
+    try:
+        with environment.begin(write=True) as txn:
+            meta = environment.read_meta(txn)
+            log_ms, boot_ms = clock.restarted(meta.log_ms)
+            revision = max(meta.revision + _LOST_COMMITS_MAX, clock.revision_floor(meta.log_ms))
+            context = WriteContext(txn, environment, log_ms, revision)
+            dropped = sum(
+                apply(context, ("clear", number, False))
+                for number, handle in environment.databases.items()
+                if txn.stat(handle)["entries"] > environment.kept_records(txn, number)
+            )
+            skip_blocks(context)
+            environment.write_meta(txn, meta._replace(revision=revision, log_ms=log_ms, boot_ms=boot_ms))
+        environment.sync()
+    finally:
+        environment.close()
+    folder.mark_recovered()
+    logger.warning(
+        "The machine went down while %s was being written. The store is back at its checkpoint of %s (revision %d): writes "
+        "from then until the crash are lost (the last one seen on the disk is of %s). %d evictable records were dropped.",
+        folder.path,
+        _moment(meta.log_ms),
+        meta.revision,
+        _moment(max(folder.last_write_ms, meta.log_ms)),
+        dropped,
+    )
+
+
+def _moment(time_ms: int) -> str:
+    return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(" ", "milliseconds")
+
+
+def open_beside_writer(folder: Folder, options: StoreOptions) -> Environment | None:
+    """Open a store for reading while another process holds the writer lock. The first write opens it again.
+
+    Returns:
+        None if the store needs repairs, which take the lock.
+    """
+    try:
+        return Environment(folder, options, is_new=False, read_only=True)
+    except (lmdb.Error, StorageError):
+        return None

@@ -1,0 +1,1 @@
+"""Decides how long records stay: expiry, size limits and eviction."""

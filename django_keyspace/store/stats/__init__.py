@@ -1,0 +1,1 @@
+"""Statistics of a store for operators."""

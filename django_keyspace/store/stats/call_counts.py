@@ -1,0 +1,277 @@
+"""Counts calls by key: in all processes that use a folder while an operator watches it, and for the reports of nodes.
+
+:func:`watch_folder` puts a subfolder into the store's folder. Processes that use the store look for it every two seconds. While
+it is there, their reading functions are replaced by counting ones, so that a ``get`` pays nothing at other times.
+
+Each process counts in a file of its own, which is mapped into memory. The watcher reads these files twice and takes the
+difference. So no process has to hand anything over, and one that idles or ends loses no counts. The subfolder also says when the
+watch ends, in case the watcher is killed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import shutil
+import struct
+from array import array
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import count
+from secrets import token_hex
+from typing import Any, Final
+
+from django_keyspace.exceptions import Overloaded, StorageError
+from django_keyspace.operations import CHANGES, Call
+from django_keyspace.store.clock import wall_ms
+from django_keyspace.store.files.disk_space import create_with_room
+from django_keyspace.store.files.file_ownership import create_file, make_folders
+from django_keyspace.store.queries import READS
+from django_keyspace.store.stats.size_by_prefix import group_of
+from django_keyspace.store.stats.slow_calls import describe
+
+Counts = dict[tuple[int, bytes], list[int]]
+"""``[reads, writes]`` by database and key."""
+
+Reads = dict[str, Callable[..., Any]]
+"""Reading functions by the operation's name."""
+
+HOTTEST: Final = 1_000
+"""Keys that are reported, those with most calls first."""
+KEYS_MAX: Final = 100_000
+"""Keys that one process counts at a time."""
+WATCH_FOLDER: Final = "keyspace.calls"
+_END_FILE: Final = "until"
+"""The time of its modification is when the watch ends."""
+_LONGEST_S: Final = 600
+"""A watch that seems to last longer is from before the wall clock was set back."""
+_WRAPPERS: Final = {"once": 5, "at": 4}
+"""By the name of an operation: the place of the call that it holds."""
+_GROUPS: Final = ("batch", "atomic")
+_KEY_HEAD: Final = struct.Struct("=IHH")
+"""Before a key in the file of names: the place of its counts, its database and its length."""
+
+
+def calls_by_key(call: Any) -> Iterator[tuple[int, bytes, bool]]:
+    """The keys that a call uses: database, key, and whether it may change the record. The call need not be legal.
+
+    Raises:
+        TypeError, ValueError, LookupError: it is not.
+    """
+    name = call[0]
+    if name in _WRAPPERS:
+        yield from calls_by_key(call[_WRAPPERS[name]])
+    elif name in _GROUPS:
+        for inner in call[-1]:
+            yield from calls_by_key(inner)
+    else:
+        database, keys = describe(call)
+        for key in keys:
+            if type(key) is not bytes or type(database) is not int:
+                return
+            yield database, key, name in CHANGES
+
+
+def count_call(counts: Counts, call: Any) -> None:
+    """Count the keys of a call that a client has sent. One that is not legal counts nothing."""
+    try:
+        for database, key, writes in list(calls_by_key(call)):
+            found = counts.get((database, key))
+            if found is None and len(counts) < KEYS_MAX:
+                found = counts[database, key] = [0, 0]
+            if found is not None:
+                found[writes] += 1
+    except (TypeError, ValueError, LookupError, RecursionError):
+        pass
+
+
+def report(contents: list[dict[str, Any]], counts: Counts) -> list[dict[str, Any]]:
+    """Return what a place reports of its keys.
+
+    Arguments:
+        contents: rows of a survey. They get the ``reads`` and ``writes`` of their prefixes.
+        counts: the calls that were counted.
+    Returns:
+        First ``{"contents": contents}``, then a row for each of the hottest keys.
+    """
+    groups: dict[tuple[int, bytes], list[int]] = {}
+    for (database, key), (reads, writes) in counts.items():
+        group = groups.setdefault(group_of(database, key), [0, 0])
+        group[0] += reads
+        group[1] += writes
+    for row in contents:
+        row["reads"], row["writes"] = groups.get((row["database"], row["prefix"]), (0, 0))
+    hottest = sorted(counts.items(), key=lambda item: -sum(item[1]))[:HOTTEST]
+    names = ("database", "key", "reads", "writes")
+    return [{"contents": contents}, *(dict(zip(names, (*where, *two), strict=True)) for where, two in hottest)]
+
+
+# --- The processes that use the folder ------------------------------------------------------------------------------------
+
+
+class CountingReads(dict[str, Callable[..., Any]]):
+    """Takes the place of ``queries.READS`` in a store that is watched: the same functions, but they count.
+
+    Arguments:
+        folder: the subfolder of the watch.
+        end_ns: when it ends.
+    Raises:
+        OSError: the counts have no room.
+
+    Attributes:
+        end_ns: tells this watch from a later one.
+    """
+
+    def __init__(self, folder: str, end_ns: int) -> None:
+        super().__init__({name: partial(self._read, name, read) for name, read in READS.items()})
+        self.end_ns = end_ns
+        self._path = os.path.join(folder, f"{os.getpid()}-{token_hex(4)}")
+        self._places: dict[tuple[int, bytes], int] = {}
+        self._numbers = count()
+        size_bytes = 2 * 8 * KEYS_MAX
+        create_with_room(f"{self._path}.counts", size_bytes)
+        with open(f"{self._path}.counts", "r+b") as file:
+            self._counts = memoryview(mmap.mmap(file.fileno(), size_bytes)).cast("Q")
+
+    def _read(self, name: str, read: Callable[..., Any], txn: Any, store: Any, now_ms: int, *arguments: Any) -> Any:
+        self.count((name, *arguments))
+        return read(txn, store, now_ms, *arguments)
+
+    def count(self, call: Call) -> None:
+        """Count a call of this process. Counts that threads lose to each other do no harm."""
+        for database, key, writes in calls_by_key(call):
+            place = self._places.get((database, key))
+            if place is None:
+                place = self._add(database, key)
+            if place < KEYS_MAX:
+                self._counts[2 * place + writes] += 1
+
+    def _add(self, database: int, key: bytes) -> int:
+        """Give a key a place for its counts. Several threads may do so at the same time, and signal handlers in between."""
+        if len(self._places) >= KEYS_MAX:
+            return KEYS_MAX
+        number = next(self._numbers)
+        place = self._places.setdefault((database, key), number)
+        if place == number < KEYS_MAX:
+            with contextlib.suppress(OSError):  # the watch is over, or the disk is full
+                descriptor = create_file(f"{self._path}.keys", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+                try:
+                    os.write(descriptor, _KEY_HEAD.pack(place, database, len(key)) + key)
+                finally:
+                    os.close(descriptor)
+        return place
+
+    def remove(self) -> None:
+        """Delete this process's files: nobody may be there any more who would."""
+        for kind in ("counts", "keys"):
+            with contextlib.suppress(OSError):
+                os.remove(f"{self._path}.{kind}")
+
+
+def reads_for(folder: str, reads: Reads) -> Reads:
+    """The functions that a process should read a store with from now on.
+
+    Arguments:
+        folder: the store's.
+        reads: those that it uses now.
+    """
+    path = os.path.join(folder, WATCH_FOLDER)
+    end_ns = _end_of_watch(path)
+    if isinstance(reads, CountingReads):
+        if reads.end_ns == end_ns:
+            return reads
+        reads.remove()
+        reads = READS
+    if end_ns:
+        with contextlib.suppress(OSError):
+            return CountingReads(path, end_ns)
+    return reads
+
+
+def count_writes(reads: Reads, calls: Sequence[Call]) -> None:
+    """Count what a process has written, if the functions that it reads with do count."""
+    if isinstance(reads, CountingReads):
+        for call in calls:
+            reads.count(call)
+
+
+def _end_of_watch(path: str) -> int:
+    """Return when the watch of a subfolder ends, in nanoseconds since the epoch; 0 if there is none."""
+    try:
+        end_ns = os.stat(os.path.join(path, _END_FILE)).st_mtime_ns
+    except OSError:
+        return 0
+    return end_ns if 0 < end_ns / 1e9 - wall_ms() / 1000 < _LONGEST_S else 0
+
+
+# --- The watcher ----------------------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def watch_folder(folder: str, seconds: float) -> Iterator[Callable[[], Counts]]:
+    """Have all processes that use a store count their calls for as long as the block runs.
+
+    Arguments:
+        folder: the store's.
+        seconds: the processes stop after so long if this one is killed.
+    Returns:
+        Gives the counts so far. A process counts from its first look at the folder on: at most two seconds later, or with its
+        next call.
+    Raises:
+        Overloaded: another operator is watching.
+        StorageError: the folder cannot be written.
+    """
+    path = os.path.join(folder, WATCH_FOLDER)
+    if _end_of_watch(path):
+        raise Overloaded("Another operator is counting the calls of this store. Try again in a moment.")
+    try:
+        shutil.rmtree(path, ignore_errors=True)  # of a watcher that was killed
+        make_folders(path)
+        until = os.path.join(path, _END_FILE)
+        os.close(create_file(f"{until}.new", os.O_WRONLY | os.O_CREAT))
+        end_s = wall_ms() / 1000 + seconds
+        os.utime(f"{until}.new", (end_s, end_s))
+        os.replace(f"{until}.new", until)
+    except OSError as error:
+        raise StorageError(f"Calls cannot be counted in {folder}: {error.strerror}.") from error
+    try:
+        yield partial(_read_counts, path)
+    finally:
+        shutil.rmtree(path, ignore_errors=True)
+
+
+def _read_counts(path: str) -> Counts:
+    """Add up the counts of all processes."""
+    found: Counts = {}
+    for name in os.listdir(path):
+        stem, kind = os.path.splitext(os.path.join(path, name))
+        if kind == ".keys":
+            with (
+                contextlib.suppress(OSError, ValueError),
+                open(f"{stem}.counts", "rb") as file,
+                open(stem + kind, "rb") as keys,
+            ):
+                _add_counts(found, array("Q", file.read()), keys.read())
+    return found
+
+
+def _add_counts(found: Counts, counts: Sequence[int], keys: bytes) -> None:
+    position = 0
+    while position + _KEY_HEAD.size <= len(keys):
+        place, database, length = _KEY_HEAD.unpack_from(keys, position)
+        position += _KEY_HEAD.size + length
+        if position <= len(keys) and 2 * place + 1 < len(counts):
+            two = found.setdefault((database, keys[position - length : position]), [0, 0])
+            two[0] += counts[2 * place]
+            two[1] += counts[2 * place + 1]
+
+
+def between(before: Counts, after: Counts) -> Counts:
+    """The calls that were counted after the first of two looks."""
+    found: Counts = {}
+    for where, (reads, writes) in after.items():
+        old_reads, old_writes = before.get(where, (0, 0))
+        if reads > old_reads or writes > old_writes:
+            found[where] = [reads - old_reads, writes - old_writes]
+    return found

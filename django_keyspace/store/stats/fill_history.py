@@ -1,0 +1,92 @@
+"""A store's fill and hit ratio, once a minute for a day, for charts.
+
+A small file beside the data holds it. Any process that has written to the store adds a line when the last one is a minute old.
+Nothing depends on the file: a missing or damaged one is an empty history.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import struct
+from time import monotonic, time_ns
+from typing import TYPE_CHECKING, Any, Final
+
+from django_keyspace.store.files.file_ownership import create_file
+
+if TYPE_CHECKING:
+    from django_keyspace.store.store import Store
+
+HISTORY_FILE: Final = "keyspace.history"
+INTERVAL_S: Final = 60.0
+KEPT: Final = 1_440
+FIELDS: Final = ("at_ms", "used_bytes", "max_bytes", "records", "hits", "misses", "evicted")
+_LINE: Final = struct.Struct(f"<{len(FIELDS)}Q")
+
+
+class History:
+    """Notes the figures of one store.
+
+    Arguments:
+        store: an open store.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._next_s = monotonic()
+
+    def note_if_due(self) -> None:
+        """Add a line, unless this or another process has done so within the last minute."""
+        now_s = monotonic()
+        if now_s < self._next_s:
+            return
+        path = os.path.join(self._store.path, HISTORY_FILE)
+        with contextlib.suppress(OSError):
+            age_s = time_ns() / 1e9 - os.stat(path).st_mtime
+            if 0 <= age_s < INTERVAL_S:
+                self._next_s = now_s + INTERVAL_S - age_s
+                return
+        self._next_s = now_s + INTERVAL_S
+        add(self._store.path, self._store.read("status"))
+
+
+def add(folder: str, figures: dict[str, Any]) -> None:
+    """Add a line to the history of a folder. Does nothing if that cannot be.
+
+    Arguments:
+        folder: the store's.
+        figures: what the operation ``status`` answers.
+    """
+    line = _LINE.pack(time_ns() // 1_000_000, *(int(figures.get(name) or 0) for name in FIELDS[1:]))
+    path = os.path.join(folder, HISTORY_FILE)
+    with contextlib.suppress(OSError):
+        if os.path.exists(path) and os.path.getsize(path) >= 2 * KEPT * _LINE.size:
+            _shorten(path)
+        descriptor = create_file(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+        try:
+            os.write(descriptor, line)
+        finally:
+            os.close(descriptor)
+
+
+def _shorten(path: str) -> None:
+    with open(path, "rb") as file:
+        file.seek(-KEPT * _LINE.size, os.SEEK_END)
+        kept = file.read()
+    descriptor = create_file(f"{path}.new", os.O_WRONLY | os.O_TRUNC | os.O_CREAT, for_path=path)
+    try:
+        os.write(descriptor, kept)
+    finally:
+        os.close(descriptor)
+    os.replace(f"{path}.new", path)
+
+
+def read(folder: str) -> list[dict[str, int]]:
+    """The history of a folder, the oldest line first."""
+    try:
+        with open(os.path.join(folder, HISTORY_FILE), "rb") as file:
+            data = file.read()
+    except OSError:
+        return []
+    data = data[: len(data) // _LINE.size * _LINE.size][-KEPT * _LINE.size :]
+    return [dict(zip(FIELDS, line, strict=True)) for line in _LINE.iter_unpack(data)]

@@ -1,0 +1,109 @@
+"""Records slow calls of a folder's store: operation, key, duration and process, but no values.
+
+They go into a small file beside the data, one JSON object a line, which the commands of operators read. It is written only when
+a call was slow, and begun anew when it is full. Nothing depends on it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Sequence
+from time import time_ns
+from typing import Any, Final, NamedTuple
+
+from django_keyspace.operations import OPERATIONS, Call
+from django_keyspace.store.files.file_ownership import create_file
+
+SLOW_S: Final = 0.01
+"""Calls that took as long are noted."""
+KEYS_KEPT: Final = 3
+KEY_BYTES_KEPT: Final = 100
+SLOW_FILE: Final = "keyspace.slow"
+_FILE_BYTES_MAX: Final = 64 * 1024
+_KEYS: Final = frozenset({"key", "prefix", "new_key"})
+
+
+class SlowCall(NamedTuple):
+    """One slow call.
+
+    Attributes:
+        at_s: when it was answered, in seconds since the epoch.
+        seconds: how long it took.
+        operation: what it was.
+        database: number of the database; None for those that have none.
+        keys: the first keys.
+        keys_in_all: how many there were.
+        client: the address of the client.
+    """
+
+    at_s: float
+    seconds: float
+    operation: str
+    database: int | None
+    keys: tuple[bytes, ...]
+    keys_in_all: int
+    client: str
+
+
+def slow_call(call: Call, seconds: float, client: str) -> SlowCall:
+    """Return what is noted of a call."""
+    database, keys = describe(call)
+    short = tuple(key[:KEY_BYTES_KEPT] for key in keys[:KEYS_KEPT])
+    return SlowCall(time_ns() / 1e9, seconds, call[0], database, short, len(keys), client)
+
+
+def note_in_folder(folder: str, calls: Sequence[Call], seconds: float) -> None:
+    """Note a slow transaction, or a slow read, in the store's folder. Does nothing if that cannot be."""
+    call = calls[0] if len(calls) == 1 else ("batch", calls)
+    fields = slow_call(call, seconds, str(os.getpid()))._asdict()
+    fields["keys"] = [key.decode(errors="surrogateescape") for key in fields["keys"]]
+    path = os.path.join(folder, SLOW_FILE)
+    with contextlib.suppress(OSError):
+        if os.path.exists(path) and os.path.getsize(path) > _FILE_BYTES_MAX:
+            os.replace(path, f"{path}.old")
+        descriptor = create_file(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+        try:
+            os.write(descriptor, json.dumps(fields).encode() + b"\n")
+        finally:
+            os.close(descriptor)
+
+
+def read_folder(folder: str) -> list[dict[str, Any]]:
+    """Return what was noted in a folder, the latest first. Lines that were cut off are left out."""
+    found: list[dict[str, Any]] = []
+    for name in (f"{SLOW_FILE}.old", SLOW_FILE):
+        with contextlib.suppress(OSError), open(os.path.join(folder, name), encoding="utf-8", errors="replace") as file:
+            for line in file:
+                with contextlib.suppress(ValueError, TypeError):
+                    fields = json.loads(line)
+                    if set(fields) == set(SlowCall._fields):
+                        found.append(fields)
+    return found[::-1]
+
+
+def describe(call: Call) -> tuple[int | None, list[bytes]]:
+    """The database and the keys of an operation; of a batch, those of its first operations."""
+    operation = OPERATIONS.get(call[0])
+    if operation is None:
+        return None, []
+    database: int | None = None
+    keys: list[bytes] = []
+    for (name, _), argument in zip(operation.parameters, call[1:], strict=False):
+        if name == "database":
+            database = argument
+        elif name in _KEYS:
+            keys.append(argument)
+        elif name == "keys":
+            keys += argument
+        elif name == "pairs":
+            keys += [key for key, _ in argument]
+        elif name == "condition":
+            keys.append(argument[1])
+        elif name == "calls":
+            for inner in argument:
+                found, more = describe(inner)
+                database = found if database is None else database
+                keys += more
+    return database, keys

@@ -1,0 +1,151 @@
+import io
+import json
+import tempfile
+from unittest import mock
+
+from django import forms
+from django.contrib.auth.models import Permission, User
+from django.core import serializers
+from django.core.management import CommandError, call_command
+from django.test import RequestFactory, TestCase
+from django.views.generic import DetailView
+
+from django_keyspace import kv
+from tests.kv.shop.models import Item, Shelf
+from tests.kv.shop.urls import FILTERS, ItemAdmin
+
+ADMIN = "/admin/shop/item/"
+TYPED = [
+    "x",
+    "1.5",
+    "-1",
+    "9" * 30,
+    "1e400",
+    "nan",
+    "1,",
+    "\0",
+    "(",
+    "0001-01-01T00:00+14:00",
+    "9999-12-31",
+    "y" * 3000,
+]
+
+
+class Tools(TestCase):
+    @classmethod
+    def setUpTestData(cls):
+        cls.boss = User.objects.create_superuser("boss")
+        for number, name in enumerate("abc", 1):
+            cls.last = Item.objects.create(
+                name=name, count=number, sold=f"2024-0{number}-05T00:00Z", details={"color": name * 3}
+            )
+
+    def setUp(self):
+        self.assertEqual(list(Item.objects.values_list("pk", "name", "count")), [(1, "a", 1), (2, "b", 2), (3, "c", 3)])
+        self.last.save()  # no conflict with what earlier tests did
+        self.client.force_login(self.boss)
+
+    def post(self, url, **data):
+        return self.client.post(url, json.dumps(data), "application/json")
+
+    def test_admin_list(self):
+        self.assertContains(self.client.get(ADMIN + "?_facets=1"), "Empty (3)")
+        for query in ("q=BBB", "q=2", "sold__year=2024&sold__month=2", "count=2&o=-2"):
+            self.assertQuerySetEqual(self.client.get(f"{ADMIN}?{query}").context["cl"].result_list, ["b"], str)
+        self.client.post(ADMIN, {"action": "delete_selected", "_selected_action": [1, 3], "post": "yes"})
+        self.assertEqual(Item.objects.get().name, "b")
+
+    def test_admin_with_a_key_in_meta(self):
+        url, data = "/admin/shop/shelf/", {"code": "a/b", "row": 1, "column": 1}
+        self.assertEqual([self.client.post(url + "add/", data).status_code for _ in "12"], [302, 200])
+        self.assertContains(self.client.get(url + "a_2Fb/history/"), "Added")
+        self.client.post(url + "a_2Fb/delete/", {"post": "yes"})
+        self.assertFalse(Shelf.objects.exists())
+
+    def test_stale_form(self):
+        page = self.client.get(ADMIN + "1/change/")
+        self.assertContains(page, 'name="revision"')
+        data = {"name": "a", "revision": page.context["adminform"].form["revision"].value()}
+        self.assertEqual(self.client.post(ADMIN + "1/change/", data | {"count": 5}).status_code, 302)
+        self.assertContains(self.client.post(ADMIN + "1/change/", data | {"count": 6}), "changed by somebody else")
+        self.assertEqual(Item.objects.get(pk=1).count, 5)
+
+    def test_stale_list(self):
+        self.assertContains(self.client.get(ADMIN), 'name="initial-form-0-count"')
+        data = {"form-TOTAL_FORMS": 1, "form-INITIAL_FORMS": 1, "form-0-id": 1, "initial-form-0-count": 1, "_save": 1}
+        codes = [self.client.post(ADMIN, data | {"form-0-count": count}).status_code for count in (5, 1, 6)]
+        self.assertEqual((codes, Item.objects.get(pk=1).count), ([302, 302, 200], 5))
+
+    def test_simultaneous_save(self):
+        def save_late(self, request, obj, *rest):
+            Item.objects.update(count=9)
+            obj.save()
+
+        with mock.patch.object(ItemAdmin, "save_model", save_late):
+            page = self.client.post(ADMIN + "1/change/", {"name": "z", "count": 1}, follow=True)
+        self.assertContains(page, "was not saved")
+
+    def test_commands(self):
+        call_command("remove_stale_contenttypes", interactive=False)
+        self.assertEqual(Permission.objects.filter(content_type__model="item").count(), 5)
+        call_command("makemigrations", "shop", check=True, dry_run=True, verbosity=0)
+        call_command("dumpdata", "auth.User", "shop", stdout=(output := io.StringIO()))
+        self.assertEqual(len(json.loads(output.getvalue())), 1)
+        with self.assertRaisesMessage(CommandError, "keyspace_dump_models shop.Item"):
+            call_command("dumpdata", "shop.Item")
+        with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
+            print(serializers.serialize("json", Item.objects.all()), file=file, flush=True)
+            with self.assertRaisesMessage(kv.NotSupported, "keyspace_load_models"):
+                call_command("loaddata", file.name)
+
+    def test_views_and_choices(self):
+        self.assertQuerySetEqual(self.client.get("/list/?page=2").context["item_list"], ["c"], str)
+        self.assertEqual([self.client.post("/edit/1/", {"name": name}).status_code for name in "bz"], [200, 302])
+        self.assertQuerySetEqual(self.client.get("/list/?page=2").context["item_list"], ["z"], str)
+        self.assertEqual([day.month for day in self.client.get("/year/2024/").context["date_list"]], [1, 2, 3])
+        page = DetailView.as_view(model=Item)(RequestFactory().get("/"), pk=3)
+        self.assertEqual((page.template_name, page.context_data["item"]), (["shop/item_detail.html"], self.last))
+        one, many = forms.ModelChoiceField(Item.objects), forms.ModelMultipleChoiceField(Item.objects.all())
+        self.assertEqual((one.clean("3"), list(many.clean(["3"])), len(list(one.choices))), (self.last, [self.last], 4))
+        for text in TYPED[:3]:
+            self.assertRaises(forms.ValidationError, one.clean, text)
+            self.assertRaises(forms.ValidationError, many.clean, [text])
+
+    def test_view_sets(self):
+        self.assertEqual([self.post("/items/", name="d").status_code for _ in "12"], [201, 400])
+        self.assertEqual(self.client.patch("/items/4/", {"count": 7}, "application/json").json()["count"], 7)
+        following = self.client.get("/items/?count__gt=1.5&ordering=-count").json()["next"]
+        self.assertEqual([item["name"] for item in self.client.get(following).json()["results"]], ["b"])
+        self.assertContains(self.client.get("/items/", headers={"accept": "text/html"}), "Filters")
+        self.assertEqual([self.client.delete("/items/4/").status_code for _ in "12"], [204, 404])
+        shelves = [("a", 1), ("a", 2), ("b", 1), ("x" * 2000, 3)]
+        codes = [self.post("/shelves/", code=code, row=row, column=1).status_code for code, row in shelves]
+        self.assertEqual(codes, [201, 400, 400, 400])
+
+    def test_input_causes_no_server_error(self):
+        for text in TYPED:
+            requests = [(ADMIN, {name: text}) for name in ("q", "sold__gte", "name__regex", "count__in")]
+            requests += [(f"/{kind}/{text}/", {}) for kind in ("items", "shelves")] + [("/items/", {"search": text})]
+            for field, lookups in FILTERS.items():
+                names = [f"{field}__{lookup}".removesuffix("__exact") for lookup in lookups if lookup != "range"]
+                requests += [("/items/", dict.fromkeys(names[:4], text))] + [
+                    ("/items/", {name: text}) for name in names[4:]
+                ]
+            for url, query in requests:
+                with self.subTest(url=url[:40], query=str(query)[:80]):
+                    self.assertLess(self.client.get(url, query).status_code, 500)
+        for name in Item._meta.field_names:
+            self.assertEqual(self.client.get("/items/", {"ordering": name}).status_code, 200)
+        for wrong in (
+            {"details": [10**30]},
+            {"details": "\ud800"},
+            {"lasts": "999999999 0"},
+            {"weight": "nan"},
+            {"count": -1},
+        ):
+            self.assertEqual(self.post("/items/", name="new", **wrong).status_code, 400)
+
+
+class WithoutObjects(TestCase):
+    def test_another_class_left_none(self):
+        self.assertEqual((Item.objects.count(), Item.objects.create().pk), (0, 1))

@@ -1,0 +1,125 @@
+"""Generated programs give the same results, errors and stored objects on a key-value model and on SQLite."""
+
+from __future__ import annotations
+
+import copy
+import datetime
+import os
+import random
+import re
+from collections.abc import Iterator
+from decimal import Decimal
+from typing import Any
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.core.exceptions import MultipleObjectsReturned, ObjectDoesNotExist, ValidationError
+from django.db import IntegrityError, connection, models, transaction
+from django.db.models import functions, lookups
+from django.db.models.fields.json import KT
+
+from django_keyspace import kv
+from django_keyspace.kv.queries import cursor
+from tests.kv.drift import drift
+from tests.kv.programs import generate
+
+SEEDS = int(os.environ.get("KEYSPACE_ORM_SEEDS", "6"))
+ERRORS = (IntegrityError, ObjectDoesNotExist, MultipleObjectsReturned, IndexError, ValueError, ValidationError)
+
+
+class LowerField(models.CharField):
+    def get_prep_value(self, value: Any) -> Any:
+        return value and value.lower()
+
+
+class SelectsFirst(models.QuerySet):
+    """SQLite may run a subquery in the middle of an update, where it sees changed rows. Standard SQL does not."""
+
+    def update(self, **changes: Any) -> int:
+        self._result_cache = None
+        return models.QuerySet(self.model).filter(pk__in=list(self.values_list("pk", flat=True))).update(**changes)
+
+
+def define(name: str, base: Any, **more: Any) -> Any:
+    meta = {"app_label": "against", "indexes": [models.Index(fields=["s", "m"], name="s_m")]}
+    fields = {
+        "n": models.IntegerField(db_index=True),
+        "m": models.IntegerField(null=True, db_index=True),
+        "s": models.CharField(max_length=9),
+        "t": models.CharField(max_length=9, null=True),
+        "code": models.CharField(max_length=9, null=True, unique=True),
+        "price": models.DecimalField(max_digits=9, decimal_places=2, db_index=True),
+        "on": models.BooleanField(db_index=True),
+        "day": models.DateField(db_index=True),
+        "at": models.DateTimeField(null=True, db_index=True),
+        "data": models.JSONField(),
+        "mail": LowerField(max_length=9, db_index=True),
+        "state": models.TextField(db_default="new"),
+    }
+    return type(base)(name, (base,), {"__module__": __name__, "Meta": type("Meta", (), meta), **fields, **more})
+
+
+Table, Ours = define("Table", models.Model, objects=SelectsFirst.as_manager()), define("Ours", kv.Model)
+NAMES = vars(lookups) | vars(models) | vars(functions) | vars(datetime)
+NAMES |= {"Decimal": Decimal, "KT": KT, "copy": copy.copy, "Table": Table}
+
+
+def through_twin(self: Any, name: str) -> Any:
+    async def call(*args: Any, **kwargs: Any) -> Any:
+        return await getattr(self, f"a{name}")(*args, **kwargs)
+
+    return async_to_sync(call)
+
+
+@pytest.fixture
+def tables(transactional_db: None, embedded_alias: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(
+        Table, "__copy__", lambda row: Table.objects.get(pk=row.pk), raising=False
+    )  # its app is not installed
+    for cls in (kv.Model, kv.QuerySet, kv.Manager):
+        monkeypatch.setattr(cls, "through_twin", through_twin, raising=False)
+    with connection.schema_editor() as editor:
+        editor.create_model(Table)
+    yield
+    with connection.schema_editor() as editor:
+        editor.delete_model(Table)
+
+
+def plain(value: Any) -> Any:
+    if isinstance(value, Table | Ours):
+        return [plain(getattr(value, field.name)) for field in value._meta.fields]
+    if isinstance(value, models.QuerySet | list | tuple):
+        return [plain(each) for each in value]
+    if isinstance(value, dict):
+        return {str(key).replace("Ours", "Table"): plain(each) for key, each in value.items()}
+    return type(value).__name__, round(value, 9) if isinstance(value, float) else value
+
+
+def outcome(model: Any, statement: str, is_async: bool = False) -> Any:
+    *steps, last = re.sub(r"@(\w+)", r"through_twin('\1')" if is_async else r"\1", statement).split("; ")
+    names = NAMES | {"M": model}
+    try:
+        with transaction.atomic():
+            exec("\n".join(steps), names)
+            return plain(eval(last, names))
+    except kv.QueryError:
+        raise  # everything that is generated is supported
+    except ERRORS as error:
+        return next(kind for kind in ERRORS if isinstance(error, kind)).__name__.replace("Validation", "Value")
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_generated_programs(tables: None, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    if seed % 2:  # so that two dozen objects take the paths of large models
+        for name, value in {"_FIRST_ROWS": 1, "_FEW": 1, "_PROBES": (2, 6), "PAGE_ROWS_MAX": 3}.items():
+            monkeypatch.setattr(cursor, name, value)
+    chance = random.Random(seed)
+    program = [f"M.objects.create(code='k{number}', {generate(chance, 'values')})" for number in range(24)]
+    for statement in program + [generate(chance, "statement") for _ in range(200)]:
+        # Ours goes first: a statement may read the table in a subquery.
+        ours, theirs = outcome(Ours, statement, chance.random() < 0.3), outcome(Table, statement)
+        refused_early = statement.endswith("update(s=None)") and (ours, theirs) == ("IntegrityError", plain(0))
+        assert ours == theirs or refused_early, statement
+        if re.search("create|update|delete|save", statement):
+            assert list(Ours.objects.values_list()) == list(Table.objects.order_by("pk").values_list()), statement
+    assert drift(Ours._storage().runtime.engine, Ours) == []

@@ -1,0 +1,359 @@
+"""Backups of what is used, and what is made of them again."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from django_keyspace.backend.locks import TOKEN_COUNTER
+from django_keyspace.exceptions import StorageError, UnknownOperation
+from django_keyspace.management.cluster import node_reports
+from django_keyspace.management.targets import target_from
+from django_keyspace.management.transfer import backup as backup_module
+from django_keyspace.management.transfer.backup import make_backup, source_of
+from django_keyspace.store import Store, forget_store, open_store
+from django_keyspace.store.record import Flag
+from django_keyspace.testing import RunningNode, running_cluster, running_node
+from django_keyspace.testing.cluster import _free_ports, await_found
+from tests.management.conftest import CLUSTER, Place, run
+
+pytestmark = pytest.mark.node
+
+MODELS = 1024
+
+
+def fill(place: Place) -> None:
+    """Something of every kind that a store holds."""
+    for number in range(300):
+        place.put(f"key {number:03}", f"value {number}")
+    place.put("other", "database", database=2)
+    place.put("short", "life", expire=3_600_000)
+    place.put("cached", "x", flags=4)
+    place.engine.execute("set", MODELS, b"object", (1, 0, b"1"), None, "always")
+    place.put("named", "x", expire=7_200_000)
+    place.engine.execute("set_expiry", 0, b"named", 3_600_000)
+    place.engine.execute("set_expiry", 0, b"to come", 3_600_000)
+
+
+def backed_up(place: Place, file: Path, *flags: str) -> dict[str, Any]:
+    ran = run("keyspace_backup", "--location", place.location, "--to", file, "--json", *flags)
+    found: dict[str, Any] = ran.json
+    return found
+
+
+def contents(store: Any) -> dict[int, list[tuple[bytes, bytes]]]:
+    """Keys with tags, flags and payloads of a few databases; not whether a deadline hangs on the name."""
+    return {
+        database: [
+            (key, record[:1] + bytes([record[1] & ~Flag.OVERLAID]) + record[26:])
+            for key, record in store.read("list", database, b"", b"", False, True, 1000, True)[0]
+            if (database, key) != TOKEN_COUNTER
+        ]
+        for database in (0, 2, MODELS)
+    }
+
+
+def opened(folder: Path) -> Store:
+    return open_store(folder)
+
+
+def test_everything_comes_back_in_a_folder(place: Place, tmp_path: Path) -> None:
+    fill(place)
+    made = backed_up(place, tmp_path / "backup")
+    place.put("later", "x")
+    assert made["records"] == 304 and made["model_records_by_database"][0] == 1 and made["expiries"] == 2
+    assert made["size_bytes"] == os.path.getsize(tmp_path / "backup") and made["source"] == place.kind
+
+    ran = run("keyspace_restore", tmp_path / "backup", "--data", tmp_path / "new", "--json")
+    assert ran.json["records"] == 304
+    store = opened(tmp_path / "new")
+    try:
+        assert not store.read("exists", 0, b"later")
+        place.engine.execute("delete", 0, b"later")
+        assert contents(store) == contents(place.engine)
+        assert 0 < store.read("ttl", 0, b"short") <= 3_600_000
+        assert 0 < store.read("ttl", 0, b"named") <= 3_600_000
+        store.write("remove_expiry", 0, b"named")
+        assert 3_600_000 < store.read("ttl", 0, b"named") <= 7_200_000
+        store.write("set", 0, b"to come", (2, 0, b"x"), None, "always")
+        assert 0 < store.read("ttl", 0, b"to come") <= 3_600_000
+    finally:
+        forget_store(store)
+
+
+def test_everything_comes_back_in_what_is_used(place: Place, tmp_path: Path) -> None:
+    fill(place)
+    backed_up(place, tmp_path / "backup")
+    before = contents(place.engine)
+    for database in (0, 2, MODELS):
+        place.engine.execute("clear", database, True)
+        place.engine.execute("clear_expiries", database)
+    place.put("mine", "stays", database=1)
+    place.put("key 001", "is overwritten")
+
+    ran = run("keyspace_restore", tmp_path / "backup", "--location", place.location, "--json")
+    assert ran.error is not None and "Nothing was changed" in ran.error and "--yes" in ran.error
+    ran = run("keyspace_restore", tmp_path / "backup", "--location", place.location, "--json", "--yes")
+    assert ran.json["records"] == 305 and place.has("mine", 1)
+    assert contents(place.engine) == before
+    place.engine.execute("remove_expiry", 0, b"named")
+    assert 3_600_000 < place.engine.execute("ttl", 0, b"named") <= 7_200_000
+
+
+def test_one_database_alone(place: Place, tmp_path: Path) -> None:
+    fill(place)
+    backed_up(place, tmp_path / "backup")
+    for database in (0, 2):
+        place.engine.execute("clear", database, True)
+    ran = run("keyspace_restore", tmp_path / "backup", "--location", place.location, "--json", "--database", 2)
+    assert ran.json["records"] == 1
+    assert place.has("other", 2) and not place.has("cached")
+
+
+def test_what_was_acknowledged_before_is_in_it(place: Place, tmp_path: Path) -> None:
+    """While others write, each backup has all that was acknowledged when it began, and one moment of two keys."""
+    written, ends = [0], threading.Event()
+
+    def write() -> None:
+        while not ends.is_set():
+            number = written[0] + 1
+            value = (3, 0, b"%d" % number)
+            place.engine.execute("set_many", 0, [(b"a", value), (b"z", value), (b"n%d" % number, value)], None)
+            written[0] = number
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        assert await_found(lambda: written[0] > 20 or None)
+        acknowledged = written[0]
+        backed_up(place, tmp_path / "backup")
+    finally:
+        ends.set()
+        writer.join()
+    run("keyspace_restore", tmp_path / "backup", "--data", tmp_path / "new")
+    store = opened(tmp_path / "new")
+    try:
+        first, last = (record[26:] for record in store.read("get_many", 0, [b"a", b"z"]))
+        assert first == last and int(first) >= acknowledged
+        assert all(store.read("exists", 0, b"n%d" % number) for number in range(1, int(first) + 1))
+        assert store.read("count", 0, b"n", b"", False, True, 0)[0] == int(first)
+    finally:
+        forget_store(store)
+
+
+def test_a_node_serves_what_was_restored(place: Place, tmp_path: Path) -> None:
+    fill(place)
+    backed_up(place, tmp_path / "backup")
+    assert run("keyspace_restore", tmp_path / "backup", "--data", tmp_path / "new").error is None
+    with running_node(data=tmp_path / "new", node_id="other") as node:
+        ran = run("keyspace_backup", "--location", node.location, "--to", tmp_path / "again", "--json")
+        assert ran.json["records"] == 304 and ran.json["source"] == "node"
+
+
+@pytest.mark.parametrize("place", ["folder", CLUSTER], indirect=True)
+def test_a_new_cluster_out_of_a_backup(place: Place, tmp_path: Path) -> None:
+    fill(place)
+    made = backed_up(place, tmp_path / "backup")
+    ports = _free_ports(2)
+    address = f"127.0.0.1:{ports[0]}"
+    words = ("--id", "m1", "--advertise", address)
+    ran = run("keyspace_restore", tmp_path / "backup", "--data", tmp_path / "m1", *words, "--json")
+    assert ran.json["address"] == address
+    first = RunningNode(tmp_path / "m1", [], "m1", address, None)
+    second = RunningNode(tmp_path / "m2", [f"--join={address}"], "m2", f"127.0.0.1:{ports[1]}", None)
+    try:
+        first.start()
+        second.start()
+        assert run("keyspace_members", "add", "m2", "--location", address, "--timeout", "20000").error is None
+        ran = run("keyspace_backup", "--location", address, "--node", "m2", "--to", tmp_path / "again", "--json")
+        assert ran.json["records"] == made["records"] and ran.json["read_from"] == "m2"
+    finally:
+        second.close()
+        first.close()
+
+
+def test_a_new_cluster_is_to_have_a_secret_where_others_reach_it(place: Place, tmp_path: Path) -> None:
+    backed_up(place, tmp_path / "backup")
+    for address, needs_one in (("127.0.0.1:7080", False), ("10.0.0.1:7080", True)):
+        words = ("--data", tmp_path / address[:3], "--id", "m1", "--advertise", address)
+        assert ("KEYSPACE_SECRET_FILE" in run("keyspace_restore", tmp_path / "backup", *words).out) is needs_one
+
+
+@pytest.mark.slow
+def test_from_each_member(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    cluster = request.getfixturevalue("three_nodes")
+    leader = cluster.leader().node_id
+    for name in cluster.nodes:
+        ran = run("keyspace_backup", "--location", cluster.location, "--node", name, "--to", tmp_path / "b", "--json")
+        assert ran.json["read_from"] == name
+    ran = run("keyspace_backup", "--location", cluster.location, "--to", tmp_path / "b", "--json")
+    assert ran.json["read_from"] != leader, "a follower has the time"
+    ran = run("keyspace_backup", "--location", cluster.location, "--node", "n9", "--to", tmp_path / "b")
+    assert ran.error is not None and "n1, n2, n3" in ran.error
+
+
+# --- Files that are not whole, and folders that are not empty -------------------------------------------------------------
+
+
+@pytest.fixture
+def backup(tmp_path: Path) -> Path:
+    store = opened(tmp_path / "store")
+    store.write("set_many", 0, [(b"%06d" % number, (1, 4, b"v" * 100)) for number in range(3000)], None)
+    forget_store(store)
+    assert run("keyspace_backup", "--location", tmp_path / "store", "--to", tmp_path / "backup").error is None
+    return tmp_path / "backup"
+
+
+def test_a_backup_that_was_cut_off_or_changed_is_none(backup: Path, tmp_path: Path) -> None:
+    whole = backup.read_bytes()
+    middle = len(whole) // 2
+    changed = whole[:middle] + bytes([whole[middle] ^ 1]) + whole[middle + 1 :]
+    for data in (whole[:-1], whole[:middle], changed, whole + b"x", b"", b"keyspace snapshot 1\n", b"something else"):
+        (tmp_path / "bad").write_bytes(data)
+        for target in (
+            ["--check"],
+            ["--data", str(tmp_path / "new")],
+            ["--location", str(tmp_path / "store"), "--yes"],
+        ):
+            ran = run("keyspace_restore", tmp_path / "bad", *target)
+            assert ran.error is not None and ran.code == 1, (len(data), target)
+        assert not (tmp_path / "new" / "data.mdb").exists()
+    assert run("keyspace_restore", backup, "--check").error is None
+    assert run("keyspace_restore", backup, "--data", tmp_path / "new").error is None, "what failed left nothing behind"
+
+
+def test_an_interrupted_backup_leaves_the_one_before(backup: Path, tmp_path: Path) -> None:
+    before = backup.read_bytes()
+    source = source_of(target_from({"location": str(tmp_path / "store")}))
+
+    def begun(total_bytes: int) -> Any:
+        def advance(length: int) -> None:
+            raise KeyboardInterrupt
+
+        return advance
+
+    with pytest.raises(KeyboardInterrupt):
+        make_backup(source, str(backup), begun)
+    assert backup.read_bytes() == before and not list(tmp_path.glob("*.new"))
+
+
+def test_a_copy_that_gives_way_is_begun_again(backup: Path, tmp_path: Path) -> None:
+    target = target_from({"location": str(tmp_path / "store")})
+    beginnings = []
+
+    def begun(total_bytes: int) -> Any:
+        beginnings.append(total_bytes)
+
+        def advance(length: int) -> None:
+            if len(beginnings) == 1:
+                raise StorageError("The copy was given up.")
+
+        return advance
+
+    made = make_backup(source_of(target), str(backup), begun)
+    assert len(beginnings) == 2 and made.description.records == 3000
+
+
+@pytest.mark.parametrize("name", ["notes.txt", "missing/backup", "store"])
+def test_no_other_file_is_replaced(backup: Path, tmp_path: Path, name: str) -> None:
+    (tmp_path / "notes.txt").write_text("mine")
+    ran = run("keyspace_backup", "--location", tmp_path / "store", "--to", tmp_path / name)
+    assert ran.error is not None and "Nothing was written" in ran.error
+    assert (tmp_path / "notes.txt").read_text() == "mine"
+
+
+def test_no_folder_is_restored_over(backup: Path, tmp_path: Path) -> None:
+    (tmp_path / "full").mkdir()
+    (tmp_path / "full" / "a").write_text("mine")
+    with running_node() as node:
+        for folder in (tmp_path / "store", tmp_path / "full", node.data):
+            for more in ([], ["--id", "n1", "--advertise", "127.0.0.1:7080"]):
+                ran = run("keyspace_restore", backup, "--data", folder, *more)
+                assert ran.error is not None and "Nothing was restored" in ran.error
+
+
+def test_no_store_opens_half_restored(backup: Path, tmp_path: Path) -> None:
+    """A restore that is killed leaves a folder that refuses to open, and that the next restore takes."""
+    script = (
+        "import os, signal, sys\n"
+        "from django_keyspace.management.transfer.restore import restore_folder\n"
+        "restore_folder(sys.argv[1], sys.argv[2], lambda length: os.kill(os.getpid(), signal.SIGKILL))\n"
+    )
+    new = tmp_path / "new"
+    killed = subprocess.run([sys.executable, "-c", script, str(backup), str(new)], check=False)
+    assert killed.returncode == -signal.SIGKILL
+    store = opened(new)
+    with pytest.raises(StorageError, match="Restore a backup"):
+        store.read("status")
+    forget_store(store)
+    assert run("keyspace_restore", backup, "--data", new).error is None
+    store = opened(new)
+    assert store.read("status")["records"] == 3000
+    forget_store(store)
+
+
+def test_flags_that_make_no_sense(backup: Path, tmp_path: Path) -> None:
+    for words in (
+        [],
+        ["--data", "x", "--check"],
+        ["--data", "x", "--id", "n1"],
+        ["--check", "--id", "n1", "--advertise", "h:1"],
+        ["--data", "x", "--database", "1"],
+        ["--location", str(tmp_path / "typo")],
+    ):
+        assert run("keyspace_restore", backup, *words).error is not None, words
+    assert not (tmp_path / "typo").exists()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+def test_what_root_restores_belongs_to_the_folder_s_owner(backup: Path, tmp_path: Path) -> None:
+    (tmp_path / "mine").mkdir()
+    os.chown(tmp_path / "mine", 12345, 12345)
+    assert run("keyspace_restore", backup, "--data", tmp_path / "mine" / "store").error is None
+    words = ("--id", "n1", "--advertise", "127.0.0.1:7080")
+    assert run("keyspace_restore", backup, "--data", tmp_path / "mine" / "node", *words).error is None
+    assert run("keyspace_backup", "--location", tmp_path / "store", "--to", tmp_path / "mine" / "backup").error is None
+    found = [path for path in (tmp_path / "mine").rglob("*") if path.stat().st_uid != 12345]
+    assert not found
+
+
+@pytest.mark.parametrize("name", ["keyspace_backup", "keyspace_top", "keyspace_clients", "keyspace_slowlog"])
+def test_older_nodes_are_named(name: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def refuse(*arguments: Any, **options: Any) -> None:
+        raise UnknownOperation("There is no such operation.")
+
+    monkeypatch.setattr(backup_module, "_ask", refuse)
+    monkeypatch.setattr(node_reports, "ask_node", refuse)
+    with running_node(node_id="old") as node:
+        words = ("--to", tmp_path / "b") if name == "keyspace_backup" else ()
+        ran = run(name, "--location", node.location, *words)
+    assert ran.error is not None and "Node old runs an older release" in ran.error
+
+
+@pytest.mark.slow
+def test_without_a_leader(tmp_path: Path) -> None:
+    with running_cluster(3) as cluster:
+        cluster.leader()
+        first, second = list(cluster.nodes.values())[:2]
+        first.kill()
+        second.kill()
+        words = ("keyspace_backup", "--location", cluster.location, "--to", tmp_path / "b")
+        ran = run(*words)
+        assert ran.error is not None and "--stale" in ran.error and not (tmp_path / "b").exists()
+        assert run(*words, "--stale", "--json").json["read_from"] == "n3"
+
+
+def test_a_link_stays_and_a_device_is_refused(backup: Path, tmp_path: Path) -> None:
+    (tmp_path / "latest").symlink_to("backup")
+    before = backup.stat().st_ino
+    assert run("keyspace_backup", "--location", tmp_path / "store", "--to", tmp_path / "latest").error is None
+    assert (tmp_path / "latest").is_symlink() and backup.stat().st_ino != before
+    ran = run("keyspace_backup", "--location", tmp_path / "store", "--to", "/dev/null")
+    assert ran.error is not None and "device" in ran.error

@@ -1,0 +1,32 @@
+"""A node goes on writing while a client reads a copy of it slowly, also where a transaction has to be aborted."""
+
+from __future__ import annotations
+
+import pytest
+
+from django_keyspace.client.remote import remote_engine
+from django_keyspace.exceptions import MissingKey
+from django_keyspace.management.targets import target_from
+from django_keyspace.management.transfer.backup import source_of
+from django_keyspace.testing import running_node
+
+pytestmark = pytest.mark.node
+
+
+def test_a_copy_that_is_read_slowly_holds_up_no_write() -> None:
+    with running_node() as node:
+        engine = remote_engine(node.location, timeout_ms=20_000)
+        for number in range(8):
+            engine.execute("set", 0, b"page%d" % number, (1, 0, bytes(2**20)), None, "always")
+        with source_of(target_from({"location": node.location})).copy() as (facts, pieces):
+            size_bytes = len(next(pieces))
+            # LMDB's binding lets an abort wait until no other thread is inside of LMDB.
+            with pytest.raises(MissingKey):
+                engine.execute(
+                    "atomic",
+                    [],
+                    [("set", 0, b"a", (1, 0, b"a"), None, "always"), ("incr", 0, b"none", 1, None, None, 0)],
+                )
+            assert engine.execute("set", 0, b"b", (1, 0, b"b"), None, "always") is True
+            size_bytes += sum(map(len, pieces))
+        assert facts["records"] == 8 and size_bytes > 8 * 2**20

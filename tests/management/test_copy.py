@@ -1,0 +1,118 @@
+"""Records on their way from one place to another: every kind of place to every other."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from django_keyspace.exceptions import NoConnection
+from django_keyspace.management.transfer import record_pages
+from django_keyspace.store import forget_store, open_store
+from tests.management.conftest import Place, place_of, run
+from tests.management.test_backup import MODELS, contents, fill
+
+pytestmark = pytest.mark.node
+
+
+@pytest.fixture
+def folder(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Place]:
+    with place_of("folder", request, tmp_path / "folder") as found:
+        yield found
+
+
+@pytest.mark.parametrize(
+    "kinds",
+    [
+        ("folder", "node"),
+        pytest.param(("node", "cluster"), marks=pytest.mark.slow),
+        pytest.param(("cluster", "folder"), marks=pytest.mark.slow),
+        ("node", "folder"),
+        ("folder", "folder"),
+    ],
+)
+def test_everything_goes_along(kinds: tuple[str, str], request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    with place_of(kinds[0], request, tmp_path / "one") as one, place_of(kinds[1], request, tmp_path / "two") as two:
+        fill(one)
+        assert run("keyspace_copy", one.location, two.location, "--json").json["records"] == 305
+        assert contents(two.engine) == contents(one.engine)
+        assert 0 < two.engine.execute("ttl", 0, b"short") <= 3_600_000
+        if kinds[0] == "folder":
+            two.engine.execute("remove_expiry", 0, b"named")
+            assert two.engine.execute("ttl", 0, b"named") > 3_600_000
+
+
+def test_a_part_of_it(place: Place, folder: Place) -> None:
+    fill(place)
+    folder.put("key 001", "mine")
+    words = (place.location, folder.location, "--database", 0, "--to-database", 1, "--prefix", "key 0")
+    assert run("keyspace_copy", *words, "--json").json["records"] == 100
+    assert (
+        folder.has("key 001", 1)
+        and not folder.has("cached", 1)
+        and not folder.engine.execute("exists", MODELS, b"object")
+    )
+
+    ran = run("keyspace_copy", place.location, folder.location)
+    assert ran.error is not None and "overwritten" in ran.error and "--yes" in ran.error and not folder.has("cached")
+    assert run("keyspace_copy", place.location, folder.location, "--keep-existing").error is None
+    assert folder.has("cached") and folder.engine.execute("get", 0, b"key 001").endswith(b"mine")
+    assert run("keyspace_copy", place.location, folder.location, "--yes").error is None
+    assert folder.engine.execute("get", 0, b"key 001").endswith(b"value 1")
+
+
+def test_an_interrupted_copy_goes_on(folder: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for number in range(2_500):
+        folder.put(f"{number:05}", "x")
+    new, mark = tmp_path / "new", tmp_path / "mark"
+    words = (folder.location, new, "--mark", mark, "--json")
+    write, left = record_pages._write, [2]
+
+    def breaks(*arguments: Any) -> Any:
+        left[0] -= 1
+        if left[0] < 0:
+            raise NoConnection("The node has gone.")
+        return write(*arguments)
+
+    monkeypatch.setattr(record_pages, "_write", breaks)
+    ran = run("keyspace_copy", *words)
+    assert ran.error is not None and f"--mark {mark}" in ran.error
+    written: list[int] = []
+    monkeypatch.setattr(record_pages, "_write", lambda do, calls: written.append(len(calls)) or write(do, calls))
+    ran = run("keyspace_copy", folder.location, new, "--mark", mark, "--prefix", "0")
+    assert ran.error is not None and "another copy" in ran.error and not written
+    assert run("keyspace_copy", *words).json["records"] == 2_500 and sum(written) == 500
+    assert not mark.exists()
+    store = open_store(new)
+    assert store.read("status")["records"] == 2_500
+    forget_store(store)
+
+
+def test_places_that_cannot_be(folder: Place, tmp_path: Path) -> None:
+    folder.put("a", "x")
+    (tmp_path / "notes").write_text("mine")
+    for words in (
+        (folder.location, folder.location),
+        (tmp_path / "missing", folder.location),
+        (folder.location, tmp_path / "notes"),
+        (folder.location, tmp_path / "new", "--database", 99),
+        (folder.location, tmp_path / "new", "--to-database", 1),
+        (folder.location, tmp_path / "new", "--mark", tmp_path / "notes"),
+    ):
+        assert run("keyspace_copy", *words, "--yes").error is not None, words
+    assert not (tmp_path / "missing").exists() and (tmp_path / "notes").read_text() == "mine"
+    assert (
+        run("keyspace_copy", folder.location, folder.location, "--database", 0, "--to-database", 3, "--yes").error
+        is None
+    )
+    assert folder.has("a", 3)
+
+
+def test_a_word_is_a_folder_beside_this_one(folder: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder.put("a", "x")
+    monkeypatch.chdir(tmp_path)
+    assert run("keyspace_copy", "folder", "new").error is None
+    assert run("keyspace_count", "--location", tmp_path / "new").out == "1\n"
+    assert "There is no store" in str(run("keyspace_copy", "missing", "new").error)

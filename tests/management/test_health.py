@@ -1,0 +1,110 @@
+"""``keyspace_status``: how a place is, and the exit codes that monitoring takes from it."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from django_keyspace.management.cluster.health import health_of_nodes, health_of_store
+from django_keyspace.testing import running_cluster
+from django_keyspace.testing.cluster import await_found
+from tests.management.conftest import Place, run
+from tests.management.fakes import alone, answers_of, member, status
+
+
+@pytest.mark.node
+def test_what_is_well(place: Place) -> None:
+    place.put("a", "x")
+    ran = run("keyspace_status", "--location", place.location, "--check")
+    assert (ran.code, ran.error) == (0, None) and ran.out.startswith("OK: ") and ran.out.count("\n") == 1
+    found = run("keyspace_status", "--location", place.location, "--check", "--json").json
+    assert found["status"] == "ok" and found["code"] == 0 and found["reason"]
+
+
+def test_a_folder(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    from tests.management.conftest import place_of
+
+    with place_of("folder", request, tmp_path / "store") as place:
+        place.put("a", "x" * 5000)
+        place.put("b", "x", database=2, flags=4)
+        lines = run("keyspace_status", "--location", place.location).out.splitlines()
+        assert "2 records" in lines[0] and "KiB" in lines[0]
+        assert [line.split() for line in lines[3:]] == [["0", "1", "1", "0"], ["2", "1", "0", "0"]]
+        found = run("keyspace_status", "--location", place.location, "--json").json
+        assert found["records"] == 2 and found["disk_free_bytes"] > 0
+
+
+def test_what_cannot_be_asked(tmp_path: Path) -> None:
+    (tmp_path / "damaged").mkdir()
+    (tmp_path / "damaged" / "data.mdb").write_bytes(b"x")
+    (tmp_path / "damaged" / "keyspace.json").write_text("{")
+    for location in (tmp_path / "missing", tmp_path / "damaged", "127.0.0.1:1", "keyspace://", "redis://h"):
+        ran = run("keyspace_status", "--location", location, "--check")
+        assert ran.code == 3 and ran.out.startswith("UNKNOWN: ") and ran.out.count("\n") == 1, location
+    assert not (tmp_path / "missing").exists()
+
+
+def leader(*members: dict[str, Any]) -> dict[str, Any]:
+    return status("n1", "leader", members=[member("n1"), *members])
+
+
+LOST = {"is_connected": False}
+STOPPED = {"heard_ms_ago": 60_000}
+
+
+@pytest.mark.parametrize(
+    ("found", "code", "words"),
+    [
+        ([leader(member("n2"), member("n3")), status("n2"), status("n3")], 0, "3 of 3 voters"),
+        ([leader(member("n2"), member("n3", **LOST)), status("n2"), "n3"], 1, "without n3; one more loss stops writes"),
+        ([leader(member("n2"), member("n3", **STOPPED)), status("n2"), "n3"], 1, "without n3"),
+        ([leader(member("n2"), member("n3")), status("n2"), status("n3", is_full=True)], 1, "without n3"),
+        (
+            [leader(member("n2"), member("n3")), "n2", "n3"],
+            0,
+            "3 of 3 voters",
+        ),  # this host does not reach them, the leader does
+        ([leader(member("n2")), status("n2")], 1, "one more loss"),
+        ([leader()], 0, "1 of 1 voter"),
+        ([leader(member("n2"), member("n3"), member("n4"), member("n5", **LOST)), "n5"], 0, "4 of 5 voters without n5"),
+        ([leader(member("n2"), member("n3"), member("n4", "learner", **LOST))], 0, "3 of 3 voters"),
+        ([leader(member("n2", **LOST), member("n3", **LOST)), "n2", "n3"], 2, "writes need 2"),
+        ([status("n2", leader=None), status("n3", leader=None), "n1"], 2, "No node leads"),
+        (["n1", "n2"], 3, "No node answers"),
+        ([alone()], 0, "n1 runs alone"),
+        ([alone() | {"disk_free_bytes": 1000}], 1, "a full disk stops writes"),
+        ([alone() | {"store": None}], 2, "cannot read its store"),
+    ],
+)
+def test_verdicts(found: list[Any], code: int, words: str) -> None:
+    verdict = health_of_nodes(answers_of(*found))
+    assert verdict.health == code and words in verdict.line and "\n" not in verdict.line, verdict
+
+
+def test_a_store_on_a_full_disk() -> None:
+    assert health_of_store("s", 1, 10**6).health == 1 and health_of_store("s", 1, 10**12).health == 0
+
+
+@pytest.mark.slow
+@pytest.mark.node
+def test_a_cluster_that_loses_one_node_after_the_other() -> None:
+    with running_cluster(3) as cluster:
+        cluster.leader()
+
+        def code(wanted: int) -> int | None:
+            return run("keyspace_status", "--location", cluster.location, "--check").code == wanted or None
+
+        assert await_found(lambda: code(0))
+        first, second = cluster.followers()
+        first.send_signal(signal.SIGSTOP)
+        assert await_found(lambda: code(1)), "a process that is stopped is as good as lost"
+        second.kill()
+        assert await_found(lambda: code(2))
+        first.send_signal(signal.SIGCONT)
+        assert await_found(lambda: code(1))
+        second.start()
+        assert await_found(lambda: code(0))
+    assert run("keyspace_status", "--location", cluster.location, "--check").code == 3

@@ -1,0 +1,108 @@
+"""Rotating SECRET_KEY: the command, the deploy checks and the health check."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.cache import cache, caches
+
+from django_keyspace.backend import KeyspaceCache
+from django_keyspace.checks.stores import check_stores
+from django_keyspace.exceptions import NoSpace
+from django_keyspace.management import signatures
+from tests.management.conftest import Place, alias_at, run
+
+pytestmark = pytest.mark.node
+OLD, NEW = "o" * 50, "n" * 50
+VALUES = {"order": {"item": "pear"}, "compressed": ["x" * 5000], "number": 7}
+
+
+class SiteCache(KeyspaceCache):
+    pass
+
+
+def warned() -> list[str | None]:
+    return [message.id for message in check_stores()]
+
+
+def test_a_rotation_loses_nothing(place: Place, settings: Any) -> None:
+    records = alias_at(place.location, compressor="zlib") | {"BACKEND": f"{__name__}.SiteCache", "KEY_PREFIX": "shop"}
+    settings.CACHES = {"default": alias_at(place.location, evictable=True), "records": records}
+    settings.SECRET_KEY = OLD
+    cache.set("page", [1])
+    caches["records"].set_many(VALUES)
+    caches["records"].set("timed", [2], 7200, version=5)
+    caches["records"].set_expiry("timed", 3600, version=5)
+    assert warned() == []
+
+    settings.SECRET_KEY = NEW
+    status = run("keyspace_status", "--check")
+    assert warned() == ["keyspace.W022"] and status.code == 1 and "cannot read 3 records" in status.out
+    assert run("keyspace_status", "--check", "--alias", "default").code == 0
+    assert "SECRET_KEY_FALLBACKS" in str(run("keyspace_resign").error)
+    assert caches["records"].get("order") is None, "what no key verifies is never signed"
+
+    settings.SECRET_KEY_FALLBACKS = ["another", OLD]
+    assert "records: 3 records would be" in run("keyspace_resign", "--dry-run").out
+    assert warned() == ["keyspace.W021"] and not signatures.count_signatures("records", -1).is_complete
+    assert run("keyspace_resign").out == "default: 1 record re-signed.\nrecords: 3 records re-signed.\n"
+
+    settings.SECRET_KEY_FALLBACKS = []
+    assert warned() == [] and run("keyspace_status", "--check").code == 0
+    assert cache.get("page") == [1] and caches["records"].get_many(VALUES) == VALUES
+    assert caches["records"].get("timed", version=5) == [2] and caches["records"].ttl("timed", version=5) <= 3600
+    caches["records"].remove_expiry("timed", version=5)
+    assert 3600 < caches["records"].ttl("timed", version=5) <= 7200
+
+
+def test_concurrent_writes_win(settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings.CACHES, settings.SECRET_KEY = {"default": alias_at(tmp_path)}, OLD
+    cache.set_many({"set": [1], "deleted": [1], "touched": [1]})
+    settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = NEW, [OLD]
+
+    def write_first(*arguments: Any) -> Any:
+        monkeypatch.undo()
+        cache.set("set", [2])
+        cache.delete("deleted")
+        cache.touch("touched", 600)
+        return signatures.write_all(*arguments)
+
+    monkeypatch.setattr(signatures, "write_all", write_first)
+    assert run("keyspace_resign").error is None
+    settings.SECRET_KEY_FALLBACKS = []
+    assert cache.get_many(["set", "deleted", "touched"]) == {"set": [2], "touched": [1]}
+
+
+def test_a_full_store_says_to_keep_the_old_key(settings: Any, tmp_path: Path) -> None:
+    settings.CACHES, settings.SECRET_KEY = {"default": alias_at(tmp_path, max_bytes=2**20)}, OLD
+    with pytest.raises(NoSpace):
+        for number in range(2000):
+            cache.set(number, [bytes(1000)])
+    settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = NEW, [OLD]
+    assert "keep the old key" in str(run("keyspace_resign").error) and warned() == ["keyspace.W021"]
+
+
+def test_an_outage_and_an_unused_folder(settings: Any, tmp_path: Path) -> None:
+    stopped = alias_at(f"keyspace+unix://{tmp_path}/node.sock", on_error="miss")
+    settings.CACHES = {"default": alias_at(tmp_path / "unused"), "stopped": stopped}
+    assert warned() == []
+    settings.SECRET_KEY_FALLBACKS = [OLD]
+    assert warned() == ["keyspace.W021"] and "'stopped' was not re-signed" in str(run("keyspace_resign").error)
+    assert "first uses this cache" in str(run("keyspace_status").error) and not list(tmp_path.iterdir())
+
+
+def test_a_folder_that_refuses_to_open(settings: Any, tmp_path: Path) -> None:
+    folder = tmp_path / "store"
+    settings.CACHES = {"default": alias_at(folder, durability="none")}
+    cache.set("invoice", 1)
+    run("keyspace_backup", "--to", tmp_path / "backup")
+    cache.shutdown()
+    state = folder / "keyspace.json"
+    state.write_text(json.dumps(json.loads(state.read_text()) | {"clean": False, "boot_id": "earlier"}))
+    [message] = check_stores()
+    assert message.id == "keyspace.W020" and "keyspace_salvage" in message.msg
+    for words in (("--alias", "default"), ("--location", folder), ("--data", folder)):
+        assert f"mv {folder} {folder}.old" in str(run("keyspace_restore", tmp_path / "backup", *words).error)

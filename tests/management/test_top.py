@@ -1,0 +1,144 @@
+"""What is in a store, who uses it, and what was slow, on each kind of place."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from django_keyspace.client.remote import RemoteEngine
+from django_keyspace.node.server.monitoring.reports import count_keys
+from django_keyspace.protocol.addresses import parse_location
+from django_keyspace.store.stats import slow_calls
+from tests.management.conftest import Place, run
+from tests.management.test_keys import HOSTILE
+
+pytestmark = pytest.mark.node
+
+HOLDS_OPEN = """
+import sys
+from django_keyspace.store import open_store
+open_store(sys.argv[1]).read("status")
+print("open", flush=True)
+input()
+"""
+
+
+@pytest.fixture
+def busy(place: Place) -> Iterator[Place]:
+    """A place whose record "news:1" is read, and "visits" counted, as long as the test runs."""
+    for number in range(450):
+        place.put(f"news:{number}", "x" * 100, flags=4)
+    place.put("news:big", "x" * 20_000)
+    place.put(HOSTILE, "x", database=1)
+    place.engine.execute("set", 1024, b"rshop.product\0key", (1, 0, b"x"), None, "always")
+    ends = threading.Event()
+
+    def use() -> None:
+        while not ends.is_set():
+            place.engine.execute("get", 0, b"news:1")
+            place.engine.execute("get", 0, b"news:1")
+            place.engine.execute("get", 1024, b"rshop.product\0key")
+            place.engine.execute("incr", 0, b"visits", 1, 0, "keep", 0)
+
+    thread = threading.Thread(target=use)
+    thread.start()
+    yield place
+    ends.set()
+    thread.join()
+
+
+def test_what_is_in_it(busy: Place) -> None:
+    ran = run("keyspace_top", "--location", busy.location, "--seconds", 0.5, "--json")
+    groups = {(one["database"], one["prefix"]): one for one in ran.json["prefixes"]}
+    news = groups[0, "news:"]
+    assert (news["keys"], news["largest_key"]) == (451, "news:big") and news["bytes"] > 45_000 + 20_000
+    assert groups[0, ""]["largest_key"] == "visits" and groups[0, "model shop.product"]["keys"] == 1
+    first = ran.json["keys"][0]
+    [visits] = [one for one in ran.json["keys"] if one["key"] == "visits"]
+    assert first["key"] == "news:1" and {one["database"] for one in ran.json["keys"]} == {0}
+    assert first["reads_per_s"] > visits["writes_per_s"] > 0 == first["writes_per_s"]
+    assert news["reads_per_s"] == first["reads_per_s"]
+    assert groups[0, "model shop.product"]["reads_per_s"] > 0
+    ran = run("keyspace_top", "--location", busy.location, "--seconds", 0.1)
+    assert "452 records" in ran.out or ("453 records" in ran.out and "news:" in ran.out)
+    assert all(character.isprintable() or character == "\n" for character in ran.out)
+
+
+def test_who_is_there(busy: Place) -> None:
+    if busy.kind == "folder":
+        command = [sys.executable, "-c", HOLDS_OPEN, busy.location]
+        pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with subprocess.Popen(command, env={"DJANGO_SETTINGS_MODULE": "shop.settings"}, **pipes) as other:
+            assert other.stdout is not None and other.stdout.readline()
+            [found] = run("keyspace_clients", "--location", busy.location, "--json").json
+            assert (found["process"], found["site"]) == (other.pid, "shop.settings")
+            assert "shop.settings" in run("keyspace_clients", "--location", busy.location).out
+            other.communicate(b"\n")
+        assert run("keyspace_clients", "--location", busy.location).out == "No other process has the store open.\n"
+        return
+    clients = run("keyspace_clients", "--location", busy.location, "--seconds", 0.5, "--json").json
+    assert clients[0]["calls_per_s"] > 1 and clients[0]["address"].startswith("127.0.0.1:")
+    assert clients[0]["connected_s"] >= 0 and clients[0]["process"]
+    assert "127.0.0.1:" in run("keyspace_clients", "--location", busy.location, "--seconds", 0.1).out
+
+
+def test_what_was_slow(place: Place) -> None:
+    call = ("set_many", 0, [(b"%s%05d" % (b"\x1b[2J", number), (1, 0, b"secret")) for number in range(20_000)], None)
+    if place.kind == "folder":
+        slow_calls.note_in_folder(place.location, [call], 0.5)
+    else:
+        place.engine.execute(*call)
+    calls = run("keyspace_slowlog", "--location", place.location, "--json", "--limit", 200).json
+    [found] = [call for call in calls if call["operation"] == "set_many" and call["keys_in_all"] == 20_000][:1]
+    assert found["seconds"] > 0 and found["database"] == 0 and found["keys"][0] == "\x1b[2J00000"
+    out = run("keyspace_slowlog", "--location", place.location).out
+    assert "set_many" in out and "and 19,997 more" in out and "secret" not in out
+    assert all(character.isprintable() or character == "\n" for character in out)
+
+
+def test_watching_costs_nothing_afterwards(request: pytest.FixtureRequest) -> None:
+    """Messages are looked at while somebody asks, and only then."""
+    node = request.getfixturevalue("one_node")
+    engine = RemoteEngine(parse_location(node.location).endpoints, timeout_ms=20_000)
+    for _ in range(3):
+        assert run("keyspace_clients", "--location", node.location, "--seconds", 0.05).error is None
+        assert engine.execute("exists", 0, b"a") is False
+    engine.close()
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        (),
+        (1,),
+        7,
+        None,
+        (1, ["get"]),
+        (1, "get"),
+        (1, "get", [], b"k"),
+        (1, "get", 0, [b"k"]),
+        (1, "once", 1),
+        (1, "set_many", 0, 7),
+    ],
+)
+def test_what_is_no_request_is_not_counted(message: Any) -> None:
+    counts: dict[tuple[int, bytes], list[int]] = {}
+    count_keys(counts, message)
+    assert counts == {}
+
+
+def test_flags(tmp_path: Path) -> None:
+    for words in (
+        ("keyspace_top", "--seconds", "0"),
+        ("keyspace_top", "--limit", "0"),
+        ("keyspace_clients", "--seconds", "61"),
+        ("keyspace_slowlog", "--limit", "0"),
+    ):
+        assert run(*words, "--location", tmp_path).code == 1
+    assert slow_calls.read_folder(str(tmp_path)) == []

@@ -1,0 +1,1 @@
+"""Tests of how nodes find, join and trust each other."""

@@ -1,0 +1,50 @@
+"""Nodes whose log is in etcd keep their stores to what their disks have room for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from django_keyspace.exceptions import NoSpace
+from tests.node.etcd.fleet import Fleet
+from tests.node.replicas import OPTIONS, delete, put
+
+PAGE_BYTES = 300_000
+
+
+@pytest.fixture
+def fleet(tmp_path: Path) -> Iterator[Fleet]:
+    """Two nodes on small disks."""
+    fleet = Fleet(tmp_path, count=2, snapshot_entries=10)
+    for node in fleet:
+        node.disk.capacity_bytes = OPTIONS.max_bytes * 3 // 2  # without the stores, which lie elsewhere
+    fleet.start()
+    yield fleet
+    fleet.close()
+
+
+def test_a_cache_goes_on_and_evicts(fleet: Fleet) -> None:
+    for number in range(80):
+        assert fleet.leader().write(put(b"page%d" % number, bytes(PAGE_BYTES), kept=False)) == [True]
+        fleet.run(200)
+    assert not any(node.runtime.is_full for node in fleet)
+    assert all(node.runtime.parts.snapshots.latest.place > 60 for node in fleet), "there is room for snapshots"
+    assert max(node.machine.store.limit_bytes for node in fleet) < OPTIONS.max_bytes
+    for node in fleet:
+        node.disk.capacity_bytes = 2**40
+    fleet.until(lambda: {node.machine.store.limit_bytes for node in fleet} == {OPTIONS.max_bytes})
+    fleet.settle()
+
+
+def test_what_must_not_be_evicted_is_refused_before_the_disk_is_full(fleet: Fleet) -> None:
+    for number in range(40):
+        (result,) = fleet.leader().write(put(b"kept%d" % number, bytes(PAGE_BYTES)))
+        fleet.run(200)
+        if isinstance(result, NoSpace):
+            break
+    assert isinstance(result, NoSpace) and "has room for" in str(result)
+    assert fleet.leader().write(*[delete(b"kept%d" % number) for number in range(6)]) == [True] * 6
+    fleet.run(2_000)
+    assert fleet.leader().write(put(b"again", bytes(PAGE_BYTES))) == [True]

@@ -1,0 +1,1 @@
+"""Tests of the ports for Kyoto Tycoon and Tokyo Tyrant."""

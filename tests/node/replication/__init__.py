@@ -1,0 +1,1 @@
+"""Tests of the replicated log, in virtual time."""

@@ -1,0 +1,146 @@
+"""Secrets and certificates that change while a node runs."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from datetime import UTC, datetime, timedelta
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trustme
+
+from django_keyspace.exceptions import AuthenticationFailed
+from django_keyspace.node.cluster.handshake import ASK, IncomingHandshake, OutgoingHandshake, PeerHello
+from django_keyspace.node.config import NodeConfig
+from django_keyspace.node.credential_reload import CredentialReloader
+from django_keyspace.node.tls import ServerTls
+from django_keyspace.protocol.certificates import validity_of
+from django_keyspace.protocol.security import make_security
+from django_keyspace.protocol.shared_secret import secrets_of
+from tests.certificates import Certificates
+
+OLD, NEW = b"the old secret, long enough", b"the new secret, long enough"
+
+
+async def shows(context: ssl.SSLContext, port: int) -> bool:
+    """Whether a client with this context is served."""
+    try:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
+        found = await reader.read(2)
+        writer.close()
+    except (ssl.SSLError, ConnectionError):
+        return False
+    return found == b"ok"
+
+
+async def test_a_node_reads_its_authorities_again(tmp_path: Path) -> None:
+    files = Certificates(tmp_path)
+    tls = ServerTls(files.cert, files.key, files.ca)
+
+    def client(name: str, authority: trustme.CA) -> ssl.SSLContext:
+        cert, key = files.issue(name, name, authority)
+        context = ssl.create_default_context(cafile=str(tmp_path / "node-ca.pem"))
+        context.load_cert_chain(cert, key)
+        return context
+
+    files.authority.cert_pem.write_to_path(str(tmp_path / "node-ca.pem"))
+    old, new = client("old", files.authority), client("new", files.strangers)
+
+    async def serve(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"ok")
+        writer.close()
+
+    server = await asyncio.start_server(serve, "127.0.0.1", 0, ssl=tls.context)
+    port = server.sockets[0].getsockname()[1]
+    async with server:
+        assert (await shows(old, port), await shows(new, port)) == (True, False)
+        Path(files.ca).write_bytes(Path(files.strangers_ca).read_bytes())
+        assert tls.reload()
+        assert (await shows(old, port), await shows(new, port)) == (False, True)
+        Path(files.ca).write_text("half a fi")
+        assert not tls.reload()
+        assert (await shows(old, port), await shows(new, port)) == (False, True)
+
+
+def test_certificates_that_end_soon_are_told(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    files = Certificates(tmp_path)
+    tls = ServerTls(files.cert, files.key, None)
+    assert tls.warnings() == []
+    soon = datetime.now(UTC) + timedelta(days=5)
+    issued = files.authority.issue_cert("127.0.0.1", not_after=soon)
+    Path(files.cert).write_bytes(issued.cert_chain_pems[0].bytes())
+    Path(files.key).write_bytes(issued.private_key_pem.bytes())
+    renewal = CredentialReloader(NodeConfig("n1", "127.0.0.1", 7080, "x"), tls)
+    with caplog.at_level(logging.WARNING):
+        renewal.reload()
+    assert f"A certificate in {files.cert} ends in 5 days" in caplog.text
+    assert tls.ends_in_s is not None and abs(tls.ends_in_s - 5 * 86_400) < 600
+    assert abs(validity_of(files.cert)[0].end_s - soon.timestamp()) < 2
+    assert validity_of(files.key) == validity_of(str(tmp_path / "none")) == []
+
+
+def test_nodes_and_clients_have_one_policy_on_all_versions(tmp_path: Path) -> None:
+    files = Certificates(tmp_path)
+    tls = ServerTls(files.cert, files.key, None)
+    tls.meet_peers(files.ca)
+    client = make_security(uses_tls=True, tls={"ca": files.ca}).context()
+    assert tls.dialling is not None and client is not None
+    flags = {int(context.verify_flags) for context in (tls.context, tls.dialling, client)}
+    assert flags == {int(ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN)}
+
+
+@pytest.mark.parametrize(
+    ("content", "number"),
+    [
+        (NEW, 1),
+        (NEW + b"\n" + OLD, 2),
+        (NEW + b"\r\n" + OLD, 2),
+        (b"a\n" + OLD, 1),  # too short to be a secret of its own
+        (b"x" * 64 + b"\n" + b"x" * 24, 1),  # a key that openssl has wrapped
+        (b"x" * 64 + b"\n" + b"y" * 64, 2),
+        (b"\n".join([OLD, NEW, OLD]), 1),
+    ],
+)
+def test_two_lines_are_two_secrets(content: bytes, number: int) -> None:
+    assert len(secrets_of(content)) == number
+
+
+def greet(dialler: bytes, acceptor: bytes) -> bool:
+    """Whether two nodes with these secrets take each other."""
+    hellos = [PeerHello(f"{name}.00000001", "c1", ASK, "", 1, (16, 1000)) for name in "ab"]
+    calls, called = OutgoingHandshake(hellos[0], dialler), IncomingHandshake(hellos[1], acceptor, lambda peer: None)
+    messages: list[Any] = calls.first()
+    try:
+        while not calls.done:
+            messages = called.take(messages[0])
+            messages = calls.take(messages[0])
+    except AuthenticationFailed:
+        return False
+    return called.done
+
+
+def test_a_secret_is_changed_without_an_outage() -> None:
+    both, swapped = OLD + b"\n" + NEW, NEW + b"\n" + OLD
+    steps = [OLD, both, swapped, NEW]
+    for before, after in pairwise(steps):
+        assert greet(before, after) and greet(after, before)
+    assert not greet(OLD, NEW)
+
+
+def test_a_running_node_takes_the_secret_of_its_file(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    file = tmp_path / "secret"
+    file.write_bytes(OLD)
+    file.chmod(0o600)
+    renewal = CredentialReloader(NodeConfig("n1", "127.0.0.1", 7080, "x", secret=OLD, secret_file=str(file)), None)
+    taken: list[Any] = []
+    renewal.listeners.append(taken.append)
+    file.write_bytes(NEW + b"\n" + OLD + b"\n")
+    renewal.reload()
+    file.write_bytes(b"short")
+    renewal.reload()
+    assert taken == [NEW + b"\n" + OLD] * 2
+    assert "Keeping the previous secret" in caplog.text

@@ -1,0 +1,231 @@
+"""A store with non-evictable records returns to its last checkpoint after a power cut."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from django_keyspace.exceptions import UncleanStore
+from django_keyspace.operations import MODELS_BASE
+from django_keyspace.store import Store, clock
+from django_keyspace.store.concurrency.reader_table import ReaderTable
+from django_keyspace.store.files import checkpoint_file, checkpoints
+from django_keyspace.store.files.checkpoint_file import Checkpoint, read_checkpoint, save_checkpoint
+from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE_FILE
+from tests.store.files.power_cuts import records
+from tests.store.helpers import MIB, got, put, small_options, val
+
+SEQUENCE = b"sshop.order\0"
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="the simulation reads /proc")
+
+
+def make(path: Path, **options: Any) -> Store:
+    store = Store(str(path), small_options(**{"durability": "interval", **options}))
+    store._maintenance.start = lambda: None
+    return store
+
+
+def next_id(store: Store, count: int = 1) -> int:
+    return int(store.write("incr", MODELS_BASE, SEQUENCE, count, 0, None, 0))
+
+
+def cut_power(store: Store) -> None:
+    """End the process without a sync; the store's next use is in another boot."""
+    store._close()
+    store.folder._boot = uuid.uuid4().hex
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Store]:
+    store = make(tmp_path / "store", max_bytes=16 * MIB)
+    put(store, b"cached")
+    put(store, b"synced", kept=True)
+    store.sync()
+    yield store
+    store._close()
+
+
+def simulate(*flags: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "tests.store.files.power_cuts", *flags]
+    return subprocess.run(command, capture_output=True, text=True, check=False, cwd=Path(__file__).parents[3])
+
+
+@on_linux
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(20, 40, 4))
+def test_simulated_power_cuts(seed: int) -> None:
+    done = simulate("--cuts", "200", "--seed", str(seed))
+    assert done.returncode == 0, done.stderr
+    counts = json.loads(done.stdout)
+    assert min(counts[name] for name in ("rolled back", "cuts during recovery", "kills", "freezes")) > 10
+
+
+@on_linux
+def test_the_simulation_fails_without_pins() -> None:
+    assert "AssertionError" in simulate("--cuts", "50", "--without-pins").stderr
+
+
+def test_recovery_keeps_synced_records_and_logs_the_loss(store: Store, caplog: pytest.LogCaptureFixture) -> None:
+    put(store, b"lost", kept=True)
+    cut_power(store)
+    assert store.folder.refusal() is None
+    assert records(store) == {b"synced": b"v"}
+    assert "back at its checkpoint of 20" in caplog.text and "1 evictable" in caplog.text
+
+
+def test_revisions_and_ids_are_not_reused_with_a_wrong_clock(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(clock, "wall_ms", lambda: 1000)
+    for count in (1, 1, 5000):
+        last_id = max(next_id(store, count), next_id(store), next_id(store))
+        revision = store.read("status")["revision"]
+        cut_power(store)
+        assert store.read("status")["revision"] > revision
+        assert last_id < next_id(store) <= last_id + 1000
+
+
+def test_a_cache_has_no_checkpoint_and_starts_empty_at_a_higher_revision(tmp_path: Path) -> None:
+    store = make(tmp_path)
+    for _ in range(2):
+        put(store, b"cached")
+        store._maintenance.tick()
+        revision = store.read("status")["revision"]
+        assert not (tmp_path / CHECKPOINT_FILE).exists()
+        cut_power(store)
+        assert records(store) == {} and store.read("status")["revision"] > revision
+    store.shutdown()
+
+
+def test_databases_that_the_recovering_process_does_not_use_are_cleared(store: Store) -> None:
+    store.write("set", 1, b"cached", val(b"v"), None, "always")
+    store.sync()
+    cut_power(store)
+    narrow = make(Path(store.path), databases=1)
+    narrow.folder._boot = store.folder._boot
+    assert got(narrow, b"synced") == b"v"
+    narrow.shutdown()
+    assert records(store) == {b"synced": b"v"}
+
+
+def test_a_retried_write_counts_once_whether_or_not_it_was_rolled_back(store: Store) -> None:
+    session = clock.wall_ms().to_bytes(8, "big") + bytes(16)
+
+    def count(sequence: int, again: bool) -> Any:
+        return store.write("once", session, sequence, 1, again, ("incr", 0, b"n", 1, 0, None, 0), None)
+
+    count(1, False)
+    store.sync()
+    count(2, False)
+    cut_power(store)
+    assert [count(1, True), count(2, True), count(2, True)] == [1, 2, 2]
+
+
+@pytest.mark.parametrize("fault", ["missing", "torn", "outdated", "failed sync"])
+def test_a_checkpoint_in_doubt_is_refused(store: Store, fault: str) -> None:
+    file, data = Path(store.path, CHECKPOINT_FILE), Path(store.path, DATA_FILE)
+    earlier = file.read_bytes()
+    for _ in range(10):
+        put(store, b"later", kept=True)
+        store.sync()
+    {
+        "missing": file.unlink,
+        "torn": lambda: file.write_bytes(earlier[:40] + file.read_bytes()[40:]),
+        "outdated": lambda: file.write_bytes(earlier),
+        "failed sync": store.folder.note_failed_sync,
+    }[fault]()
+    cut_power(store)
+    before = data.read_bytes()
+    with pytest.raises(UncleanStore, match="keyspace_salvage"):
+        store._opened()
+    assert data.read_bytes() == before
+
+
+def test_writes_go_on_while_checkpoints_fail_and_upkeep_resumes_them(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(5, "Input/output error")
+
+    with monkeypatch.context() as broken:
+        broken.setattr(checkpoints, "save_checkpoint", fail)
+        assert [next_id(store), next_id(store)] == [1, 2]
+    assert store.folder.refresh().clean is False
+    store._maintenance.tick()
+    put(store, b"lost", kept=True)
+    cut_power(store)
+    assert records(store) == {b"synced": b"v"} and next_id(store) == 1000
+
+
+def test_without_a_pin_each_write_takes_a_checkpoint(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ReaderTable, "backdate", lambda *_: False)
+    for number in range(10):
+        put(store, b"k", b"%d" % number, kept=True)
+    cut_power(store)
+    assert got(store, b"k") == b"8"
+
+
+@pytest.mark.parametrize("by", ["upkeep", "opening"])
+def test_the_writes_of_a_killed_process_get_a_checkpoint(store: Store, by: str) -> None:
+    put(store, b"last", kept=True)
+    for step in [store.repair_checkpoint] * 2 if by == "upkeep" else [store._close, store._opened]:
+        step()
+    cut_power(store)
+    assert got(store, b"last") == b"v"
+
+
+def test_the_first_kept_record_may_be_a_large_one(tmp_path: Path) -> None:
+    store = make(tmp_path, max_bytes=MIB)
+    put(store, b"k", bytes(50_000), kept=True)
+    assert store.folder.refresh().clean is None
+    store.shutdown()
+
+
+def test_checkpoints_keep_the_file_small(store: Store) -> None:
+    for number in range(1000):
+        put(store, b"k%d" % (number % 50), bytes(3000))
+    assert os.path.getsize(store.folder.file(DATA_FILE)) < 1.6 * MIB
+
+
+def test_a_covered_store_survives_shrinking(store: Store) -> None:
+    put(store, b"large", bytes(7 * MIB))
+    store.write("delete", 0, b"large")
+    store._close()
+    small = make(Path(store.path), max_bytes=MIB)
+    assert small.read("status")["file_bytes"] < MIB
+    cut_power(small)
+    assert got(small, b"synced") == b"v"
+    small.shutdown()
+
+
+def test_a_restored_copy_of_a_store_in_use_notes_its_first_unsynced_write(tmp_path: Path) -> None:
+    store = make(tmp_path)
+    put(store, b"k")
+    store._close()
+    store.folder.mark_clean()
+    put(store, b"k")
+    assert json.loads((tmp_path / STATE_FILE).read_text())["clean"] is False
+    store.shutdown()
+
+
+def test_a_slow_process_does_not_put_the_checkpoint_back(tmp_path: Path) -> None:
+    path = str(tmp_path / CHECKPOINT_FILE)
+    first, second, third = (Checkpoint(number, bytes(checkpoint_file.ROOTS_BYTES), bytes(28)) for number in (1, 2, 3))
+    save_checkpoint(path, first, None)
+    save_checkpoint(path, third, first)
+    save_checkpoint(path, second, first)
+    assert read_checkpoint(path) == third
+
+
+def test_a_stored_checkpoint_of_format_1_is_recovered(tmp_path: Path) -> None:
+    shutil.unpack_archive(Path(__file__).with_name("checkpoint-1.zip"), tmp_path)
+    store = make(tmp_path)
+    assert records(store) == {b"synced": b"v"}
+    store.shutdown()

@@ -1,0 +1,186 @@
+"""Files that a cleaner of temporary folders removes, and boots that cannot be told apart: the store is whole, its lock is one."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import logging
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from django_keyspace.exceptions import UncleanStore
+from django_keyspace.store import Store
+from django_keyspace.store.files import folder
+from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, READERS_FILE, STATE_FILE
+from tests.store.helpers import got, put, small_options
+from tests.waiting import await_condition
+
+SMALL_FILES = (STATE_FILE, LOCK_FILE, READERS_FILE)
+SOME = [names for count in (1, 2, 3) for names in itertools.combinations(SMALL_FILES, count)]
+
+
+def make(path: Path) -> Store:
+    store = Store(str(path), small_options(durability="interval"))
+    store._maintenance.start = lambda: None
+    return store
+
+
+def state(path: Path) -> dict[str, object]:
+    return json.loads((path / STATE_FILE).read_text())
+
+
+@pytest.mark.parametrize("names", SOME, ids="+".join)
+@pytest.mark.parametrize("kept", [False, True])
+def test_a_stopped_store_is_whole_without_its_small_files(tmp_path: Path, names: tuple[str, ...], kept: bool) -> None:
+    store = make(tmp_path)
+    put(store, b"k", kept=kept)
+    store.shutdown()
+    before = state(tmp_path)
+    for name in names:
+        (tmp_path / name).unlink()
+    assert got(store, b"k") == b"v"
+    assert {**state(tmp_path), "store_id": ""} == {**before, "store_id": ""}
+    put(store, b"k2")
+    assert state(tmp_path)["clean"] is (None if kept else False)
+    store.shutdown()
+
+
+def test_an_unclean_store_stays_so_without_its_state_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = make(tmp_path)
+    put(store, b"k", kept=True)
+    store._close()
+    (tmp_path / STATE_FILE).unlink()
+    assert got(store, b"k") == b"v", "a killed process loses nothing"
+    assert (state(tmp_path)["clean"], state(tmp_path)["keeps_records"]) == (False, True)
+    store._close()
+    monkeypatch.setattr(folder, "boot_id", lambda: "another boot")
+    with pytest.raises(UncleanStore):
+        got(make(tmp_path), b"k")
+
+
+COUNTER = """
+import sys
+from django_keyspace.store import open_store
+from tests.store.helpers import small_options
+store = open_store(sys.argv[1], small_options(durability="interval"))
+print(store.write("incr", 0, b"n", 1, 0, None, 0), flush=True)
+for line in sys.stdin:
+    for _ in range(int(line)):
+        store.write("incr", 0, b"n", 1, 0, None, 0)
+    print("done", flush=True)
+"""
+
+
+class Counter:
+    """A process that counts a shared counter up."""
+
+    def __init__(self, path: Path) -> None:
+        command = [sys.executable, "-c", COUNTER, str(path)]
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
+    def hear(self) -> str:
+        return self.process.stdout.readline().strip()
+
+    def begin(self, times: int) -> None:
+        self.process.stdin.write(f"{times}\n")
+        self.process.stdin.flush()
+
+    def end(self) -> None:
+        self.process.stdin.close()
+        assert self.process.wait(30) == 0
+        self.process.stdout.close()
+
+
+@pytest.mark.parametrize("names", [(LOCK_FILE,), (READERS_FILE,), SMALL_FILES], ids="+".join)
+def test_processes_share_one_lock_after_its_file_was_deleted(tmp_path: Path, names: tuple[str, ...]) -> None:
+    old = Counter(tmp_path)
+    assert old.hear() == "1"
+    old.begin(4000)
+    for name in names:
+        (tmp_path / name).unlink(missing_ok=True)
+    new = Counter(tmp_path)
+    assert new.hear().isdigit()
+    assert old.hear() == "done"
+    for counter in (old, new):
+        counter.begin(4000)
+    assert [counter.hear() for counter in (old, new)] == ["done", "done"]
+    for counter in (old, new):
+        counter.end()
+    store = make(tmp_path)
+    assert store.write("incr", 0, b"n", 1, 0, None, 0) == 1 + 4000 + 1 + 8000 + 1
+    assert not list(tmp_path.glob("*.damaged"))
+    store.shutdown()
+
+
+def test_files_in_use_do_not_grow_old(tmp_path: Path) -> None:
+    store = make(tmp_path)
+    put(store, b"k")
+    for name in (*SMALL_FILES, DATA_FILE):
+        os.utime(tmp_path / name, (0, 0))
+    store._maintenance.tick()
+    assert all((tmp_path / name).stat().st_mtime > time.time() - 600 for name in (*SMALL_FILES, DATA_FILE))
+    store.shutdown()
+
+
+# ------------------------------------------------------------------------------------------------------ boots
+
+
+@pytest.mark.parametrize(("then", "now"), [("", "a boot"), ("a boot", ""), ("", "")])
+def test_an_unknown_boot_is_no_other_boot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, then: str, now: str
+) -> None:
+    monkeypatch.setattr(folder, "boot_id", lambda: then)
+    store = make(tmp_path)
+    put(store, b"k", kept=True)
+    store._close()
+    monkeypatch.setattr(folder, "boot_id", lambda: now)
+    assert got(store, b"k") == b"v" and caplog.text == ""
+    assert (state(tmp_path)["boot_id"], state(tmp_path)["clean"]) == (then or now, None)
+    store.shutdown()
+
+
+@pytest.mark.parametrize(("then", "now"), [("", "a boot"), ("a boot", ""), ("", "")])
+def test_an_unknown_boot_is_not_the_same_if_the_file_is_older_than_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, then: str, now: str
+) -> None:
+    monkeypatch.setattr(folder, "boot_id", lambda: then)
+    store = make(tmp_path)
+    put(store, b"k")
+    store._close()
+    before_start_s = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) - 3600
+    os.utime(tmp_path / DATA_FILE, (before_start_s, before_start_s))
+    monkeypatch.setattr(folder, "boot_id", lambda: now)
+    with caplog.at_level(logging.WARNING, "django_keyspace.store"):
+        assert got(store, b"k") is None and "starts empty" in caplog.text
+    store.shutdown()
+
+
+def test_a_file_that_a_living_process_holds_is_of_this_boot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A container may have a boot id of its own."""
+    living = Counter(tmp_path)
+    assert living.hear() == "1"
+    await_condition(lambda: state(tmp_path)["clean"] is None)
+    monkeypatch.setattr(folder, "boot_id", lambda: "another boot")
+    store = make(tmp_path)
+    assert store.write("incr", 0, b"n", 1, 0, None, 0) == 2
+    living.end()
+    store.shutdown()
+
+
+def test_a_read_only_disk_is_named(tmp_path: Path) -> None:
+    store = make(tmp_path / "store")
+    put(store, b"k")
+    store.shutdown()
+    command = f"mount --bind {tmp_path} {tmp_path} && mount -o remount,ro,bind {tmp_path} && exec {sys.executable} -c "
+    code = f"from django_keyspace.store import open_store\nopen_store('{tmp_path}/store').read('get', 0, b'k')"
+    done = subprocess.run(
+        ["unshare", "-m", "sh", "-c", command + f'"{code}"'], capture_output=True, text=True, check=False
+    )
+    if "django_keyspace" not in done.stderr:
+        pytest.skip("mounting is not allowed here")
+    assert "mounted read-only" in done.stderr.splitlines()[-1]

@@ -1,0 +1,143 @@
+"""``keyspace_salvage`` on folders that are refused, damaged or torn."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import random
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from django_keyspace.exceptions import DamagedStore, UncleanStore
+from django_keyspace.operations import MODELS_BASE
+from django_keyspace.store import Store
+from django_keyspace.store.files import folder, salvage
+from django_keyspace.store.files.folder import DATA_FILE, STATE_FILE, Folder
+from django_keyspace.store.files.page_check import LmdbFile
+from django_keyspace.store.record import deadline_of
+from tests.store.files.power_cuts import PAGE, Disk, records
+from tests.store.files.test_checkpoints import SEQUENCE, make, next_id
+from tests.store.helpers import put, val
+
+KEPT = {b"k%04d" % number: b"%d " % number * (2000 if number % 200 == 7 else 20) for number in range(1000)}
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Any:
+    store = make(tmp_path / "old", durability="none")
+    store.write("set_many", 0, [(key, val(value, kept=True)) for key, value in KEPT.items()], 3_600_000)
+    put(store, b"deleted", kept=True)
+    store.write("delete", 0, b"deleted")
+    put(store, b"cached")
+    next_id(store)
+    yield store
+    store._close()
+
+
+def run(store: Store, *flags: str) -> str:
+    output = io.StringIO()
+    call_command("keyspace_salvage", store.path, "--to", store.path + "-new", *flags, stdout=output)
+    return output.getvalue()
+
+
+def salvaged(store: Store) -> tuple[dict[str, Any], dict[bytes, bytes]]:
+    report = json.loads(run(store, "--json"))
+    new = make(Path(report["folder"]))
+    found = records(new)
+    new.shutdown()
+    assert report["records"] == len(found)
+    return report, found
+
+
+def spoil(store: Store, position: int, size: int = PAGE) -> None:
+    with open(store.folder.file(DATA_FILE), "r+b") as file:
+        os.pwrite(file.fileno(), random.Random(position).randbytes(size), position)
+
+
+def test_a_refused_folder_is_saved_and_not_changed(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    record, revision = store.read("get", 0, b"k0001"), store.read("status")["revision"]
+    assert Folder(store.path).refusal() is None
+    store._close()
+    monkeypatch.setattr(folder, "boot_id", lambda: "another boot")
+    monkeypatch.setattr(salvage, "_COMMIT_BYTES", 30_000)
+    with pytest.raises(UncleanStore, match=f"keyspace_salvage {store.path} --to") as raised:
+        store._opened()
+    assert str(Folder(store.path).refusal()) == str(raised.value)
+    before = {file: file.read_bytes() for file in Path(store.path).iterdir()}
+    said = run(store)
+    assert "Saved 1,000 records and 1 model record" in said and "Left out 1 evictable" in said and "--fix" in said
+    assert {file: file.read_bytes() for file in Path(store.path).iterdir()} == before
+    new = make(Path(store.path + "-new"))
+    assert records(new) == KEPT and new.folder.state.keeps_records
+    assert deadline_of(new.read("get", 0, b"k0001")) == deadline_of(record)
+    assert new.read("status")["revision"] > revision and new.read("get", MODELS_BASE, SEQUENCE)
+    assert next_id(new) > 1_000_000
+    new.shutdown()
+
+
+def test_a_sound_folder_is_reported_as_exact(store: Store) -> None:
+    store.shutdown()
+    assert "No damage was found" in run(store)
+
+
+@pytest.mark.parametrize("part", ["meta pages", "catalogue", "root", "state file"])
+def test_records_are_found_without_the_pages_that_lead_to_them(store: Store, part: str) -> None:
+    store.shutdown()
+    with LmdbFile(store.folder.file(DATA_FILE)) as file:
+        root = int.from_bytes(dict(file.main_records())[b"database0\0"][-8:], "little")
+    for page in {"meta pages": [0, 1], "catalogue": [file._main_root], "root": [root]}.get(part, []):
+        spoil(store, page * PAGE)
+    if part == "state file":
+        Path(store.folder.file(STATE_FILE)).write_text("{")
+    assert isinstance(Folder(store.path).refusal(), DamagedStore)
+    report, found = salvaged(store)
+    assert found == KEPT and not report["exact"]
+
+
+def test_a_damaged_value_is_left_out_and_counted(store: Store) -> None:
+    store.shutdown()
+    data = Path(store.folder.file(DATA_FILE))
+    data.write_bytes(data.read_bytes().replace(b"500 500 ", b"500 501 "))
+    report, found = salvaged(store)
+    assert KEPT.keys() - found.keys() == {b"k0500"} and report["unreadable"] == 1 and not report["exact"]
+
+
+@pytest.mark.parametrize("size", [0, 100, 20 * PAGE + 7])
+def test_a_truncated_file_gives_what_is_left(store: Store, size: int) -> None:
+    store.shutdown()
+    os.truncate(store.folder.file(DATA_FILE), size)
+    report, found = salvaged(store)
+    assert found.items() <= KEPT.items() and bool(found) == (size > PAGE) and not report["exact"]
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_torn_file_gives_most_records_and_invents_none(store: Store, seed: int) -> None:
+    choose, disk = random.Random(seed), Disk(Path(store.path))
+    for _ in range(30):
+        key = b"k%04d" % choose.randrange(100)
+        put(store, key, b"new " + key, kept=True)
+        disk.note(None, "committed", None)
+    store._close()
+    Path(store.folder.file(DATA_FILE)).write_bytes(disk.cut(choose)[DATA_FILE])
+    report, found = salvaged(store)
+    found.pop(b"deleted", None)
+    assert all(value in (KEPT[key], b"new " + key) for key, value in found.items())
+    assert len(found) >= 850 and not report["exact"]
+
+
+def test_wrong_folders_are_refused(store: Store, tmp_path: Path) -> None:
+    with pytest.raises(CommandError, match="in use"):
+        run(store)
+    store.shutdown()
+    for source, target, message in [
+        (store.path, store.path, "not an empty folder"),
+        (tmp_path / "missing", tmp_path / "new", "no data.mdb"),
+        (store.path, store.folder.file(DATA_FILE) + "/new", "cannot be made"),
+    ]:
+        with pytest.raises(CommandError, match=message):
+            call_command("keyspace_salvage", source, "--to", target)
+    assert os.listdir(tmp_path) == ["old"]

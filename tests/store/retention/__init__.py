@@ -1,0 +1,1 @@
+"""Tests of expiry, size limits and eviction."""

@@ -1,0 +1,93 @@
+"""Clearing a cache beside records that stay: in slices, between which others write."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from django_keyspace.exceptions import NoSpace
+from django_keyspace.store import Store
+from django_keyspace.store.record import Flag
+from django_keyspace.store.retention import clearing
+from tests.store.helpers import got, small_options
+
+CACHED, KEPT = (1, int(Flag.EVICTABLE), b"v"), (1, 0, b"v")
+
+
+@pytest.fixture
+def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
+    monkeypatch.setattr(clearing, "SLICE_RECORDS", 10)
+    monkeypatch.setattr(clearing, "_LOOK_RECORDS", 7)
+    store = Store(str(tmp_path / "store"), small_options())
+    store._maintenance.start = lambda: None
+    yield store
+    store.shutdown()
+
+
+def fill(store: Store, number: int, every: int) -> None:
+    store.write_many(
+        [
+            ("set", 0, b"%03d" % n, CACHED if n % every else KEPT, 1 if n % 5 == 1 else None, "always")
+            for n in range(number)
+        ]
+    )
+
+
+@pytest.mark.parametrize(
+    ("number", "every"), [(0, 2), (9, 2), (10, 2), (11, 2), (95, 2), (95, 40), (95, 1), (95, 1000)]
+)
+def test_slices_delete_and_count_what_one_operation_would(
+    store: Store, tmp_path: Path, number: int, every: int
+) -> None:
+    fill(store, number, every)
+    whole = Store(str(tmp_path / "whole"), small_options())
+    whole._maintenance.start = lambda: None
+    fill(whole, number, every)
+    assert clearing.clear_evictable(store, 0, 1) == whole.write("clear", 0, False)
+    rows: list[Any] = [each.read("list", 0, b"", b"", False, True, 1000, False) for each in (store, whole)]
+    assert rows[0] == rows[1]
+    assert clearing.clear_evictable(store, 0, 1) == 0
+    whole.shutdown()
+
+
+def test_names_lose_their_expiries_with_their_records(store: Store) -> None:
+    fill(store, 50, 2)
+    store.write("set_expiry", 0, b"001", 60_000)
+    store.write("set_expiry", 0, b"002", 60_000)
+    clearing.clear_evictable(store, 0, 1)
+    assert (store.write("remove_expiry", 0, b"001"), store.write("remove_expiry", 0, b"002")) == (0, 1)
+
+
+def test_others_write_between_slices(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    fill(store, 95, 2)
+    delete_slice, slices = clearing._delete_slice, []
+
+    def write_before(*arguments: Any) -> Any:
+        slices.append(store.write("set", 0, b"051", KEPT, None, "always"))
+        return delete_slice(*arguments)
+
+    monkeypatch.setattr(clearing, "_delete_slice", write_before)
+    assert clearing.clear_evictable(store, 0, 1) == 46
+    assert len(slices) > 5 and got(store, b"051") == b"v"
+
+
+def test_a_call_in_the_middle_of_a_write_clears_at_once(store: Store) -> None:
+    fill(store, 95, 2)
+    with store.exclusive(1):  # as a signal handler finds it
+        assert clearing.clear_evictable(store, 0, 1) == 47
+    assert clearing.clear_evictable(store, 0, 1) == 0
+
+
+def test_on_a_full_disk_it_goes_in_slices(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    """What one transaction frees takes a list of pages, for which there may be no room."""
+    fill(store, 95, 1000)
+
+    def refuse(name: str, *_: Any, **__: Any) -> None:
+        raise NoSpace(f"No room for {name}")
+
+    monkeypatch.setattr(store, "write", refuse)
+    assert clearing.clear_evictable(store, 0, 1) == 94
+    assert got(store, b"001") is None and got(store, b"000") == b"v"

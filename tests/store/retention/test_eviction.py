@@ -1,0 +1,268 @@
+"""What a full store evicts: seldom used records, whoever used them, and never a lease."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from django_keyspace.exceptions import NoSpace
+from django_keyspace.operations.arguments import KEY_SCORES_MAX
+from django_keyspace.store import Store, open_store
+from django_keyspace.store.record import Flag, Tag
+from django_keyspace.store.retention.access_frequency import TICKS, UNKNOWN, USAGE_FILE, Usage
+from django_keyspace.store.retention.eviction import Address, Evictor
+from tests.store.helpers import MIB, counted, got, put, small_options, val
+
+MakeStore = Callable[..., Store]
+PAGE = b"x" * 2_000
+LEASE = int(Flag.LEASE | Flag.EVICTABLE)
+
+
+@pytest.fixture
+def make_store(store_folder: Path) -> MakeStore:
+    def make(**options: Any) -> Store:
+        return open_store(store_folder, small_options(**{"max_bytes": 2 * MIB, **options}))
+
+    return make
+
+
+def fill(store: Store, number: int, times: float, expire: int | None = None) -> int:
+    """Store so many new pages that the store is full some times over. The number of the next one."""
+    following = number + int(times * store.options.max_bytes) // 4_096
+    for page in range(number, following):
+        put(store, b"page%07d" % page, PAGE, expire)
+    return following
+
+
+def test_what_is_used_stays_whatever_its_timeout(make_store: MakeStore) -> None:
+    store = make_store()
+    hour_ms = 3_600_000
+    number = fill(store, 0, 1)
+    for index in range(20):
+        put(store, b"session%02d" % index, b"x" * 200, hour_ms)
+        put(store, b"fragment%02d" % index, PAGE, hour_ms)
+    store.write("incr", 0, b"guesses", 1, 0, 60_000, int(Flag.EVICTABLE))
+    for turn in range(40):
+        for index in range(20):
+            assert got(store, b"session%02d" % index) is not None
+            assert got(store, b"fragment%02d" % index) is not None
+        assert store.write("incr", 0, b"guesses", 1, None, None, 0) == turn + 2
+        number = fill(store, number, 0.25, 24 * hour_ms)
+    assert store.counters.no_space == 0
+    figures = store.read("status")
+    assert figures["evicted"] >= store.counters.evicted > 3_000 and figures["evicted_idle_s"] is not None
+
+
+def test_among_few_large_records_those_in_use_stay(make_store: MakeStore) -> None:
+    store = make_store()
+    for number in range(300):
+        put(store, b"page%03d" % number, b"x" * 100_000)
+        if number == 0:
+            put(store, b"a", b"x" * 100_000)
+        assert got(store, b"a") is not None
+    assert store.counters.evicted > 250
+
+
+def test_where_sizes_differ_the_large_ones_of_little_use_make_room(make_store: MakeStore) -> None:
+    store = make_store()
+    for number in range(2_000):
+        put(store, b"page%05d" % (number * 7919 % 10_000), b"x" * (20_000 if number % 4 == 0 else 200))
+    small = sum(len(got(store, key) or b"") == 200 for key in (b"page%05d" % number for number in range(10_000)))
+    assert small > 900, "of 1,500; were sizes not counted, 250 would be left"
+
+
+def test_a_full_store_makes_room_for_many_writes_at_a_time(
+    make_store: MakeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = make_store(max_bytes=4 * MIB)
+    number = fill(store, 0, 2)
+    rounds = []
+    choose = Evictor.choose
+
+    def chosen(*arguments: Any, **options: Any) -> dict[Address, int]:
+        rounds.append(choose(*arguments, **options))
+        return rounds[-1]
+
+    monkeypatch.setattr(Evictor, "choose", chosen)
+    following = fill(store, number, 1)
+    assert 0 < len(rounds) < (following - number) / 40
+    assert store.read("status")["used_bytes"] < 4.2 * MIB
+
+
+def test_the_fill_is_known_from_the_last_commit_and_within_a_transaction(make_store: MakeStore) -> None:
+    store = make_store()
+    fill(store, 0, 0.5, 60_000)
+    store.write("set", 1, b"elsewhere", val(PAGE * 10), None, "always")
+    environment = store._opened()
+    with environment.begin() as txn:
+        assert environment.used_bytes(txn, has_written=False) == environment.used_bytes(txn) > MIB
+
+
+def test_expired_records_go_first(make_store: MakeStore) -> None:
+    store = make_store()
+    for index in range(100):
+        put(store, b"old%02d" % index, PAGE, 1)
+        put(store, b"live%02d" % index, PAGE)
+    number = 0
+    while counted(store, b"live") == 100:
+        put(store, b"page%07d" % number, PAGE)
+        number += 1
+    assert store.read("status")["records"] == counted(store), "no expired one is left"
+
+
+def test_other_processes_uses_count(make_store: MakeStore, store_folder: Path) -> None:
+    """Records that only another process reads stay."""
+    store = make_store()
+    number = fill(store, 0, 1)
+    for index in range(50):
+        put(store, b"theirs%02d" % index, PAGE)
+    reader = (
+        "import sys\n"
+        "from django_keyspace.store import StoreOptions, open_store\n"
+        f"store = open_store({str(store_folder)!r}, StoreOptions(durability='none', max_bytes={2 * MIB}, map_bytes=2**26))\n"
+        "for line in sys.stdin:\n"
+        "    print(sum(store.read('get', 0, b'theirs%02d' % index) is not None for index in range(50)), flush=True)\n"
+    )
+    with subprocess.Popen(
+        [sys.executable, "-c", reader], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as process:
+        assert process.stdin is not None and process.stdout is not None
+        seen = []
+        for _ in range(12):
+            process.stdin.write("\n")
+            process.stdin.flush()
+            seen.append(int(process.stdout.readline()))
+            number = fill(store, number, 0.25)
+        process.stdin.close()
+    assert seen == [50] * 12
+
+
+def test_a_lease_stays_until_it_ends_and_clear_deletes_it(make_store: MakeStore) -> None:
+    store = make_store()
+    assert store.write("set", 0, b"lock", (int(Tag.TEXT), LEASE, b"me"), 600_000, "absent")
+    fill(store, 0, 5)
+    assert got(store, b"lock") == b"me"
+    assert store.write("clear", 0, False) and got(store, b"lock") is None
+
+
+def test_a_store_full_of_leases_says_so(make_store: MakeStore) -> None:
+    store = make_store(max_bytes=MIB)
+    fill(store, 0, 1)
+    with pytest.raises(NoSpace, match="locks that are held"):
+        for index in range(5_000):
+            store.write("set", 0, b"%05d" % index + b"k" * 500, (int(Tag.TEXT), LEASE, b"me"), 600_000, "absent")
+    assert counted(store, b"page") == 0
+    assert store.write("delete_many", 0, [b"%05d" % index + b"k" * 500 for index in range(500)]) == 500
+    put(store, b"again", PAGE)
+
+
+@pytest.mark.parametrize("content", [b"", b"x" * 5_000, b"\xff" * 8_192, b"\0" * 8_192])
+def test_a_damaged_usage_file_is_replaced(make_store: MakeStore, store_folder: Path, content: bytes) -> None:
+    store = make_store()
+    store_folder.mkdir(exist_ok=True)
+    (store_folder / USAGE_FILE).write_bytes(content)
+    fill(store, 0, 2)
+    assert store.read("status")["evicted"] > 100
+    assert store.counters.no_space == 0
+
+
+def test_without_a_usage_file_the_oldest_records_go(make_store: MakeStore, store_folder: Path) -> None:
+    store = make_store()
+    store_folder.mkdir(exist_ok=True)
+    (store_folder / USAGE_FILE).mkdir()  # nothing can be written there
+    number = fill(store, 0, 3)
+    assert counted(store, b"page") > 300 and store.counters.no_space == 0
+    assert sum(got(store, b"page%07d" % page) is not None for page in range(number - 200, number)) > 180
+
+
+def test_scores_rise_with_uses_and_fall_behind_with_evictions(tmp_path: Path) -> None:
+    usage = Usage(str(tmp_path), MIB)
+    assert usage.score(0, b"a") == UNKNOWN
+    usage.begin(MIB, 1_000)
+    for _ in range(5):
+        usage.note(0, b"often")
+    usage.note(0, b"once")
+    assert usage.score(0, b"often") > usage.score(0, b"once") == usage.score(0, b"never") == 0
+    other = Usage(str(tmp_path), MIB)
+    assert other.score(0, b"often") == usage.score(0, b"often")
+    other.evicted([0] * 100, MIB, 61_000)
+    assert usage.score(0, b"once") == -TICKS
+    usage.evicted([usage.score(0, b"once")], 0, 91_000)
+    assert usage.figures()["evicted"] == 101
+    assert 0 < usage.figures()["evicted_idle_s"] <= 90
+
+
+def test_reads_are_counted_for_all_processes(make_store: MakeStore, store_folder: Path) -> None:
+    store = make_store()
+    store.write("set_many", 0, [(b"a", val(b"x")), (b"b", val(b"x"))], None)
+    assert store.read("get", 0, b"a") and not store.read("get", 0, b"c")
+    assert len(store.read("get_many", 0, [b"a", b"b"])) == 2
+    figures = store.read("status")
+    assert (figures["hits"], figures["misses"], figures["hit_ratio"]) == (3, 1, 0.75)
+    store.shutdown()
+    assert Usage(str(store_folder), 2 * MIB).figures()["hits"] == 3
+
+
+def test_culling_leaves_what_it_may_not_cull_out_of_account(make_store: MakeStore) -> None:
+    store = make_store()
+    for index in range(200):
+        put(store, b"kept%03d" % index, b"x", kept=True)
+    assert store.write("set", 0, b"lock", (int(Tag.TEXT), LEASE, b"me"), 600_000, "absent")
+
+    def add(index: int) -> None:
+        key = b"page%03d" % index
+        store.write("batch", [("cull", 0, [key], 100, 4), ("set", 0, key, val(b"x"), None, "always")])
+
+    for index in range(99):
+        add(index)
+    assert counted(store, b"page") == 99
+    add(99)
+    assert counted(store, b"page") == 75 and got(store, b"page099") is not None and got(store, b"page000") is None
+    store.write("atomic", [], [("batch", [("cull", 0, [b"new"], 1, 0), ("set", 0, b"new", val(b"x"), None, "always")])])
+    assert counted(store, b"page") == 0 and got(store, b"lock") == b"me" and counted(store, b"kept") == 200
+
+
+@pytest.mark.parametrize("other_bytes", [1, 2, 4])
+def test_what_is_read_on_another_node_stays(make_store: MakeStore, tmp_path: Path, other_bytes: int) -> None:
+    """Whoever leads learns it from the others, whatever size their tables have."""
+    store = make_store()
+    names = [b"session%02d" % index for index in range(20)]
+    for name in names:
+        put(store, name, PAGE)
+    usage = store.look("uses", lambda _, environment: environment.usage)
+    elsewhere = Usage(str(tmp_path), other_bytes * MIB, makes_file=True)
+    elsewhere.begin(other_bytes * MIB, 0)
+    number = 0
+    for _ in range(20):
+        number = fill(store, number, 0.25)
+        for name in names:
+            elsewhere.note_read(0, name)
+        for part in range(elsewhere.parts):
+            told = elsewhere.recent(part)
+            assert told is not None
+            usage.learn(*told)
+        elsewhere.evicted([0], other_bytes * MIB // 4, 0)
+    assert store.counters.evicted > 500
+    assert counted(store, b"session") == len(names)
+
+
+def test_without_a_table_nothing_is_told_or_learned(tmp_path: Path) -> None:
+    usage = Usage(str(tmp_path), MIB)
+    assert usage.recent(0) is None
+    usage.learn(4_096, 0, b"\1")
+    assert usage.score(0, b"key") == UNKNOWN
+
+
+@pytest.mark.parametrize("size", [0, 1, 2**9])
+def test_a_table_that_is_much_smaller_teaches_nothing(tmp_path: Path, size: int) -> None:
+    """Each of its scores would stand for many keys, and to write them all would hold up the leader."""
+    usage = Usage(str(tmp_path), 2 * MIB)
+    usage.begin(MIB, 0)
+    before = usage.score(0, b"key")
+    usage.learn(size, 0, b"\x30" * KEY_SCORES_MAX)
+    assert usage.score(0, b"key") == before
