@@ -12,8 +12,8 @@ author = "django-keyspace contributors"
 release = version = django_keyspace.__version__
 
 extensions = ["myst_parser"]
-root_doc = "README"
-include_patterns = ["*.md", "docs/**.md", "benchmarks/README.md", "example_project/README.md", "tests/README.md"]
+root_doc = "docs/index"
+include_patterns = ["*.md", "docs/**.md", "benchmarks/README.md", "example_project/README.md"]
 source_suffix = {".md": "markdown"}
 myst_heading_anchors = 4
 
@@ -27,7 +27,7 @@ highlight_language = "text"  # of blocks that name none: what a terminal shows
 
 
 # The pages whose tables of pages make the contents, and the heading of each table.
-CONTENTS = {root_doc: "## Documentation", "docs/internals/design": "## Pages on one topic"}
+CONTENTS = {"docs/index": "## All pages", "docs/internals/design": "## Pages on one topic"}
 
 
 def add_contents(app: Any, docname: str, source: list[str]) -> None:
