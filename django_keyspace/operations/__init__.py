@@ -69,6 +69,9 @@ value_too_large = arguments.value_too_large
 Call = tuple[Any, ...]
 """An operation in flight: ``(name, *arguments)``."""
 
+WriteId = tuple[bytes, int, int, bool]
+"""Identifies a write across retries: session, sequence, the session's lowest pending sequence, and whether it is a retry."""
+
 UNCHANGED: Final = b""
 """The answer to ``("get", database, key, held)`` if the record matches the fingerprint ``held``. No record is empty."""
 
@@ -137,8 +140,40 @@ def _write(
     return Operation(name, tuple(parameters), True, record_deadline, summary, grows, overlay)
 
 
+def wrap_once(write_id: WriteId, call: Call, answer: bytes | None = None) -> Call:
+    """Wrap a write in ``once``, so that a retry does not apply it twice. ``answer`` is the result of a script."""
+    return ("once", *write_id, call, answer)
+
+
+def unwrap_once(call: Call) -> Call:
+    """Return the write inside a ``once``. Returns any other call unchanged."""
+    inner: Call = call[5] if call[0] == "once" else call
+    return inner
+
+
+def unwrap(call: Call) -> Call:
+    """Return the write inside a ``once``, or the read inside an ``at``. Returns any other call unchanged."""
+    inner: Call = call[4] if call[0] == "at" else unwrap_once(call)
+    return inner
+
+
+def write_id_of(call: Call) -> WriteId | None:
+    """Return the id of a ``once``, and None for any other call."""
+    return (call[1], call[2], call[3], call[4]) if call[0] == "once" else None
+
+
+def is_retry(call: Call) -> bool:
+    """Return whether the call is a ``once`` that its client has sent before, so that it may have been applied already."""
+    return call[0] == "once" and bool(call[4])
+
+
+def presence_of(call: Call) -> str | None:
+    """Return when a ``set`` stores its value: "always", "absent" or "present". Returns None for any other call."""
+    return call[5] if call[0] == "set" else None
+
+
 _CREATED_KEYS: Final[dict[str, Callable[[Call], list[bytes]]]] = {
-    "set": lambda call: [] if call[5] == "present" else [call[2]],
+    "set": lambda call: [] if presence_of(call) == "present" else [call[2]],
     "set_many": lambda call: [key for key, _ in call[2]],
     "incr": lambda call: [] if call[4] is None else [call[2]],
     "incr_float": lambda call: [] if call[4] is None else [call[2]],

@@ -23,7 +23,7 @@ from secrets import token_hex
 from typing import Any, Final
 
 from django_keyspace.exceptions import Overloaded, StorageError
-from django_keyspace.operations import CHANGES, Call
+from django_keyspace.operations import CHANGES, Call, unwrap
 from django_keyspace.store.clock import wall_ms
 from django_keyspace.store.files.disk_space import create_with_room
 from django_keyspace.store.files.file_ownership import create_file, make_folders
@@ -46,8 +46,6 @@ _END_FILE: Final = "until"
 """The time of its modification is when the watch ends."""
 _LONGEST_S: Final = 600
 """A watch that seems to last longer is from before the wall clock was set back."""
-_WRAPPERS: Final = {"once": 5, "at": 4}
-"""By the name of an operation: the place of the call that it holds."""
 _GROUPS: Final = ("batch", "atomic")
 _KEY_HEAD: Final = struct.Struct("=IHH")
 """Before a key in the file of names: the place of its counts, its database and its length."""
@@ -59,10 +57,9 @@ def calls_by_key(call: Any) -> Iterator[tuple[int, bytes, bool]]:
     Raises:
         TypeError, ValueError, LookupError: it is not.
     """
+    call = unwrap(call)
     name = call[0]
-    if name in _WRAPPERS:
-        yield from calls_by_key(call[_WRAPPERS[name]])
-    elif name in _GROUPS:
+    if name in _GROUPS:
         for inner in call[-1]:
             yield from calls_by_key(inner)
     else:
