@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from django.conf import settings
+from django.conf import settings as django_settings  # the submodule "settings" takes the plain name
 from django.core.checks import CheckMessage, Error, Info, Tags, Warning, register
 from django.core.exceptions import ImproperlyConfigured
 
@@ -42,7 +42,7 @@ def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     messages: list[CheckMessage] = []
     configs: dict[str, Config] = {}
     for alias in keyspace_aliases():
-        entry: dict[str, Any] = settings.CACHES[alias]
+        entry: dict[str, Any] = django_settings.CACHES[alias]
         try:
             config = make_config(entry.get("LOCATION", ""), native_options(entry))
         except (ConfigurationError, ImproperlyConfigured, ImportError) as error:
@@ -87,8 +87,8 @@ def _check_options(alias: str, entry: dict[str, Any], config: Config) -> Iterato
                 hint="Start the node with --tls-cert and --tls-key, and write keyspaces:// in LOCATION.",
                 id="keyspace.W006",
             )
-    if config.on_error == "miss" and alias == getattr(settings, "SESSION_CACHE_ALIAS", None):
-        if settings.SESSION_ENGINE in _SESSION_ENGINES:
+    if config.on_error == "miss" and alias == getattr(django_settings, "SESSION_CACHE_ALIAS", None):
+        if django_settings.SESSION_ENGINE in _SESSION_ENGINES:
             yield Warning(
                 f"CACHES[{alias!r}] holds the sessions and has on_error='miss': an outage silently logs all users out.",
                 hint="Use on_error='raise' for sessions, or the engine django.contrib.sessions.backends.cached_db.",
@@ -137,7 +137,7 @@ def _check_folder(alias: str, config: Config) -> Iterator[CheckMessage]:
         )
     yield from _check_room(alias, config)
     for name in ("MEDIA_ROOT", "STATIC_ROOT"):
-        root = getattr(settings, name, None)
+        root = getattr(django_settings, name, None)
         if root and _is_inside(folder, Path(root)):
             yield Warning(
                 f"CACHES[{alias!r}]: LOCATION {folder} is inside {name}: its files would be served, and reading them drops "
@@ -218,8 +218,8 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
 
 def _alias_error(model: Any) -> CheckMessage:
     alias = model._meta.using
-    backend = settings.CACHES.get(alias, {}).get("BACKEND")
-    state = "is not in CACHES" if alias not in settings.CACHES else f"has the backend {backend}"
+    backend = django_settings.CACHES.get(alias, {}).get("BACKEND")
+    state = "is not in CACHES" if alias not in django_settings.CACHES else f"has the backend {backend}"
     return Error(
         f"{model._meta.label} keeps its objects in the alias {alias!r}, which {state}.",
         hint="Set Meta.using to an alias whose BACKEND is django_keyspace.backend.KeyspaceCache.",
