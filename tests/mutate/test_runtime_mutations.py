@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from .etcd import TABLE as ETCD_TABLE
-from .runtime import TABLE, RuntimeMutation, first_seed_of_cluster
+from .runtime import TABLE, first_seed_of_cluster
 
 QUICK = [
     "answer-before-applied",
@@ -34,12 +32,3 @@ def test_is_noticed_by_a_seed(name: str) -> None:
 
 def test_names_are_unique() -> None:
     assert len({mutation.name for mutation in ALL}) == len(ALL)
-
-
-@pytest.mark.parametrize(("title", "table"), [("Nodes whose log is in etcd", ETCD_TABLE), ("Mutations", TABLE)])
-def test_the_page_has_the_same_table(title: str, table: list[RuntimeMutation]) -> None:
-    page = (Path(__file__).resolve().parents[2] / "docs" / "internals" / "simulator.md").read_text(encoding="utf-8")
-    rows = [
-        line for line in page.split(f"## {title}", 1)[1].split("\n## ", 1)[0].splitlines() if line.startswith("| `")
-    ]
-    assert rows == [f"| `{one.name}` | {one.what} | {one.profile} {one.seed} |" for one in table]

@@ -347,6 +347,7 @@ def test_whatever_fails_counters_are_exact_and_stores_equal(make: Make, seed: in
 def test_a_node_that_is_away_during_an_upgrade_can_read_the_log_later(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Each node records which entry versions it reads, and that counts for an hour after it has gone."""
     monkeypatch.setattr(entry_versions, "ENTRY_VERSION", 2)
     monkeypatch.setattr(entry_versions, "AWAY_MS", 120_000)
     fleet = make()

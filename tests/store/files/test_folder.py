@@ -380,6 +380,8 @@ def test_a_data_file_that_cannot_be_opened(tmp_path: Path) -> None:
 
 
 def test_errors_of_lmdb_are_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """LMDB's report of a full disk decides: space may be free again when the disk is checked."""
+
     def explained(kind: type[lmdb.Error], code: int = 0) -> StorageError:
         error = kind("why")
         error.code = code  # as lmdb sets it
