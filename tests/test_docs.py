@@ -45,7 +45,7 @@ from django_keyspace.testing import running_node
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = [
-    *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "tests/README.md")),
+    *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")),
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
 TESTED_ELSEWHERE = {"docs/keyspace-api.md", "docs/kyoto-api.md"}  # on every engine, by tests/keyspace/ and tests/kyoto/
@@ -431,6 +431,9 @@ def test_options_take_what_the_page_says(tmp_path: Path) -> None:
                 most = int(numbers[2].replace(",", ""))
                 assert is_legal(str(tmp_path), **others, **{name: most}), name
                 assert not is_legal(str(tmp_path), **others, **{name: most + 1}), name
+        elif text := re.fullmatch(r"text, up to (\d+) bytes", cells[2]):
+            assert is_legal(str(tmp_path), **{name: "a" * int(text[1])}), name
+            assert not is_legal(str(tmp_path), **{name: "a" * (int(text[1]) + 1)}), name
         elif "callable" in cells[2]:
             assert is_legal(str(tmp_path), **{name: "os.path.basename"})
             assert not is_legal(str(tmp_path), **{name: 7})
@@ -460,7 +463,7 @@ def test_locations_of_the_page_are_legal() -> None:
 
 def test_system_checks_are_documented() -> None:
     rows = {codes(cells[0])[0] for cells in table_rows(read("docs/settings.md"), "Id")}
-    sources = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "django_keyspace").rglob("check*.py"))
+    sources = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "django_keyspace").rglob("*.py"))
     assert rows == set(re.findall(r"keyspace\.[EWI]\d+", sources))
 
 
@@ -584,12 +587,13 @@ def test_broken_links_are_found() -> None:
     assert len(broken_links(ROOT / "README.md", text)) == 3
 
 
-def test_the_readme_leads_to_every_page() -> None:
-    """Pages for maintainers have their rows in the map of their folder, which has one in the README."""
-    internals = ROOT / "docs" / "internals"
-    design = internals / "design.md"
+def test_the_index_leads_to_every_page() -> None:
+    """The README links to the index, the index to the design, and the design to the other pages for maintainers."""
+    index, design = ROOT / "docs" / "index.md", ROOT / "docs" / "internals" / "design.md"
     for page in (ROOT / "docs").rglob("*.md"):
-        start = design if page.parent == internals and page != design else ROOT / "README.md"
+        start = design if page.parent == design.parent and page != design else index
+        if page == index:
+            start = ROOT / "README.md"
         name = str(page.relative_to(start.parent))
         rows = [line for line in start.read_text(encoding="utf-8").splitlines() if line.startswith("| [")]
         assert any(f"({name})" in row for row in rows), f"{start.relative_to(ROOT)} has no row for {name}"
@@ -597,7 +601,7 @@ def test_the_readme_leads_to_every_page() -> None:
 
 # --- docs/internals -----------------------------------------------------------------------------------------------------
 
-INTERNALS = [*sorted((ROOT / "docs" / "internals").glob("*.md")), ROOT / "tests" / "README.md"]
+INTERNALS = sorted((ROOT / "docs" / "internals").glob("*.md"))
 
 
 def test_the_map_has_every_folder() -> None:
