@@ -66,7 +66,7 @@ from django_keyspace.store.maintenance import Maintenance
 from django_keyspace.store.options import Counters, StoreOptions
 from django_keyspace.store.queries import READS
 from django_keyspace.store.retention import expiry
-from django_keyspace.store.retention.capacity import COMMIT_FIRST, Admission, grows, written_keys
+from django_keyspace.store.retention.capacity import COMMIT_FIRST, Admission, grows, incoming_bytes, written_keys
 from django_keyspace.store.stats.call_counts import Reads, count_writes, reads_for
 from django_keyspace.store.stats.slow_calls import SLOW_S, note_in_folder
 from django_keyspace.store.write_transaction import WriteContext
@@ -569,7 +569,7 @@ class Store:
             return _NOT_DONE
         if self._reads is not READS or not self._maintenance.is_running:
             return _NOT_DONE
-        ident, size_bytes = get_ident(), len(inner[3][2]) if inner[0] == "set" else 0
+        ident, size_bytes = get_ident(), len(inner[3][2]) if inner[0] == "set" else incoming_bytes(inner)
         if self._pid != process_id() or ident in active or lock.is_mine() or size_bytes >= admission.room_bytes:
             return _NOT_DONE
         result, began_s = _NOT_DONE, monotonic()

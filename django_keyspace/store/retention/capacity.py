@@ -344,8 +344,8 @@ def grows(call: Call) -> bool:
 def incoming_bytes(call: Call) -> int:
     """About how many bytes an operation will add."""
     name = call[0]
-    if name == "set":
-        return len(call[3][2])
+    if name in ("set", "append", "cas"):
+        return 0 if call[3] is None else len(call[3][2])
     if name == "set_many":
         return sum(map(len, map(_PAYLOAD, map(_VALUE, call[2])))) + _BESIDES_BYTES * len(call[2])
     if name in ("batch", "atomic"):
