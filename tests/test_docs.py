@@ -470,20 +470,35 @@ def test_system_checks_are_documented() -> None:
 # --- The other tables -------------------------------------------------------------------------------------------------
 
 
+def signature_of(operation: Any) -> str:
+    return f"{operation.name}({', '.join(name for name, _ in operation.parameters)})"
+
+
 def test_operations_are_documented() -> None:
-    rows = table_rows(read("docs/internals/operations.md"), "Operation")
-    documented = {cells[0]: (codes(cells[1]), cells[2], cells[3], cells[4], cells[5]) for cells in rows}
-    in_code = {
-        operation.name: (
-            [name for name, _ in operation.parameters],
-            operation.kind,
-            "yes" if operation.grows else "no",
-            operation.record_deadline,
-            operation.overlay,
-        )
-        for operation in operations.OPERATIONS.values()
-    }
-    assert documented == in_code
+    page = read("docs/internals/operations.md")
+    for heading, kind in (("Reads", "read"), ("Writes", "write"), ("Scripts", "script")):
+        section = page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+        documented = {codes(cells[0])[0] for cells in table_rows(section, "Operation")}
+        assert documented == {signature_of(row) for row in operations.OPERATIONS.values() if row.kind == kind}
+
+
+def test_what_operations_do_to_space_and_deadlines() -> None:
+    properties = [
+        ("grows", True),
+        ("record_deadline", "set"),
+        ("record_deadline", "keep"),
+        ("overlay", "set"),
+        ("overlay", "drop"),
+    ]
+    rows = table_rows(read("docs/internals/operations.md"), "Property")
+    for cells, (attribute, value) in zip(rows, properties, strict=True):
+        in_code = {name for name, row in operations.OPERATIONS.items() if getattr(row, attribute) == value}
+        assert set(codes(cells[1])) == in_code, cells[0]
+
+
+def test_administrative_requests_are_documented() -> None:
+    documented = {codes(cells[0])[0] for cells in table_rows(read("docs/internals/operations.md"), "Request")}
+    assert documented == set(map(signature_of, operations.CONTROLS.values()))
 
 
 def test_errors_are_documented() -> None:

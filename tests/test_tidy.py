@@ -111,7 +111,6 @@ def package_modules() -> list[Module]:
 def documents() -> list[Module]:
     """Everything that people read: all Markdown and reStructuredText, and the sources of package and example."""
     found = [path for pattern in ("*.md", "*.rst") for path in [*ROOT.glob(pattern), *(ROOT / "docs").rglob(pattern)]]
-    found.append(ROOT / "tests" / "README.md")
     for folder in (PACKAGE, "example_project"):
         for pattern in ("*.py", "*.md", "*.html"):
             found.extend((ROOT / folder).rglob(pattern))

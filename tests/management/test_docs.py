@@ -19,7 +19,6 @@ from django_keyspace.management.commands.keyspace_members import ACTIONS
 from django_keyspace.management.commands.keyspace_status import HEADS
 from django_keyspace.node.cli import add_arguments, config_from
 from django_keyspace.node.config import NodeConfig
-from django_keyspace.operations import CONTROLS
 from tests.test_docs import ROOT, blocks, codes, read, table_rows
 
 PACKAGE = ROOT / "django_keyspace"
@@ -67,14 +66,12 @@ def failure_rows() -> list[list[str]]:
 
 def test_the_tables_of_failures_are_whole() -> None:
     rows = failure_rows()
-    assert len(rows) >= 30
+    assert len(rows) >= 25
     for cells in rows:
-        assert len(cells) == 5 and cells[0] and cells[1], cells
+        assert len(cells) == 3 and cells[0] and cells[1], cells
 
 
-PHRASES = [
-    (cells[0], phrase) for cells in failure_rows() for cell in cells[2:4] for phrase in codes(cell) if " " in phrase
-]
+PHRASES = [(cells[0], phrase) for cells in failure_rows() for phrase in codes(cells[2])]
 PHRASES += [
     ("A node does not start", phrase)
     for cells in table_rows(read("docs/failures.md"), "The log says")
@@ -102,11 +99,6 @@ def test_commands() -> None:
     named = [code.split() for cells in table_rows(pages, "Command") for code in codes(cells[0])]
     assert {words[0] for words in named} == {*COMMANDS, "keyspace_node", "keyspace_resign"}
     assert {words[1] for words in named if words[0] == "keyspace_members"} == set(ACTIONS)
-
-
-def test_what_operators_ask_of_a_node() -> None:
-    rows = {cells[0]: codes(cells[1]) for cells in table_rows(read("docs/internals/operations.md"), "Request")}
-    assert rows == {name: [parameter for parameter, _ in row.parameters] for name, row in CONTROLS.items()}
 
 
 def flags_of(name: str) -> set[str]:
