@@ -26,12 +26,14 @@ from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store, forget_store
 from django_keyspace.store.clock import revision_floor
 from django_keyspace.store.files.file_ownership import give_to_owner, make_folders
-from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, STATE_FILE, Folder, FolderState, boot_id
+from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, STATE_FILE, Folder, FolderState
 
 _PARTIAL: Final = DATA_FILE + NEW_SUFFIX
 _LEFTOVERS: Final = {_PARTIAL, STATE_FILE, STATE_FILE + NEW_SUFFIX, LOCK_FILE}
 """Files left by an interrupted restore. They do not open as a store, and the next restore replaces them."""
 _TERM: Final = 1
+_BOOT_OF_BACKUP: Final = "restored"
+"""Differs from every boot id, so that the store does not compare this host's uptime with that of the backup's host."""
 SKIP_IDS_DEFAULT: Final = 1_000_000
 """A backup does not know the ids that were handed out after it, so each model's sequence skips so many."""
 
@@ -39,10 +41,10 @@ Advance = Callable[[int], None]
 
 
 def describe(path: str, advance: Advance) -> Description | None:
-    """Read a whole backup and check every byte of it. What it is of; None for a node's snapshot.
+    """Verify a backup and return its description, or None for a node's snapshot.
 
     Raises:
-        KeyspaceError: it is no whole backup.
+        KeyspaceError: the file is damaged or not a backup.
     """
     with open_backup(path) as (description, pieces):
         for piece in pieces:
@@ -51,23 +53,23 @@ def describe(path: str, advance: Advance) -> Description | None:
 
 
 def restore_folder(path: str, data: str, advance: Advance, skip_ids: int = 0) -> dict[str, Any]:
-    """Make a store of a backup: good as ``LOCATION`` of a site, and as ``--data`` of a node that runs alone.
+    """Create a store from a backup, for use as a site's ``LOCATION`` or a single node's ``--data``.
 
     Arguments:
         path: the backup.
         data: the folder; it must not exist, or be empty.
-        advance: told of each piece's length.
+        advance: called with the size of each chunk.
     Returns:
         The figures of the new store.
     Raises:
-        KeyspaceError: the folder is used, the backup is not whole, or there is no room. No store was made.
+        KeyspaceError: the folder is not empty, the backup is damaged, or the disk is full. No store was made.
     """
     require_empty(data)
     with open_backup(path) as (description, pieces):
         folder = Folder(os.path.abspath(data))
         folder.create()
         # Until the data is complete, the folder refuses to open.
-        folder.state = FolderState(store_id=uuid.uuid4().hex, boot_id=boot_id(), keeps_records=True)
+        folder.state = FolderState(store_id=uuid.uuid4().hex, boot_id=_BOOT_OF_BACKUP, keeps_records=True)
         folder.state.revision_floor = revision_floor(description.log_ms if description else 0)
         folder.save()
         disk = HostDisk(folder.path)
@@ -90,14 +92,14 @@ def restore_folder(path: str, data: str, advance: Advance, skip_ids: int = 0) ->
         keeps = any(figures["kept_records_by_database"]) or any(figures["model_records_by_database"])
     finally:
         forget_store(store)
-    folder.state.keeps_records = keeps
+    folder.refresh().keeps_records = keeps
     folder.save()
     _give_all_to_owner(folder.path)
     return figures
 
 
 def _give_all_to_owner(data: str) -> None:
-    """Files that root has made here belong to whom the folder belongs."""
+    """Give the files that root has created to the owner of the folder."""
     for folder, folders, files in os.walk(data):
         for name in (*folders, *files):
             give_to_owner(os.path.join(folder, name))
@@ -158,11 +160,11 @@ def restore_member(path: str, data: str, node: str, address: str, advance: Advan
         data: the folder; it must not exist, or be empty.
         node: the member's name.
         address: where it will be reached.
-        advance: told of each piece's length.
+        advance: called with the size of each chunk.
     Returns:
-        Who the node is.
+        The node's identity.
     Raises:
-        KeyspaceError: the folder is used, the backup is not whole, or there is no room.
+        KeyspaceError: the folder is not empty, the backup is damaged, or the disk is full.
     """
     require_empty(data)
     with open_backup(path) as (description, _):
@@ -198,7 +200,7 @@ def unpacked(path: str, advance: Advance, skip_ids: int = 0, parent: str | None 
     """Unpack a backup into a temporary store, below ``parent`` or ``TMPDIR``.
 
     Raises:
-        KeyspaceError: the backup is not whole, or there is no room.
+        KeyspaceError: the backup is damaged, or the disk is full.
     """
     with TemporaryDirectory(prefix="keyspace-restore-", dir=parent) as folder:
         restore_folder(path, folder, advance, skip_ids)

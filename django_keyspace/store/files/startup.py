@@ -56,7 +56,7 @@ def open_environment(folder: Folder, options: StoreOptions, counters: Counters) 
             folder.set_aside(str(error))
             environment = Environment(folder, options, is_new=True)
         try:
-            meta = _current_meta(environment, has_rebooted=boot_before not in ("", folder.state.boot_id))
+            meta = _current_meta(environment, has_rebooted=boot_before != folder.state.boot_id)
             if meta != environment.opening_meta and not options.replicated:
                 environment.close()
                 _write_meta(folder, options, meta)
@@ -145,8 +145,8 @@ def _recover(folder: Folder, options: StoreOptions) -> None:
         environment.close()
     folder.mark_recovered()
     logger.warning(
-        "The machine went down while %s was being written. The store is back at its checkpoint of %s (revision %d): writes "
-        "from then until the crash are lost (the last one seen on the disk is of %s). %d evictable records were dropped.",
+        "The machine went down while %s was being written. The store is back at its checkpoint of %s (revision %d). Later "
+        "writes are lost; the last one found on disk is from %s. %d evictable records were dropped.",
         folder.path,
         _moment(meta.log_ms),
         meta.revision,
