@@ -12,7 +12,7 @@ from django.core.cache.backends.base import default_key_func
 from django_keyspace.aliases import keyspace_cache
 from django_keyspace.backend.codec import resigned_payload, signing_key_index
 from django_keyspace.management.output.tables import counted
-from django_keyspace.management.targets import UnusedStore, target_from
+from django_keyspace.management.targets import Target, UnusedStore, target_from
 from django_keyspace.management.transfer.record_pages import Database, write_all
 from django_keyspace.operations import KEEP, Call
 from django_keyspace.store.record import Flag, unchanged
@@ -22,7 +22,7 @@ UNKNOWN_KEY_REMEDY: Final = "Add the old key to SECRET_KEY_FALLBACKS, then run m
 
 @dataclass(slots=True)
 class SignatureCounts:
-    """What a scan of one alias found.
+    """The result of a scan for signatures.
 
     Attributes:
         fallback: records signed with a key in ``SECRET_KEY_FALLBACKS``.
@@ -34,9 +34,10 @@ class SignatureCounts:
     unknown: int = 0
     is_complete: bool = True
 
-    def unknown_sentence(self, alias: str) -> str:
-        """Return a sentence about the unreadable records."""
-        return f"CACHES[{alias!r}] cannot read {counted(self.unknown, 'record')} signed with an unknown SECRET_KEY."
+    def unknown_sentence(self, alias: str | None) -> str:
+        """Return a sentence about the unreadable records of an alias, or of a whole store."""
+        reader = f"CACHES[{alias!r}]" if alias else "This site"
+        return f"{reader} cannot read {counted(self.unknown, 'record')} signed with an unknown SECRET_KEY."
 
 
 def count_signatures(alias: str, limit_s: float = math.inf) -> SignatureCounts:
@@ -56,10 +57,21 @@ def count_signatures(alias: str, limit_s: float = math.inf) -> SignatureCounts:
 def resign(alias: str, *, dry_run: bool = False) -> SignatureCounts:
     """Sign every record of an alias that depends on a fallback key with ``SECRET_KEY``. Concurrent writes are kept."""
     counts = SignatureCounts()
-    database = _database_of(alias)
-    if database is None:
-        return counts
-    for page in database.pages(_site_prefix(alias)):
+    if (database := _database_of(alias)) is not None:
+        _resign(database, _site_prefix(alias), counts, dry_run)
+    return counts
+
+
+def resign_store(target: Target, *, dry_run: bool = False) -> SignatureCounts:
+    """Like :func:`resign`, for all keys of a store, or of the database that its location names."""
+    counts = SignatureCounts()
+    for number in [target.database] if target.names_database else range(len(target.record_counts())):
+        _resign(Database(target.engine.execute, number), b"", counts, dry_run)
+    return counts
+
+
+def _resign(database: Database, prefix: bytes, counts: SignatureCounts, dry_run: bool) -> None:
+    for page in database.pages(prefix):
         rows = _outdated(page, counts)
         counts.fallback += len(rows)
         while rows and not dry_run:
@@ -67,7 +79,6 @@ def resign(alias: str, *, dry_run: bool = False) -> SignatureCounts:
             # A concurrent touch changes the revision and keeps the old signature.
             changed = [(key, now) for (key, _), (done, now) in zip(rows, results, strict=True) if not done and now]
             rows = _outdated(changed, counts)
-    return counts
 
 
 def _outdated(rows: list[tuple[bytes, bytes]], counts: SignatureCounts) -> list[tuple[bytes, bytes]]:

@@ -1,7 +1,8 @@
-"""Where an operator's command reads and writes: a folder, one node or a cluster, named by an alias or by ``--location``."""
+"""Resolves ``--alias`` and ``--location`` to the folder, node or cluster on which a command works."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from argparse import ArgumentParser
@@ -15,15 +16,15 @@ from django_keyspace.aliases import entry_config, keyspace_aliases
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.client.remote import remote_engine
 from django_keyspace.conf import EMBEDDED_SCHEME
-from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoConnection
+from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoConnection, StorageError
 from django_keyspace.management.cluster.node_client import NodeGroup, add_security_arguments, config_from, place_from
 from django_keyspace.node.data_folder import STORE_FOLDER
 from django_keyspace.node.identity import IDENTITY_FILE
 from django_keyspace.operations import DATABASES_DEFAULT
 from django_keyspace.protocol.addresses import SOCKET_FILE, is_remote, parse_location
 from django_keyspace.store import Store, StoreOptions, forget_store, open_store
-from django_keyspace.store.environment import Environment
-from django_keyspace.store.files.folder import DATA_FILE, STATE_FILE
+from django_keyspace.store.environment import Environment, state_of_data
+from django_keyspace.store.files.folder import STATE_FILE, Folder
 
 TIMEOUT_MS: Final = 10_000
 """How long an operation of a command may take, retries included."""
@@ -33,6 +34,9 @@ _NO_LIMIT_BYTES: Final = 2**62
 
 class UnusedStore(CommandError):
     """An alias names a folder that the site has not used yet."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(f"There is no store in {path} yet. The site creates it when it first uses this cache.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +103,7 @@ def set_example(parser: ArgumentParser, example: str) -> None:
 
 
 def add_target_arguments(parser: ArgumentParser, example: str) -> None:
-    """The flags that say where a command works, and an example below its help: see :func:`set_example`."""
+    """Add ``--alias``, ``--location``, the security flags, and an example below the help."""
     set_example(parser, example)
     flag = parser.add_argument
     flag(
@@ -162,10 +166,8 @@ def _target_of_alias(options: Mapping[str, Any], may_be_new: bool) -> Target:
     config = config_from(options)
     if config.is_remote:
         return replace(_target_of_nodes(options), database=config.database)
-    if not may_be_new and not os.path.exists(os.path.join(config.location, STATE_FILE)):
-        raise UnusedStore(
-            f"There is no store in {config.location} yet. The site creates it when it first uses this cache."
-        )
+    if not may_be_new and not _is_store(config.location):
+        raise UnusedStore(config.location)
     store = open_store(config.location, config.store)
     return Target(
         config.location, EmbeddedEngine(store), config.database, store=store, max_bytes=config.store.max_bytes
@@ -189,7 +191,7 @@ def _target_of_folder(path: str, options: Mapping[str, Any]) -> Target:
 
 
 def _target_of_data_folder(path: str, options: Mapping[str, Any]) -> Target:
-    """A node's folder: the node answers if it runs, and its store can be opened if it does not and ran alone."""
+    """Return the node that runs in a data folder, or else the store of a stopped single node."""
     socket = os.path.join(path, SOCKET_FILE)
     try:
         target = _target_of_nodes({**options, "location": f"keyspace+unix://{socket}"})
@@ -206,17 +208,27 @@ def _target_of_data_folder(path: str, options: Mapping[str, Any]) -> Target:
 
 
 def _is_store(path: str) -> bool:
-    return all(os.path.exists(os.path.join(path, name)) for name in (STATE_FILE, DATA_FILE))
+    """Return whether a folder holds a store, even one that has lost a file. Raises if this user cannot tell."""
+    folder = Folder(path)
+    try:
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            os.stat(folder.file(STATE_FILE))
+            return True
+        return folder.lacks_state() and state_of_data(folder) is not None
+    except OSError as error:
+        raise StorageError(
+            f"The folder {path} cannot be read: {error.strerror}. Run the command as the user who owns it."
+        ) from error
 
 
 def require_store(path: str) -> None:
-    """Refuse a folder without a store: to open it would make one.
-
-    Raises:
-        ConfigurationError: there is none.
-    """
-    if not _is_store(path):
-        raise ConfigurationError(f"There is no store in {path}. Check the path, or name an alias with --alias.")
+    """Raise unless a folder holds a store, because opening it would create one."""
+    if _is_store(path):
+        return
+    configs = filter(None, map(entry_config, keyspace_aliases()))
+    if any(os.path.realpath(config.location) == os.path.realpath(path) for config in configs):
+        raise UnusedStore(path)
+    raise ConfigurationError(f"There is no store in {path}. Check the path, or name an alias with --alias.")
 
 
 def open_folder(path: str) -> Store:

@@ -33,7 +33,7 @@ def cache_sentences(figures: Mapping[str, Any]) -> list[str]:
         when = f" after {duration(idle_s * 1000)} idle" if idle_s else ""
         sentences.append(f"{counted(evicted, 'record')} evicted{when}.")
         if idle_s and idle_s < SHORT_IDLE_S:
-            sentences.append("Raise max_bytes if visitors come back later than that.")
+            sentences.append("Raise max_bytes to keep idle records longer.")
     return sentences
 
 

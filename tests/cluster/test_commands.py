@@ -168,7 +168,7 @@ def test_a_cluster_that_lost_its_majority_is_recovered(tmp_path: Path) -> None:
         cluster.nodes["n3"].kill()
         found = json.loads(run("keyspace_recover", "--data", str(folder), "--look", "--json")[0])
         out, error = run("keyspace_recover", "--data", str(folder), "--to", str(tmp_path / "new"), "--yes")
-        assert error is None and f"up to entry {found['last_index']:,}" in out and "What may be lost" in out
+        assert error is None and f"up to entry {found['last_index']:,}" in out and "may be lost" in out
         with running_node(data=tmp_path / "new", node_id="n1", listen=address) as node:
             recovered = RecoveredCluster(node)
             assert await_found(recovered.has_leader)

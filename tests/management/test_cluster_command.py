@@ -179,7 +179,7 @@ def test_three_nodes_start_find_their_data_again_and_end_with_the_command(tmp_pa
 @pytest.mark.node
 def test_a_node_that_cannot_start_is_named_and_the_others_end(tmp_path: Path) -> None:
     out = io.StringIO()
-    with pytest.raises(CommandError, match=r"Node n1 ended with 2(.|\n)*max_bytes must be") as caught:
+    with pytest.raises(CommandError, match=r"Node n1 exited with code 2(.|\n)*max_bytes must be") as caught:
         call_command(
             "keyspace_cluster",
             "--data",

@@ -283,7 +283,7 @@ def test_what_a_full_store_evicts_is_not_imported(store_folder: Path, settings) 
         said = imported(f"redis://{server.address}/0")
     there = len(caches["default"].keys())
     assert there < 200
-    assert f"Imported {there} records." in said and f"Left out {300 - there}: evicted again" in said
+    assert f"Imported {there} records." in said and f"Left out {300 - there}: evicted" in said
 
 
 def test_from_another_store_of_this_package(cache, tmp_path: Path) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import random
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -16,6 +18,7 @@ from django.db import IntegrityError, models
 from django_keyspace import kv
 from django_keyspace.kv import registry
 from django_keyspace.management.transfer import object_copy
+from django_keyspace.store import clock
 from django_keyspace.testing import RunningNode, running_cluster, running_node
 from django_keyspace.testing.cluster import _free_ports, await_found
 from tests.management.conftest import Place, alias_at, run
@@ -115,6 +118,47 @@ def test_a_new_store_reuses_no_token_revision_or_id(is_cluster: bool, settings: 
             node.start()
         settings.CACHES = {"default": alias_at(node.location if is_cluster else tmp_path / "new")}
         assert all(new > old for new, old in zip(issue(), last, strict=True))
+
+
+def test_a_copy_into_a_folder_reuses_no_revision(settings: Any, tmp_path: Path) -> None:
+    settings.CACHES = {"default": alias_at(tmp_path / "old"), "new": alias_at(tmp_path / "new")}
+    for number in range(20):
+        cache.set("key", number)
+    succeed("keyspace_copy", "default", "new")
+    assert caches["new"].get_with_revision("key")[1] > cache.get_with_revision("key")[1]
+
+
+@pytest.mark.parametrize("flag", ["--data", "--alias"])
+def test_timeouts_survive_a_restore_on_a_host_with_another_uptime(
+    flag: str, settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings.CACHES = {"default": alias_at(tmp_path / "old"), "new": alias_at(tmp_path / "new")}
+    cache.set("session", 1, 3600)
+    succeed("keyspace_backup", "--to", tmp_path / "backup")
+    cache.shutdown()
+    monkeypatch.setattr(clock, "boot_ms", lambda uptime_ms=clock.boot_ms: uptime_ms() + 100 * 86_400_000)
+    succeed("keyspace_restore", tmp_path / "backup", flag, tmp_path / "new" if flag == "--data" else "new")
+    assert 3000 < caches["new"].ttl("session") <= 3600
+
+
+def test_a_backup_of_all_aliases_mistakes_no_store_for_an_unused_one(
+    settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings.CACHES = {alias: alias_at(tmp_path / alias) for alias in ("default", "records")}
+    for alias in settings.CACHES:
+        caches[alias].set("key", 1)
+        caches[alias].shutdown()
+    state = tmp_path / "records" / "keyspace.json"
+    state.unlink()
+    assert "Aliases: records" in succeed("keyspace_backup", "--all", "--to", tmp_path / "backups")
+
+    def stat_as_another_user(path: Any, *rest: Any, stat: Any = os.stat, **options: Any) -> Any:
+        if path == str(state):  # simulated, because permissions do not stop root
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return stat(path, *rest, **options)
+
+    monkeypatch.setattr(os, "stat", stat_as_another_user)
+    assert "as the user who owns it" in str(run("keyspace_backup", "--all", "--to", tmp_path / "backups").error)
 
 
 def test_the_target_alias_finds_the_records(settings: Any, tmp_path: Path) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,9 @@ from django.core.cache import cache, caches
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.checks.stores import check_stores
 from django_keyspace.exceptions import NoSpace
+from django_keyspace.kyoto import KT_PICKLE, KyotoTycoon
 from django_keyspace.management import signatures
+from django_keyspace.testing import running_node
 from tests.management.conftest import Place, alias_at, run
 
 pytestmark = pytest.mark.node
@@ -58,6 +62,23 @@ def test_a_rotation_loses_nothing(place: Place, settings: Any) -> None:
     assert 3600 < caches["records"].ttl("timed", version=5) <= 7200
 
 
+def test_records_of_a_kyoto_client(settings: Any) -> None:
+    settings.SECRET_KEY = OLD
+    with (
+        running_node() as node,
+        closing(
+            KyotoTycoon("127.0.0.1", int(node.address.rpartition(":")[2]), serializer=KT_PICKLE, default_db=2)
+        ) as client,
+    ):
+        client.set("credit", Decimal("9.50"))
+        settings.SECRET_KEY = NEW
+        assert "cannot read 1 record" in str(run("keyspace_resign", "--location", node.address).error)
+        settings.SECRET_KEY_FALLBACKS = [OLD]
+        assert "1 record re-signed" in run("keyspace_resign", "--location", node.address).out
+        settings.SECRET_KEY_FALLBACKS = []
+        assert client.get("credit") == Decimal("9.50")
+
+
 def test_concurrent_writes_win(settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     settings.CACHES, settings.SECRET_KEY = {"default": alias_at(tmp_path)}, OLD
     cache.set_many({"set": [1], "deleted": [1], "touched": [1]})
@@ -91,7 +112,8 @@ def test_an_outage_and_an_unused_folder(settings: Any, tmp_path: Path) -> None:
     assert warned() == []
     settings.SECRET_KEY_FALLBACKS = [OLD]
     assert warned() == ["keyspace.W021"] and "'stopped' was not re-signed" in str(run("keyspace_resign").error)
-    assert "first uses this cache" in str(run("keyspace_status").error) and not list(tmp_path.iterdir())
+    for words in ((), ("--location", tmp_path / "unused")):
+        assert "first uses this cache" in str(run("keyspace_status", *words).error) and not list(tmp_path.iterdir())
 
 
 def test_a_folder_that_refuses_to_open(settings: Any, tmp_path: Path) -> None:
@@ -104,5 +126,9 @@ def test_a_folder_that_refuses_to_open(settings: Any, tmp_path: Path) -> None:
     state.write_text(json.dumps(json.loads(state.read_text()) | {"clean": False, "boot_id": "earlier"}))
     [message] = check_stores()
     assert message.id == "keyspace.W020" and "keyspace_salvage" in message.msg
-    for words in (("--alias", "default"), ("--location", folder), ("--data", folder)):
+    settings.CACHES = {"default": alias_at(tmp_path / "sound"), "records": settings.CACHES["default"]}
+    cache.set("page", 1)
+    status = run("keyspace_status", "--check")
+    assert status.code == 1 and "'records' cannot be read" in status.out and "keyspace_salvage" in status.out
+    for words in (("--alias", "records"), ("--location", folder), ("--data", folder)):
         assert f"mv {folder} {folder}.old" in str(run("keyspace_restore", tmp_path / "backup", *words).error)

@@ -27,11 +27,11 @@ class Health(IntEnum):
 
     OK = 0
     WARNING = 1
-    """It works, and one more loss stops writes."""
+    """It works, but needs attention."""
     CRITICAL = 2
     """No node leads: nothing is written."""
     UNKNOWN = 3
-    """It could not be asked."""
+    """It is unreachable or unreadable."""
 
 
 class Verdict(NamedTuple):

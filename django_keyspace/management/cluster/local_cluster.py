@@ -37,7 +37,7 @@ LOG_LINES_SHOWN: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ClusterLayout:
     """The nodes and their addresses. The plan is stored with the data, so that the next start finds the same nodes.
 
     Attributes:
@@ -51,7 +51,7 @@ class Plan:
     is_new: bool
 
 
-def make_plan(folder: Path, nodes: int | None, port: int | None) -> Plan:
+def make_plan(folder: Path, nodes: int | None, port: int | None) -> ClusterLayout:
     """The plan that lies in a folder, or a new one.
 
     Arguments:
@@ -71,14 +71,14 @@ def make_plan(folder: Path, nodes: int | None, port: int | None) -> Plan:
                 "it without --nodes and --port, or choose another folder with --data. To add nodes, use --join and "
                 "keyspace_members."
             )
-        return Plan(folder, addresses, is_new=False)
+        return ClusterLayout(folder, addresses, is_new=False)
     count = 3 if nodes is None else nodes
     if not 1 <= count <= 9:
         raise ConfigurationError(f"A cluster for development has 1 to 9 nodes, not {count}.")
     ports = free_ports(count) if port == 0 else [(port or 7080) + number for number in range(count)]
     if ports[-1] > 65_535:
         raise ConfigurationError(f"There is no port {ports[-1]}. Pass a lower --port.")
-    return Plan(folder, {f"n{number}": f"{HOST}:{one}" for number, one in enumerate(ports, 1)}, is_new=True)
+    return ClusterLayout(folder, {f"n{number}": f"{HOST}:{one}" for number, one in enumerate(ports, 1)}, is_new=True)
 
 
 def _read_plan(file: Path) -> dict[str, str]:
@@ -104,7 +104,7 @@ class LocalNode(NodeProcess):
         log_file: where it logs.
     """
 
-    def __init__(self, plan: Plan, name: str, flags: Sequence[str]) -> None:
+    def __init__(self, plan: ClusterLayout, name: str, flags: Sequence[str]) -> None:
         self.name = name
         self.address = plan.addresses[name]
         self.data = plan.folder / name
@@ -139,7 +139,7 @@ class LocalCluster:
         place: where they are asked.
     """
 
-    def __init__(self, plan: Plan, flags: Sequence[str] = ()) -> None:
+    def __init__(self, plan: ClusterLayout, flags: Sequence[str] = ()) -> None:
         self.plan = plan
         self.nodes = [LocalNode(plan, name, flags) for name in plan.addresses]
         endpoints = tuple(endpoint_of(address) for address in plan.addresses.values())
@@ -176,7 +176,7 @@ class LocalCluster:
             # Not those of another cluster of the same folder, which has the same addresses; ours will end by themselves then.
             answering = {status["process"] for status in answers.statuses}
             all_answer = all(node.pid in answering for node in self.nodes)
-            # A node alone has nobody to elect.
+            # A single node holds no election.
             if all_answer and (answers.leader is not None or answers.freshest is None):
                 return answers
             if monotonic() >= give_up_s:
@@ -189,7 +189,7 @@ class LocalCluster:
         for node in self.nodes:
             if node.exit_code is not None:
                 words = f"The last lines of {node.log_file}:\n{node.last_words()}"
-                raise CommandError(f"Node {node.name} ended with {node.exit_code}. {words}")
+                raise CommandError(f"Node {node.name} exited with code {node.exit_code}. {words}")
 
     def stop(self) -> None:
         """Shut all nodes down and wait for them."""

@@ -133,7 +133,7 @@ def _deaf() -> Iterator[None]:
 def _handler(number: int, handler: Any) -> Iterator[None]:
     try:
         before = signal.signal(number, handler)
-    except ValueError:  # not the main thread: signals are somebody else's
+    except ValueError:  # not the main thread: only that one may handle signals
         yield
         return
     try:

@@ -49,7 +49,7 @@ class Command(BaseCommand):
         """Add the command's arguments."""
         flag = parser.add_argument
         flag("source", help="URL of the server to read.")
-        flag("--alias", default="default", help="Alias of CACHES to write to (default: default).")
+        flag("--alias", default="default", help="Alias in CACHES to write to (default: default).")
         flag(
             "--raw",
             action="store_true",
@@ -159,7 +159,7 @@ class Command(BaseCommand):
         self.stdout.write(self.style.SUCCESS(f"{verb} {about}{counted(importer.imported - gone, 'record')}."))
         if gone:
             self.stdout.write(
-                f"Left out {about}{gone:,}: evicted again, since the store is full. Raise max_bytes, and import again."
+                f"Left out {about}{gone:,}: evicted, because the store is full. Raise max_bytes, and import again."
             )
         for reason, number in sorted((+importer.left_out).items()):
             self.stdout.write(f"Left out {number:,}: {reason}.")

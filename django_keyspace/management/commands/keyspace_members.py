@@ -131,7 +131,7 @@ class Command(BaseCommand):
         while (answers := ask_all(place, options["timeout"])).leader is None and monotonic() < give_up_s:
             sleep(LOOK_AGAIN_S)
         self._say(
-            f"{node.name} is the first member of a cluster. To add another node, type:\n"
+            f"{node.name} is the first member of a cluster. To add another node, run:\n"
             f"  {adding_command([node.name], options['location'] or '', options)}"
         )
 
@@ -198,7 +198,7 @@ class Command(BaseCommand):
         self._changed(place, options, f"{name} is at {address} from now on. Start it there if it is not running.")
 
     def _move_folder(self, options: dict[str, Any]) -> None:
-        """Say in a node's own folder that it was moved."""
+        """Record a new address in a node's data folder."""
         try:
             address = format_address(*parse_listen(options["address"]))
             folder = open_folder(options["data"], options["member"])

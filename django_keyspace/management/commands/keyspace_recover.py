@@ -116,8 +116,8 @@ class Command(BaseCommand):
             start += ["--secret-file", options["secret_file"]]
         add = adding_command([identity.node], address, options)
         for line in (
-            f"Start it, with whatever other flags it had: {shlex.join(start)}",
-            *([f"Then add another node, and so on: {add}"] if address else []),
+            f"Start it with its other usual flags: {shlex.join(start)}",
+            *([f"Then add the other nodes, one at a time: {add}"] if address else []),
             f"Never start {options['data']} again"
             + ("." if options["copy"] else ", nor the folders of the other old nodes. Restart the sites' processes."),
         ):
@@ -157,7 +157,7 @@ def _require_lost(findings: Findings, answers: Sequence[Answer]) -> None:
         answer
         for answer in answers
         if answer.member_id in voters
-        # Whoever answers in another way, such as that it wants a certificate, is there too.
+        # A node that answers with an error, such as a demand for a certificate, is running too.
         and (
             answer.facts["cluster"] == own.cluster
             if answer.status is not None
@@ -199,8 +199,8 @@ def sentences(findings: Findings, answers: Sequence[Answer]) -> list[str]:
         f"It has the log up to entry {findings.last_index:,} of term {findings.last_term}{_age(findings.log_ms)}.",
         f"Entries up to {findings.commit:,} are known to be committed."
         + (" Later ones are kept, though writes in them may never have been acknowledged." if unsure else ""),
-        "What may be lost: every write that was acknowledged after that entry and had not reached this node. How many these are "
-        "cannot be told from here: compare with other folders by --look; the higher (term, entry) has more.",
+        "Writes that were acknowledged after that entry may be lost. To find the most complete folder, compare the others with "
+        "--look: the highest (term, entry) wins.",
     ]
     for answer in answers:
         if answer.status is not None:

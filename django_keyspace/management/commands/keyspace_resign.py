@@ -10,8 +10,10 @@ from django.core.management.base import BaseCommand, CommandError
 
 from django_keyspace.aliases import keyspace_aliases
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.cluster.node_client import add_security_arguments
 from django_keyspace.management.output.tables import counted
-from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, resign
+from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, resign, resign_store
+from django_keyspace.management.targets import target_from
 
 
 class Command(BaseCommand):
@@ -28,24 +30,35 @@ class Command(BaseCommand):
         parser.epilog = "Example: manage.py keyspace_resign --dry-run"
         flag = parser.add_argument
         flag("--alias", "--using", dest="using", metavar="ALIAS", help="Re-sign only this alias (default: all).")
+        flag(
+            "--location",
+            metavar="LOCATION",
+            help="Re-sign all keys of this folder or node instead, such as those that Kyoto clients wrote.",
+        )
+        add_security_arguments(parser)
         flag("--dry-run", action="store_true", help="Count the records without changing them.")
         flag("--json", action="store_true", help="Print the result as JSON.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Re-sign, and fail if an alias is unreachable or has records that no key verifies."""
         results, problems = {}, []
-        for alias in [options["using"]] if options["using"] else keyspace_aliases() or ["default"]:
+        location = options["location"]
+        named = location or options["using"]
+        for name in [named] if named else keyspace_aliases() or ["default"]:
             try:
-                counts = resign(alias, dry_run=options["dry_run"])
+                if location:
+                    counts = resign_store(target_from(options), dry_run=options["dry_run"])
+                else:
+                    counts = resign(name, dry_run=options["dry_run"])
             except (KeyspaceError, CommandError) as error:
-                problems.append(f"The alias {alias!r} was not re-signed, so keep the old key. {error}")
+                problems.append(f"{name!r} was not re-signed, so keep the old key. {error}")
                 continue
-            results[alias] = {"records": counts.fallback, "unknown": counts.unknown}
+            results[name] = {"records": counts.fallback, "unknown": counts.unknown}
             if options["verbosity"] and not options["json"]:
                 done = "would be re-signed" if options["dry_run"] else "re-signed"
-                self.stdout.write(f"{alias}: {counted(counts.fallback, 'record')} {done}.")
+                self.stdout.write(f"{name}: {counted(counts.fallback, 'record')} {done}.")
             if counts.unknown:
-                problems.append(f"{counts.unknown_sentence(alias)} {UNKNOWN_KEY_REMEDY}")
+                problems.append(f"{counts.unknown_sentence(None if location else name)} {UNKNOWN_KEY_REMEDY}")
         if options["json"]:
             self.stdout.write(json.dumps(results, indent=2))
         if problems:

@@ -121,7 +121,11 @@ class Command(BaseCommand):
             f" and {counted(models, 'record for models')}" if models else ""
         )
         facts = {"data": data, "records": figures["records"], "model_records": models, "revision": figures["revision"]}
-        return f"{data} is a store with {content}. Use it as LOCATION of a site, or as --data of a node.", facts
+        sentence = f"{data} is a store with {content}. Use it as LOCATION of a site, or as --data of a node."
+        counts = zip(figures["records_by_database"], figures["model_records_by_database"], strict=True)
+        if others := [str(number) for number, pair in enumerate(counts) if number and any(pair)]:
+            sentence += f" Set the option 'database' to read these databases: {', '.join(others)}."
+        return sentence, facts
 
     def _restore_member(self, options: dict[str, Any]) -> Result:
         host, port = parse_listen(options["advertise"])

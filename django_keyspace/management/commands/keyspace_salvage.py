@@ -31,7 +31,9 @@ class Command(BaseCommand):
         parser.add_argument(
             "folder", metavar="FOLDER", help="The LOCATION of an alias, or the --data of a single node."
         )
-        parser.add_argument("--to", metavar="NEW_FOLDER", required=True, help="It must not exist, or be empty.")
+        parser.add_argument(
+            "--to", metavar="NEW_FOLDER", required=True, help="Folder for the new store. It must be new or empty."
+        )
         parser.add_argument("--json", action="store_true", help="Print the report as JSON.")
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -50,15 +52,15 @@ class Command(BaseCommand):
 
 
 def _sentences(report: Report, source: str, target: str) -> Iterator[str]:
-    yield f"Saved {counted(report.records, 'record')} and {counted(report.model_records, 'model record')} in {target}."
+    yield f"Saved {counted(report.records, 'record')} and {counted(report.model_records, 'record')} for models in {target}."
     if report.evictable:
-        yield f"Left out {counted(report.evictable, 'evictable record')}."
+        yield f"Left out {counted(report.evictable, 'record')} that may be evicted."
     if report.unreadable:
         yield f"Could not read about {counted(report.unreadable, 'record')}, evictable ones included."
     if report.unlinked:
         yield f"Found {counted(report.unlinked, 'record')} only by searching the file. Deleted records may be among them."
     if report.exact:
-        yield "No damage was found: this is a state that the store really had."
+        yield "No damage was found: the copy is a consistent state of the store."
     else:
         yield "Records may be missing or outdated, and atomic blocks incomplete. Check the data before you rely on it."
     yield f"To use it, move {source} aside and put {target} in its place."

@@ -123,15 +123,16 @@ def verdict_of(options: dict[str, Any]) -> Verdict:
 
 
 def _with_signatures(verdict: Verdict, named: str | None) -> Verdict:
-    """Add the records that the site cannot verify, of the named alias or else of all."""
+    """Warn about aliases that cannot be read or have unknown signatures: the named one, or else all."""
     health, sentence = verdict
     if health > Health.WARNING:
         return verdict
     for alias in [named] if named else keyspace_aliases():
         try:
             counts = count_signatures(alias, SIGNATURE_SCAN_S)
-        except (KeyspaceError, CommandError):
-            sentence += f" Signatures in {alias!r} could not be checked."
+        except (KeyspaceError, CommandError) as error:
+            health = Health.WARNING
+            sentence += f" The alias {alias!r} cannot be read: {error}"
             continue
         if counts.unknown:
             health = Health.WARNING

@@ -148,7 +148,7 @@ class KeyListingSource:
     """A source that lists all keys at once. They are sorted, and the mark is the last key of a page."""
 
     request_keys = PAGE_KEYS
-    """How many values are asked for at a time."""
+    """The number of values to fetch per request."""
     _parts: SplitResult
     _sorted: list[bytes] | None = None
 

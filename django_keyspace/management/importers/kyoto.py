@@ -65,7 +65,7 @@ class KyotoSource(KeyListingSource):
         if response.status != http.client.OK or "tab-separated" not in kind:
             raise TransportError(
                 f"Kyoto Tycoon refuses {procedure} of database {self._number}: HTTP {response.status} {data!r:.200}. Nothing was "
-                "imported. Does it have this database?"
+                "imported. Check that the server has this database."
             )
         decode = _DECODERS[encoding.strip()]
         pairs = (line.partition(b"\t") for line in data.splitlines() if line)

@@ -1,4 +1,4 @@
-"""Where ``manage.py keyspace_import`` reads from: the live servers whose place a store takes.
+"""The servers that ``manage.py keyspace_import`` reads from.
 
 A source yields pages of records, each with a mark; given a mark, it resumes after that page. What a server counts as a deadline
 becomes milliseconds since the epoch.

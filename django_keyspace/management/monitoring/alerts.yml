@@ -19,7 +19,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.job }} has no leader and accepts no writes"
-          description: "keyspace_status says why."
+          description: "keyspace_status gives the reason."
 
       - alert: KeyspaceEtcdNotWritable
         expr: keyspace_cluster_etcd_writable == 0
@@ -38,7 +38,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "One more lost node stops the writes of {{ $labels.job }}"
+          summary: "{{ $labels.job }} stops accepting writes if one more node fails"
           description: "{{ $value }} voters reach each other. keyspace_status names the missing ones."
 
       - alert: KeyspaceNotReady
@@ -48,7 +48,7 @@ groups:
           severity: warning
         annotations:
           summary: "Node {{ $labels.instance }} is not ready"
-          description: "Its page /readyz says why."
+          description: "Its /readyz page gives the reason."
 
       - alert: KeyspaceMemberBehind
         expr: keyspace_cluster_lag > 10000
@@ -65,7 +65,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value | humanize1024 }}B of the disk of {{ $labels.instance }} are left"
+          summary: "{{ $labels.instance }} has only {{ $value | humanize1024 }}B of disk space left"
           description: "A snapshot needs as much room as the store. A full disk stops the node's writes."
 
       - alert: KeyspaceWritesRefused
@@ -91,7 +91,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "One call in a hundred takes {{ $value | humanizeDuration }} on {{ $labels.instance }}"
+          summary: "The 99th percentile of call time is {{ $value | humanizeDuration }} on {{ $labels.instance }}"
           description: "keyspace_slowlog shows the latest ones."
 
       - alert: KeyspaceOldReader
@@ -100,7 +100,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A process has been reading an old state for {{ $value | humanizeDuration }}"
+          summary: "A read transaction has been open for {{ $value | humanizeDuration }}"
           description: "The data file of {{ $labels.instance }} grows meanwhile. The node's log names the process."
 
       - alert: KeyspaceCertificateEnds

@@ -89,7 +89,7 @@ class Description:
             found: Any = json.loads(data)
             if found["format"] != FORMAT:
                 raise ForeignStore(
-                    f"{name} has format {found['format']!r:.20}, and this release knows {FORMAT}. Restore it with the release "
+                    f"{name} has format {found['format']!r:.20}, and this release supports {FORMAT}. Restore it with the release "
                     f"that made it ({found.get('release')!r:.40}), or a newer one."
                 )
             known = {row.name for row in fields(cls)}

@@ -10,7 +10,7 @@ from typing import Final
 from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.management.output.tables import counted
-from django_keyspace.management.targets import Target
+from django_keyspace.management.targets import TIMEOUT_MS, Target
 from django_keyspace.management.transfer.copy_plan import CopyPlan
 from django_keyspace.management.transfer.object_copy import ModelCopy, find_models
 from django_keyspace.management.transfer.record_pages import Database, write_all
@@ -125,7 +125,7 @@ class RecordCopy:
         return mark.records
 
     def _raise_tokens(self) -> None:
-        """Make the target's fencing tokens continue above those of the source, which may still be handing them out."""
+        """Make the target's fencing tokens, and a folder's revisions, continue above those of the source."""
         if self.source.is_same_as(self.target):
             return
         database, key = TOKEN_COUNTER
@@ -134,6 +134,10 @@ class RecordCopy:
         floor = max(revision_floor(figures["log_time_ms"]), last)
         # With these flags it is never evicted, and yet a pure cache stays one that may start empty.
         Database(self.target.engine.execute, database).raise_counter(key, floor, int(Flag.EVICTABLE | Flag.LEASE))
+        if (store := self.target.store) is not None:  # a node's revision cannot be raised from outside
+            with store.exclusive(TIMEOUT_MS / 1000):
+                store.folder.raise_revision_floor(floor)
+            store.shutdown()  # the floor takes effect when the store is next opened
 
     def _count(self, records: int) -> None:
         self._mark.records += records

@@ -61,7 +61,7 @@ class NoteFile:
                 stream.write(json.dumps(noted) + "\n")
         except OSError as error:
             raise CommandError(
-                f"The mark {self.path} can't be written: {error}. What was done so far stays."
+                f"The progress file {self.path} cannot be written: {error}. Completed work is kept."
             ) from error
 
     def remove(self) -> None:

@@ -377,8 +377,10 @@ class EtcdDriver(LogDriver):
         """Return the error that redirects a client to the leader."""
         leader = self.directory.leader if self.directory.leader != self.node else None
         address = self.directory.address_of(leader)
-        where = f"node {name_of(leader)} at {address or 'an unknown address'} does" if leader else "no node is known to"
-        return NotLeader(f"Node {self.name} does not lead the cluster; {where}. Nothing was done.", leader, address)
+        where = f"{name_of(leader)} at {address or 'an unknown address'}" if leader else "unknown"
+        return NotLeader(
+            f"Node {self.name} does not lead the cluster; the leader is {where}. Nothing was done.", leader, address
+        )
 
     # --- Entries ------------------------------------------------------------------------------------------------------
 

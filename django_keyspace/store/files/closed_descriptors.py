@@ -1,7 +1,7 @@
 """Closes files whose descriptors a daemon may have closed already.
 
 Programs that become a daemon often close every descriptor that they find. Files that are opened later get the same numbers.
-Whoever closes by number then closes a stranger's file.
+Closing by number would then close an unrelated file.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Writes the data of a store anew after a failed sync.
+"""Rewrites the data of a store after a failed sync.
 
 When Linux fails to write pages to the disk, it reports the error once and then takes the pages for written: the next sync
 succeeds without them. They are still in the page cache for a while. So the data is read from there and written in place, and only
@@ -15,7 +15,7 @@ _PIECE_BYTES: Final = 1024 * 1024
 
 
 def write_anew(path: str) -> None:
-    """Write every byte of a file over itself, and sync it. The caller sees to it that nobody else writes.
+    """Write every byte of a file over itself, and sync it. The caller holds the writer lock.
 
     Raises:
         OSError: the disk has failed again.

@@ -1,6 +1,6 @@
-"""Creates files and folders that belong to the owner of the folder that they lie in, whoever runs the program.
+"""Creates files and folders that belong to the owner of their parent folder, even when root runs the program.
 
-A command that root runs once must not lock a site out of its own store. So whatever root creates in somebody else's folder is
+A command that root runs once must not lock a site out of its own store. So whatever root creates in another user's folder is
 given to that owner at once. Other users cannot give files away, and need not.
 
 Several users can share a store through a group, as with Git's shared repositories: its folder is writable for the group and has
@@ -23,7 +23,7 @@ _STANDARD_FILES: Final = 3
 _HIGH_NUMBER: Final = 512
 _FOR_THE_GROUP: Final = stat.S_IRGRP | stat.S_IWGRP
 _SYNCS_NO_FOLDERS: Final = (errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EBADF)
-"""What file systems answer that know no sync of folders, such as those of virtual machines' shared folders."""
+"""Errors of file systems that cannot sync a folder, such as the shared folders of virtual machines."""
 
 
 def create_file(path: str, flags: int = os.O_RDWR | os.O_CREAT, mode: int = 0o600, *, for_path: str = "") -> int:
@@ -42,7 +42,7 @@ def create_file(path: str, flags: int = os.O_RDWR | os.O_CREAT, mode: int = 0o60
     occupy_standard_files()
     flags |= os.O_CLOEXEC
     try:
-        # Only a file that was made here is given away: what lies there already could be a link to another's.
+        # Only a file that was made here is given away: an existing one could be a link to another user's file.
         descriptor = os.open(path, flags | os.O_EXCL, mode)
     except FileExistsError:
         if flags & os.O_EXCL:
@@ -129,13 +129,13 @@ def move_up(descriptor: int) -> int:
 
 
 def _is_shared(path: str) -> bool:
-    """Return whether the folder of a file is shared with a group, and with nobody else."""
+    """Return whether the folder of a file is shared with a group, but not with all users."""
     mode = os.stat(os.path.dirname(os.path.abspath(path))).st_mode
     return mode & (stat.S_ISGID | stat.S_IWGRP | stat.S_IWOTH) == stat.S_ISGID | stat.S_IWGRP
 
 
 def _owner_to_be(path: str, for_path: str = "") -> tuple[int, int] | None:
-    """User and group that a file has to be given to; None if that is nobody else."""
+    """Return the user and group to give a file to, or None if it needs no new owner."""
     if os.geteuid() != 0:
         return None
     try:

@@ -69,7 +69,7 @@ _RECOVERING: Final = "recovering"
 
 @dataclass(slots=True)
 class FolderState:
-    """What the state file says.
+    """The contents of the state file.
 
     Attributes:
         format: version of the files' layout.
@@ -78,7 +78,7 @@ class FolderState:
         clean: True if all writes are synced, None if a checkpoint covers the unsynced ones, otherwise False. Release 0.1 reads
             None as not clean, and replaces it with False before it writes.
         keeps_records: True once the store has held a record that is not evictable.
-        made: False while the data file is being made. Whoever finds it so knows that the maker was killed, and begins anew.
+        made: False while the data file is being created. If the creator is killed, the next process starts over.
         revision_floor: opening the store raises its revision to this, so that lost revisions are not used again.
     """
 
@@ -92,26 +92,24 @@ class FolderState:
 
 
 def boot_id() -> str:
-    """A word that changes with each boot of this machine: the kernel's own on Linux and macOS, empty elsewhere.
+    """Return the kernel's id of this boot on Linux and macOS, or an empty string elsewhere.
 
     Raises:
-        StorageError: nothing more can be opened now.
+        StorageError: the process is out of file descriptors.
     """
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError as error:
         if error.errno in OUT_OF_FILES:
             # A cache whose boot seems to be another one may be emptied.
-            raise StorageError(
-                f"The boot of this machine cannot be looked at: {error}. {advice(error.errno)}"
-            ) from error
+            raise StorageError(f"The boot id of this machine cannot be read: {error}. {advice(error.errno)}") from error
         return _darwin_boot_id() if sys.platform == "darwin" else ""
 
 
 def process_space() -> str:
-    """A word for the processes that this one can tell from each other by their ids; empty where the system does not tell.
+    """Return the id of this process's pid namespace, or an empty string if it is unknown.
 
-    LMDB knows its readers by process id alone: only processes of one space may have a store open.
+    LMDB knows its readers by process id alone: only processes of one namespace may have a store open.
     """
     try:
         return os.readlink("/proc/self/ns/pid")
@@ -154,27 +152,27 @@ class Folder:
         try:
             make_folders(self.path)
         except FileExistsError:
-            raise StorageError(f"{self.path} is a file; a store needs a folder. Choose another LOCATION.") from None
+            raise StorageError(f"{self.path} is a file; a store needs a folder. Choose another path.") from None
         except OSError as error:
             raise StorageError(
-                f"The store's folder {self.path} cannot be made: {error.strerror}. Choose another LOCATION or mend its "
-                "permissions."
+                f"The folder {self.path} cannot be created: {error.strerror}. Correct the permissions of its parent, or "
+                "choose another folder."
             ) from error
         if os.statvfs(self.path).f_flag & os.ST_RDONLY:
             raise StorageError(
-                f"The store's folder {self.path} is on a disk that is mounted read-only; LMDB writes also to read. Mount it for "
-                "writing (after errors of the disk, Linux mounts it read-only: see the system's log), or choose another LOCATION."
+                f"The folder {self.path} is on a disk that is mounted read-only, and even readers need write access. Remount it "
+                "for writing, or choose another folder. Linux also remounts read-only after disk errors: see the system log."
             )
         if not os.access(self.path, os.W_OK | os.X_OK):
             raise StorageError(
-                f"The store's folder {self.path} cannot be written by this user (uid {os.geteuid()}). Mend its owner or "
-                "permissions: readers of a store also write to its reader table."
+                f"The folder {self.path} cannot be written by this user (uid {os.geteuid()}). Correct its owner or "
+                "permissions; even readers need write access."
             )
         for name in _FILES:
             give_to_owner(self.file(name))
 
     def prepare(self) -> bool:
-        """Look at what lies here and make it fit for opening.
+        """Inspect the folder, and repair it so that the store can be opened.
 
         Returns:
             True if there is no data file and a new store has to be made.
@@ -193,11 +191,11 @@ class Folder:
         if self.has_failed_sync():
             state.clean = False
         if not state.made:
-            has_data = False  # what lies there was never a store
+            has_data = False  # the file was never a complete store
         if not has_data and state.keeps_records:
             raise self._damaged(f"its file {DATA_FILE} is missing")
         if not has_data:
-            # Somebody deleted it, perhaps beneath living processes. Two data files must not share one of LMDB's lock files.
+            # It was deleted, perhaps while in use. Two data files must not share one of LMDB's lock files.
             self._remove_data()
         now = self._boot_now()
         if state.boot_id == now and now:
@@ -224,7 +222,7 @@ class Folder:
         try:
             state = self._read_state(has_data=False) if os.path.exists(self.file(DATA_FILE)) else None
         except StorageError:
-            return False  # whoever holds the lock finds out
+            return False  # prepare() reports it
         if state is None or not state.made or not state.boot_id or state.boot_id != self._boot_now():
             return False
         self.state = state
@@ -326,12 +324,12 @@ class Folder:
 
     def restore_state(self, state: FolderState) -> None:
         """Write a state file in the place of one that was removed."""
-        logger.warning("The file %s is missing: it is written anew.", self.file(STATE_FILE))
+        logger.warning("The file %s is missing and is being recreated.", self.file(STATE_FILE))
         self.state = state
         self.save()
 
     def is_missing_locks(self) -> bool:
-        """Return whether a store lies here without one of its lock files: processes that have it open hold locks of their own."""
+        """Return whether the store has lost a lock file. Running processes may still lock the deleted one."""
         return os.path.exists(self.file(DATA_FILE)) and not all(
             os.path.exists(self.file(name)) for name in (LOCK_FILE, READERS_FILE)
         )
@@ -345,7 +343,7 @@ class Folder:
         return tuple(self.identity(name) for name in (DATA_FILE, LOCK_FILE, READERS_FILE))
 
     def identity(self, name: str = DATA_FILE) -> tuple[int, int]:
-        """Device and inode of a file that lies here now; zeros if there is none."""
+        """Return the device and inode of a file of the folder, or zeros if it is missing."""
         try:
             found = os.stat(self.file(name))
         except OSError:
@@ -362,7 +360,7 @@ class Folder:
         return boot_id() if self._boot is None else self._boot
 
     def set_aside(self, reason: str) -> None:
-        """A damaged data file: move it out of the way, so that a cache can start empty.
+        """Move a damaged data file aside, so that a cache can start empty.
 
         Raises:
             DamagedStore: the store holds records that must not be dropped.
@@ -395,14 +393,14 @@ class Folder:
         self._change(clean=None)
 
     def mark_dirty(self) -> None:
-        """Say, durably, that unsynced writes may exist from now on."""
+        """Record durably that unsynced writes may exist from now on."""
         self._change(clean=False)
 
     def mark_clean(self) -> None:
-        """Say that all writes are synced. The caller has synced them and no write came since.
+        """Record that all writes are synced. The caller has synced them and no write came since.
 
         Raises:
-            StorageError: a sync had failed before, and writing the data anew has failed, too.
+            StorageError: a sync had failed before, and rewriting the data has failed, too.
         """
         if self.has_failed_sync():
             self.write_anew()
@@ -412,17 +410,17 @@ class Folder:
         self._change(clean=True)
 
     def has_failed_sync(self) -> bool:
-        """Return whether a sync has failed, and the data has not been written anew since."""
+        """Return whether a sync has failed, and the data has not been rewritten since."""
         return self._has_unnoted_failure or os.path.exists(self.file(FAILED_SYNC_FILE))
 
     def note_failed_sync(self) -> None:
-        """Say, durably if the disk allows it, that the next syncs prove nothing. Needs no lock."""
+        """Record, durably if possible, that later syncs cannot be trusted. Needs no lock."""
         try:
             os.close(create_file(self.file(FAILED_SYNC_FILE)))
             sync_folder(self.path)
         except OSError as error:
             self._has_unnoted_failure = True
-            logger.error("The failed sync of %s could not be noted: %s", self.path, error.strerror)
+            logger.error("The failed sync of %s could not be recorded: %s", self.path, error.strerror)
 
     def write_anew(self) -> None:
         """Write the data over itself and sync it: see ``failed_sync.py``. Raises StorageError."""
@@ -430,20 +428,24 @@ class Folder:
             write_anew(self.file(DATA_FILE))
         except OSError as error:
             raise StorageError(
-                f"A sync of {self.path} has failed, and its data could not be written anew: {error.strerror}. The store goes "
-                f"on, but may not survive a power cut. {advice(error.errno)}"
+                f"A sync of {self.path} has failed, and its data could not be rewritten: {error.strerror}. The store remains "
+                f"usable, but may not survive a power cut. {advice(error.errno)}"
             ) from error
-        logger.warning("After a failed sync, the data of %s was written anew.", self.path)
+        logger.warning("After a failed sync, the data of %s was rewritten.", self.path)
 
     def mark_made(self, *, keeps_records: bool) -> None:
-        """Say that the data file is complete, and whether it must not be dropped from now on."""
+        """Record that the data file is complete, and whether it must not be dropped from now on."""
         self._change(made=True, keeps_records=keeps_records or self.state.keeps_records)
 
     def mark_keeps_records(self) -> None:
-        """Say, durably, that the store holds records that must not be dropped."""
+        """Record durably that the store holds records that must not be dropped."""
         self._change(keeps_records=True)
 
-    def _change(self, **fields: bool | str | None) -> None:
+    def raise_revision_floor(self, revision: int) -> None:
+        """Record durably that the store's revisions must continue from at least this one."""
+        self._change(revision_floor=max(revision, self.refresh().revision_floor))
+
+    def _change(self, **fields: int | str | None) -> None:
         state = self.refresh()
         if all(getattr(state, name) == value for name, value in fields.items()):
             try:
@@ -494,8 +496,8 @@ class Folder:
         except FileNotFoundError:
             if has_data:
                 raise ForeignStore(
-                    f"{self.path} holds a data.mdb that this package did not make (there is no {STATE_FILE}). It was not "
-                    "touched. Choose another LOCATION."
+                    f"{self.path} holds a data.mdb that django-keyspace did not create (there is no {STATE_FILE}). It was not "
+                    "touched. Choose another folder."
                 ) from None
             return None
         except OSError as error:
@@ -508,8 +510,8 @@ class Folder:
             ) from error
         if state_format != FORMAT:
             raise ForeignStore(
-                f"The store {self.path} has format {state_format!r}; this release knows format {FORMAT}. It was not "
-                "touched. Use the release that made it, or choose another LOCATION."
+                f"The store {self.path} has format {state_format!r}; this release supports format {FORMAT}. It was not "
+                "touched. Use the release that created it, or choose another folder."
             )
         known = {name: fields[name] for name in FolderState.__dataclass_fields__ if name in fields}
         return FolderState(**known)

@@ -40,7 +40,7 @@ Found = tuple[int, bytes, bytes]
 
 @dataclass(slots=True)
 class Report:
-    """What was salvaged.
+    """The result of a salvage.
 
     Attributes:
         records, model_records: how many the new store has. Index entries count as records of models.

@@ -1,7 +1,7 @@
 """The file in which a node tells local readers how fresh its store is.
 
 The node writes one short record into a file several times a second; readers map the file and look. A record carries its own
-checksum, so that whoever looks while it is being written sees that, and looks again. The store itself says how much of the log
+checksum, so that a reader notices a concurrent write and retries. The store itself says how much of the log
 it holds, in each reader's own transaction; what is here is what only the node knows: when it heard from its leader, and what
 the log clock says.
 """
@@ -20,7 +20,7 @@ READABLE: Final = 1
 ENDED: Final = 2
 """The node has ended, and will not write again."""
 LOOK_MS: Final = 10
-"""How long readers take what the node has said as it was, before they look at the file again."""
+"""How long readers cache the record before they read the file again."""
 
 _MAGIC: Final = b"kfr1"
 _RECORD = struct.Struct(f"<4sIQQQQQQ{LIFE_BYTES}s")
@@ -29,7 +29,7 @@ RECORD_BYTES: Final = _RECORD.size + _SUM.size
 
 
 class Freshness(NamedTuple):
-    """What a node says of its store.
+    """The state of a store, as its node publishes it.
 
     Attributes:
         flags: bits of :data:`READABLE` and :data:`ENDED`.

@@ -61,7 +61,7 @@ def test_a_failed_sync_is_remembered_until_the_data_was_written_anew(
     writes = []
     with monkeypatch.context() as broken:
         broken.setattr(folder, "write_anew", lambda path: (_ for _ in ()).throw(OSError(5, "Input/output error")))
-        with pytest.raises(StorageError, match="written anew"):
+        with pytest.raises(StorageError, match="rewritten"):
             store.mark_clean()
     assert not is_clean(tmp_path) and (tmp_path / FAILED_SYNC_FILE).exists()
     monkeypatch.setattr(folder, "write_anew", lambda path: writes.append(path) or failed_sync.write_anew(path))

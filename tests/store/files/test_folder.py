@@ -62,7 +62,7 @@ def test_no_other_boot_is_assumed_when_nothing_can_be_opened(
     kill(store)
     with monkeypatch.context() as starved:
         starved.setattr(Path, "read_text", lambda *_: (_ for _ in ()).throw(OSError(code, os.strerror(code))))
-        with pytest.raises(StorageError, match="boot of this machine"):
+        with pytest.raises(StorageError, match="boot id of this machine"):
             got(make(tmp_path), b"k")
     again = make(tmp_path)
     assert got(again, b"k") == b"v"
@@ -73,7 +73,7 @@ def test_a_file_in_place_of_the_folder(tmp_path: Path) -> None:
     (tmp_path / "store").write_text("mine")
     with pytest.raises(StorageError, match="is a file"):
         got(make(tmp_path / "store"), b"k")
-    with pytest.raises(StorageError, match="cannot be made"):
+    with pytest.raises(StorageError, match="cannot be created"):
         got(make(tmp_path / "store" / "below"), b"k")
     assert (tmp_path / "store").read_text() == "mine"
 
@@ -106,7 +106,7 @@ def test_somebody_elses_lmdb_database_is_not_touched(tmp_path: Path) -> None:
     with lmdb.open(str(tmp_path)) as other, other.begin(write=True) as txn:
         txn.put(b"their", b"data")
     before = (tmp_path / DATA_FILE).read_bytes()
-    with pytest.raises(ForeignStore, match="did not make"):
+    with pytest.raises(ForeignStore, match="did not create"):
         put(make(tmp_path), b"k")
     # ... nor with a state file that says it were ours.
     Folder(str(tmp_path)).save()

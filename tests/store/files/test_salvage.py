@@ -69,7 +69,7 @@ def test_a_refused_folder_is_saved_and_not_changed(store: Store, monkeypatch: py
     assert str(Folder(store.path).refusal()) == str(raised.value)
     before = {file: file.read_bytes() for file in Path(store.path).iterdir()}
     said = run(store)
-    assert "Saved 1,000 records and 1 model record" in said and "Left out 1 evictable" in said and "--fix" in said
+    assert "Saved 1,000 records and 1 record for models" in said and "Left out 1 record" in said and "--fix" in said
     assert {file: file.read_bytes() for file in Path(store.path).iterdir()} == before
     new = make(Path(store.path + "-new"))
     assert records(new) == KEPT and new.folder.state.keeps_records
@@ -136,7 +136,7 @@ def test_wrong_folders_are_refused(store: Store, tmp_path: Path) -> None:
     for source, target, message in [
         (store.path, store.path, "not an empty folder"),
         (tmp_path / "missing", tmp_path / "new", "no data.mdb"),
-        (store.path, store.folder.file(DATA_FILE) + "/new", "cannot be made"),
+        (store.path, store.folder.file(DATA_FILE) + "/new", "cannot be created"),
     ]:
         with pytest.raises(CommandError, match=message):
             call_command("keyspace_salvage", source, "--to", target)
