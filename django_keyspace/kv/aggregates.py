@@ -163,7 +163,7 @@ class Reduction(Term):
         elif value.kind is Json:
             raise QueryError(f"{aggregate!r}: JSON values have no order and no sum. Convert them with Cast().")
         elif isinstance(aggregate, Sum | Avg) and value.kind not in (*NUMBERS, datetime.timedelta, object):
-            raise QueryError(f"{aggregate!r}: values of the type {value.kind.__name__} do not add up.")
+            raise QueryError(f"{aggregate!r}: values of the type {value.kind.__name__} cannot be summed.")
         elif isinstance(aggregate, Avg) and value.kind is int:
             self.kind = float
 

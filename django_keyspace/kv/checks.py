@@ -70,6 +70,22 @@ def check_receivers(app_configs: Apps = None, **kwargs: object) -> list[CheckMes
     ]
 
 
+@register(Tags.models)
+def check_collations(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage]:
+    """Warn about fields with ``db_collation``."""
+    return [
+        Warning(
+            "Key-value models ignore db_collation: text is compared and sorted by code point.",
+            hint="Remove db_collation. To ignore case, store the text in lower case.",
+            obj=field,
+            id="keyspace.W113",
+        )
+        for model in _models(app_configs)
+        for field in model._meta.fields
+        if getattr(field, "db_collation", None)
+    ]
+
+
 @register(Tags.database)
 def check_objects_on_migrate(
     app_configs: Apps = None, databases: object = None, **kwargs: object

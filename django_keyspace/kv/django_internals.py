@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 import django
@@ -90,7 +90,7 @@ def _parts_of(item: Any) -> Node:
     if cls is sql.Star:
         return Node("wrapper", [1])
     if cls in (models.ExpressionWrapper, db.Cast) or is_database_default(item):
-        return Node("wrapper", sources)
+        return Node("cast" if cls is db.Cast else "wrapper", sources)
     if cls is sql.NegatedExpression:
         return Node("not", sources)
     if cls is sql.CombinedExpression:
@@ -172,8 +172,17 @@ def _refuse_inherited(cls: type, base: type) -> None:
             setattr(cls, name, _Refused(name, base))
 
 
-class _SubqueryValues(list[Any]):
-    """The values of a key-value query in a query of the ORM. A text field must not take their repr for a value."""
+class _SubqueryValues:
+    """The values of a key-value query in a query of the ORM. No text or JSON field can take them for a single value."""
+
+    def __init__(self, values: list[Any]) -> None:
+        self._values = values
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._values)
+
+    def __repr__(self) -> str:
+        return "<a key-value query set, which can only follow __in>"
 
     def __str__(self) -> NoReturn:
         raise QueryError("In a query of the ORM, a key-value query set can only follow __in.")
@@ -184,7 +193,7 @@ class QuerySetBase(_DjangoQuerySet):  # type: ignore[misc]
 
     _prefetch_related_lookups = ()
 
-    def resolve_expression(self, *args: object, **kwargs: object) -> list[Any]:
+    def resolve_expression(self, *args: object, **kwargs: object) -> Iterable[Any]:
         """Return the values for ``__in`` in a query of the ORM."""
         return _SubqueryValues(self._run(subquery_reader(self, single=False)()))
 
@@ -262,7 +271,17 @@ class ModelHooks(_DjangoModel, metaclass=Metaclass):
     def _get_unique_checks(
         self: Any, exclude: Collection[str] | None = None, include_meta_constraints: bool = False
     ) -> tuple[list[tuple[type, tuple[str, ...]]], list[Any]]:
-        return [(type(self), names) for names in self._meta.unique_groups if set(names).isdisjoint(exclude or ())], []
+        cls, excluded = type(self), set(exclude or ())
+        periods = [
+            (cls, period, field.name, other)
+            for field in self._meta.fields
+            for period in ("date", "year", "month")
+            if (other := getattr(field, f"unique_for_{period}")) and excluded.isdisjoint((field.name, other))
+        ]
+        return [(cls, names) for names in self._meta.unique_groups if excluded.isdisjoint(names)], periods
+
+    _perform_date_checks = vars(models.Model)["_perform_date_checks"]
+    date_error_message = vars(models.Model)["date_error_message"]
 
     def _get_FIELD_display(self, field: Field) -> object:
         value = getattr(self, field.attname)

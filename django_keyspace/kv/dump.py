@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
 
 LOADED, EXPIRED, KEPT = "loaded", "expired", "there already"
-"""What became of a line."""
+"""The outcomes of loading a line."""
 
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _MILLISECOND: Final = datetime.timedelta(milliseconds=1)
@@ -182,12 +182,12 @@ def _parts_of(line: bytes | dict[str, Any]) -> dict[str, Any]:
     except UnicodeDecodeError as error:
         byte = error.object[error.start]
         raise InvalidArgument(
-            f"it is no JSON in UTF-8: it has the byte {byte:#04x}. Save the file as UTF-8."
+            f"it is not valid JSON in UTF-8: it has the byte {byte:#04x}. Save the file as UTF-8."
         ) from error
     except (ValueError, RecursionError) as error:
-        raise InvalidArgument(f"it is no JSON: {error}.") from error
+        raise InvalidArgument(f"it is not valid JSON: {error}.") from error
     if not isinstance(parts, dict):
-        raise InvalidArgument(f"a line is an object with model, pk and fields, not {shown(parts, 80)}.")
+        raise InvalidArgument(f"each line must be an object with model, pk and fields, not {shown(parts, 80)}.")
     if parts.get("format", 1) not in (1, DUMP_FORMAT):
         raise InvalidArgument(
             f"it has format {shown(parts['format'], 80)}, and this release reads up to {DUMP_FORMAT}. Upgrade django-keyspace."
@@ -234,7 +234,9 @@ def _left_of(expires: Any) -> datetime.timedelta | None:
     try:
         moment = datetime.datetime.fromisoformat(expires)
     except (TypeError, ValueError) as error:
-        raise InvalidArgument(f'"expires" is a moment in ISO 8601, or null; not {shown(expires, 80)}.') from error
+        raise InvalidArgument(
+            f'"expires" must be an ISO 8601 date and time, or null, not {shown(expires, 80)}.'
+        ) from error
     if moment.tzinfo is None:
         raise InvalidArgument(f'"expires" needs an offset, such as "+00:00": {shown(expires, 80)}.')
     return moment - (_EPOCH + wall_ms() * _MILLISECOND)

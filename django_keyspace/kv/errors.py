@@ -46,7 +46,7 @@ class DuplicateValue(LocalError, IntegrityError):
 
 
 class InvalidValue(InvalidArgument, TypeError):
-    """A field does not take this value.
+    """A field cannot store this value.
 
     Attributes:
         field: name of the field.
@@ -119,4 +119,6 @@ def unknown_field(label: str, name: str, known: Iterable[str]) -> UnknownField:
         known: names of the fields.
     """
     known = list(known)
-    return UnknownField(f"{label} has no field {shown(name, 80)}.{nearest(name, known)} It has: {', '.join(known)}.")
+    return UnknownField(
+        f"{label} has no field {shown(name, 80)}.{nearest(name, known)} Choices are: {', '.join(known)}."
+    )

@@ -100,7 +100,7 @@ class F(Expression):
             return values[self.name]
         except KeyError:
             raise InvalidArgument(
-                f"F({self.name!r}): there is no such field. There are: {', '.join(sorted(values))}. Nothing was changed."
+                f"F({self.name!r}): there is no such field. Choices are: {', '.join(sorted(values))}. Nothing was changed."
             ) from None
 
     def names(self) -> Iterator[str]:
@@ -148,7 +148,7 @@ class Combined(Expression):
             return _OPERATORS[self.sign](left, right)
         except (TypeError, ValueError, ArithmeticError) as error:
             raise InvalidArgument(
-                f"{self!r} cannot be worked out for {left!r:.60} and {right!r:.60}: {error}. Nothing was changed."
+                f"{self!r} cannot be computed for {left!r:.60} and {right!r:.60}: {error}. Nothing was changed."
             ) from error
 
     def names(self) -> Iterator[str]:

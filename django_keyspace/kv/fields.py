@@ -17,7 +17,7 @@ any other                       what its ``get_prep_value`` makes; read by ``fro
 
 Queries, keys and indexes work on *column values*: Python values, but for a custom field the result of ``get_prep_value``.
 
-A :class:`Plan` is what is known of one field of one model: how to clean, store, load and order its values. Validators,
+A :class:`FieldPlan` is what is known of one field of one model: how to clean, store, load and order its values. Validators,
 choices and lengths are ``full_clean``'s, as with Django's own models; what a table's column would refuse (a wrong type, None,
 a negative number in a positive field) is refused at each save.
 """
@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import datetime
 import json
+import math
 import uuid
 from collections.abc import Callable
 from decimal import Decimal, InvalidOperation
@@ -70,7 +71,7 @@ def _is_json(value: Any) -> bool:
     """Return True if a value survives JSON unchanged: no tuples, no subclasses, text as keys."""
     kind = type(value)
     if kind in _PLAIN:
-        return True
+        return kind is not float or math.isfinite(value)
     if kind is list:
         return all(map(_is_json, value))
     return kind is dict and set(map(type, value)) <= {str} and all(map(_is_json, value.values()))
@@ -120,7 +121,8 @@ _KINDS: Final[dict[type, _Kind]] = {
 
 _CONVERSION_ERRORS: Final = (ValidationError, TypeError, ValueError, ArithmeticError, AttributeError)
 _HOOKS: Final = ("to_python", "get_prep_value", "from_db_value")
-"""Methods of a field that say how it is stored; who overrides one has the last word."""
+"""A field that overrides one of these methods defines how it is stored."""
+_SQL_HOOKS: Final = ("get_db_prep_value", "get_db_prep_save")
 
 _AUTOMATIC_PRE_SAVES: Final = tuple(
     kind.pre_save for kind in (models.DateTimeField, models.DateField, models.TimeField)
@@ -128,9 +130,9 @@ _AUTOMATIC_PRE_SAVES: Final = tuple(
 """They do something for ``auto_now`` and ``auto_now_add`` only."""
 
 REFUSED: Final[tuple[tuple[type, str], ...]] = (
-    (models.ForeignObject, "an object cannot point at rows of a table: store the other's key in a field of its type"),
-    (models.ManyToManyField, "there are no tables between objects: store a list of keys in a JSONField"),
-    (models.GeneratedField, "no database computes it: override save(), or use a property"),
+    (models.ForeignObject, "store the other object's key in an ordinary field"),
+    (models.ManyToManyField, "store a list of keys in a JSONField"),
+    (models.GeneratedField, "override save() or use a property"),
     (models.CompositePrimaryKey, 'name the fields in Meta.key = ("one", "two")'),
 )
 """Fields that no object can have, and what to use instead."""
@@ -146,7 +148,11 @@ def kind_of(field: models.Field[Any, Any]) -> _Kind:
     return _KINDS[base]
 
 
-class Plan:
+def _is_overridden(field: models.Field[Any, Any], hook: str) -> bool:
+    return not getattr(type(field), hook).__module__.startswith("django.db.models.")
+
+
+class FieldPlan:
     """Cleans, stores and loads the values of one field.
 
     Attributes:
@@ -176,6 +182,10 @@ class Plan:
             Json: self._json,
         }
         self._refine = None if self.is_custom else refiners.get(self.kind)
+        self._is_address = isinstance(field, models.GenericIPAddressField)
+        # Such a hook may encrypt, and cannot be called without a database connection.
+        hooks = () if _is_overridden(field, "get_prep_value") else _SQL_HOOKS
+        self._sql_hook = next((hook for hook in hooks if _is_overridden(field, hook)), None)
 
     @property
     def label(self) -> str:
@@ -191,15 +201,20 @@ class Plan:
         return "naive datetime" if self.kind is datetime.datetime and not settings.USE_TZ else self.kind.__name__
 
     def stored(self, value: Any) -> Any:
-        """Return what is stored for an assigned value. Raises InvalidValue if the field does not take it."""
+        """Return what is stored for an assigned value. Raises InvalidValue if the field cannot store it."""
+        if self._sql_hook:
+            raise self.refusal(value, f"its {self._sql_hook}() needs SQL; convert the value in get_prep_value()")
         if type(value) is not self._exact and value is not None:
             value = self._convert(value)
-        if value is None:
+        if self.is_custom:
+            prepare = self.field.get_prep_value
+            value = self._plain_form(_for_none(prepare) if value is None else prepare(value))
+        if value is None or (self._is_address and self.field.null and not value):
             if not self.field.null:
-                raise self.refusal(value, "the field is not null", ConstraintViolation)
+                raise self.refusal(value, "the field does not allow None", ConstraintViolation)
             return None
         if self.is_custom:
-            return self._plain_form(self.field.get_prep_value(value))
+            return value
         if self._refine is not None:
             value = self._refine(value)
         try:
@@ -209,11 +224,13 @@ class Plan:
 
     def prepared(self, value: Any) -> Any:
         """Return the column value to compare with. It may be one that no object can have, such as a huge number."""
+        if self._is_address:
+            return self.field.get_prep_value(value)
         if type(value) is not self._exact and value is not None:
             value = self._convert(value)
-        if value is None or self.is_custom:
-            return None if value is None else self.field.get_prep_value(value)
-        return value if self._refine is None or self.kind in (int, Decimal) else self._refine(value)
+        if self.is_custom:
+            return _for_none(self.field.get_prep_value) if value is None else self.field.get_prep_value(value)
+        return value if value is None or self._refine is None or self.kind in (int, Decimal) else self._refine(value)
 
     def _convert(self, value: Any) -> Any:
         if isinstance(value, Promise):
@@ -241,7 +258,7 @@ class Plan:
         Raises:
             ModelChanged: the value cannot be converted.
         """
-        if type(stored) is self.plain or stored is None:
+        if type(stored) is self.plain or (stored is None and not self.is_custom):
             return stored
         try:
             if self.is_custom:
@@ -285,7 +302,7 @@ class Plan:
         if isinstance(value, str) and (len(value) > 80 or not value.isprintable()):
             # Django's messages repeat the value as it is.
             reason = reason.replace(value, quoted)
-        return error(f"{self.label} does not take {quoted}: {reason.rstrip('.')}. Nothing was changed.", self.name)
+        return error(f"{self.label} cannot store {quoted}: {reason.rstrip('.')}. Nothing was changed.", self.name)
 
     # --------------------------------------------------------------------------------- the limits of a column
 
@@ -318,7 +335,7 @@ class Plan:
         try:
             if _is_json(value):
                 return value
-            return json.loads(json.dumps(value, cls=field.encoder), cls=field.decoder)
+            return json.loads(json.dumps(value, cls=field.encoder, allow_nan=False), cls=field.decoder)
         except (TypeError, ValueError, RecursionError) as error:
             raise self.refusal(value, str(error)) from error
 
@@ -333,12 +350,22 @@ class Plan:
             return str(stored)
         if _is_json(stored):
             return stored
-        raise self.refusal(stored, f"its get_prep_value makes a {type(stored).__name__}, which cannot be stored")
+        raise self.refusal(stored, f"its get_prep_value returns a {type(stored).__name__}, which cannot be stored")
 
     def _load_custom(self, stored: Any) -> Any:
         from_db_value = getattr(self.field, "from_db_value", None)
-        return self.field.to_python(stored) if from_db_value is None else from_db_value(stored, None, None)
+        if from_db_value is None:
+            return None if stored is None else self.field.to_python(stored)
+        return _for_none(from_db_value, None, None) if stored is None else from_db_value(stored, None, None)
 
 
-STOCK_PLANS: Final = {kind.python: Plan(cls()) for cls, kind in reversed(_KINDS.items())}
+def _for_none(hook: Callable[..., object], *more: None) -> object:
+    """Call a custom field's hook with None, as the ORM does. Release 0.1.0 never did, so a hook may not expect it."""
+    try:
+        return hook(None, *more)
+    except _CONVERSION_ERRORS:
+        return None
+
+
+STOCK_PLANS: Final = {kind.python: FieldPlan(cls()) for cls, kind in reversed(_KINDS.items())}
 """A plan for each kind of term: it has the lookups of an annotation, and converts the values that it is compared with."""

@@ -1,7 +1,7 @@
 """Forms of key-value models: Django's own ``ModelForm``, with conflicts.
 
 Django's model forms need of a model what ours have: fields that make form fields, ``full_clean`` and ``save``. What they
-lack is a notion of an object that somebody else has changed between showing the form and sending it. So the form says in a
+lack is a notion of an object that another user has changed between showing the form and sending it. So the form says in a
 hidden field which version of the object it shows, and a form of an older one is not valid. What it says is the checksum of
 the record: a new timeout gives the record another revision, but the object is what the form shows still.
 """
@@ -62,8 +62,8 @@ class ModelForm(forms.ModelForm):  # type: ignore[type-arg]
             commit: False: only hand it out with the new values.
         Raises:
             ValueError: the form is not valid.
-            Conflict: somebody has changed the object just now. It is a form error from then on, and :attr:`conflict`.
-            DuplicateValue: somebody has taken a unique value just now. It is a form error, too.
+            Conflict: another user has changed the object just now. It is a form error from then on, and :attr:`conflict`.
+            DuplicateValue: another object has taken a unique value just now. It is a form error, too.
         """
         try:
             return super().save(commit)
@@ -86,7 +86,7 @@ class ModelForm(forms.ModelForm):  # type: ignore[type-arg]
         if isinstance(error, Conflict):
             self.conflict = error
             gone = error.stored is None
-            sentence = _("It was deleted meanwhile.") if gone else _("It was changed by somebody else meanwhile.")
+            sentence = _("This object has been deleted.") if gone else _("Another user has changed this object.")
             self.add_error(None, ValidationError(sentence, code="conflict"))
         else:
             name = error.fields[0] if len(error.fields) == 1 and error.fields[0] in self.fields else None
@@ -101,7 +101,7 @@ class ModelForm(forms.ModelForm):  # type: ignore[type-arg]
         """
         if self.conflict is None or self.conflict.stored is None:
             raise InvalidArgument(
-                "There is no stored version to go on from: the form has no conflict, or the object is gone."
+                "There is no stored version to continue from: the form has no conflict, or the object was deleted."
             )
         data: Any = self.data
         data = data.copy()

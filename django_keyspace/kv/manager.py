@@ -8,6 +8,7 @@ from collections.abc import Callable
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
 
+from django.conf import settings
 from django.db import models
 
 from django_keyspace.exceptions import InvalidArgument, KeyTooLong
@@ -68,9 +69,11 @@ class BaseManager(_Base[T]):
 
     def __get__(self, instance: Any, owner: type[Model]) -> Self:
         if instance is not None:
-            raise AttributeError(f"{owner.__name__}.{self.name} belongs to the class, not to its objects.")
+            raise AttributeError(
+                f"{owner.__name__}.{self.name} can be used only on the model class, not on its instances."
+            )
         if owner._meta.abstract:
-            raise AttributeError(f"{owner.__name__} is abstract and has no objects: {self.name} is for its subclasses.")
+            raise AttributeError(f"{owner.__name__} is abstract. Use {self.name} on a subclass.")
         return self
 
     @classmethod
@@ -93,7 +96,7 @@ class BaseManager(_Base[T]):
 
     @property
     def db(self) -> str:
-        """The alias that is asked."""
+        """The alias in ``CACHES``."""
         return self.get_queryset().db
 
     def __eq__(self, other: object) -> bool:
@@ -106,7 +109,7 @@ class BaseManager(_Base[T]):
 
 
 def _methods_for(cls: type, queryset_class: type) -> dict[str, Callable[..., Any]]:
-    """The methods of a query set for a class of managers, but for those that it has."""
+    """Return methods that forward to a query set, except those that the manager class defines."""
 
     def forwarded(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(method)
@@ -122,9 +125,7 @@ def _methods_for(cls: type, queryset_class: type) -> dict[str, Callable[..., Any
             hidden = name.startswith("_") or name in _HIDDEN
         if hidden or name in ("get_queryset", "db"):
             continue
-        # What a class of managers got from another query set is replaced; what is written in it stays.
-        inherited = getattr(cls, name, None)
-        if inherited is getattr(models.Manager, name, None) or hasattr(inherited, "__wrapped__"):
+        if getattr(cls, name, None) is getattr(models.Manager, name, None):
             methods[name] = forwarded(name, method)
     return methods
 
@@ -142,7 +143,7 @@ class Manager(_FromQuerySet[T]):
     """
 
     def get(self, /, *trees: Any, **keywords: Any) -> T:
-        """The one object that passes. See ``QuerySet.get``; a get by key alone takes the shortest way."""
+        """Return the one object that matches. See ``QuerySet.get``."""
         found = self._by_key(trees, keywords)
         if found is not None:
             storage, key_bytes = found
@@ -153,7 +154,7 @@ class Manager(_FromQuerySet[T]):
         return self.get_queryset().get(*trees, **keywords)
 
     async def aget(self, /, *trees: Any, **keywords: Any) -> T:
-        """The one object that passes, see :meth:`get`."""
+        """Like :meth:`get`, on an event loop."""
         found = self._by_key(trees, keywords)
         if found is not None:
             storage, key_bytes = found
@@ -178,3 +179,11 @@ class Manager(_FromQuerySet[T]):
             return storage, storage.meta.make_key(value)
         except (InvalidArgument, KeyTooLong):
             return None
+
+
+class DatabaseFacingManager(Manager[T]):
+    """``Model._base_manager``. Django passes it the alias of a database, as when it follows a ``GenericForeignKey``."""
+
+    def using(self, alias: str | None) -> QuerySet[T]:
+        """Return the objects of an alias of ``CACHES``; for an alias of ``DATABASES``, those of ``Meta.using``."""
+        return self.get_queryset().using(None if alias in settings.DATABASES else alias)

@@ -22,7 +22,7 @@ from django_keyspace.exceptions import ConfigurationError, InvalidArgument
 from django_keyspace.kv.django_internals import OptionsBase, mark_unique
 from django_keyspace.kv.errors import UnknownField, nearest, unknown_field
 from django_keyspace.kv.expressions import is_expression
-from django_keyspace.kv.fields import REFUSED, Plan
+from django_keyspace.kv.fields import REFUSED, FieldPlan
 from django_keyspace.kv.persistence.key_layout import PREFIX_BYTES_MAX, Index, key_encoder, ordered_of
 from django_keyspace.kv.queries.terms import Json
 from django_keyspace.operations import Expire
@@ -40,14 +40,14 @@ META: Final[dict[str, str]] = {
     "get_latest_by": "the default fields of latest() and earliest()",
     "permissions": "further permissions, as pairs of a code name and a name",
     "default_permissions": "by default add, change, delete and view",
-    "timeout": "seconds or a timedelta after which an object that is created vanishes, by default None: never",
+    "timeout": "seconds or a timedelta after which a new object expires; by default None: never",
     "ordering": "names of fields, with a minus for the other direction",
     "abstract": "True for a class that only others inherit from",
     "app_label": "label of the app, by default that of the app whose package the class is in",
     "prefix": "what the keys of the objects begin with, by default app_label.model_name",
-    "verbose_name": "the model's name for people",
-    "verbose_name_plural": "the same, of many",
-    "version": "number of the form of the data, by default 1; see Model.upgrade",
+    "verbose_name": "human-readable name of the model",
+    "verbose_name_plural": "its plural",
+    "version": "version of the stored data, by default 1; see Model.upgrade",
 }
 """Every name that ``class Meta`` may have."""
 
@@ -101,7 +101,7 @@ class Options(OptionsBase):
         for name in given:
             if name not in META:
                 raise ConfigurationError(
-                    f"{object_name}.Meta has no option {name!r}.{nearest(name, META)} Known are: {', '.join(META)}."
+                    f"{object_name}.Meta has no option {name!r}.{nearest(name, META)} Choices are: {', '.join(META)}."
                 )
         self.abstract: bool = given.get("abstract", False)
         self.app_label: str = given.get("app_label", app_label) or ""
@@ -128,7 +128,7 @@ class Options(OptionsBase):
         self.default_manager: Any = None
         self.base_manager: Any = None
         self.problems: list[tuple[str, str, str]] = []
-        self.plans: dict[str, Plan] = {}
+        self.plans: dict[str, FieldPlan] = {}
         self.indexes: dict[str, Index] = {}
         self.key_fields: tuple[Field, ...] = ()
         self.key_of: Callable[[Mapping[str, Any]], bytes] = lambda values: b""
@@ -194,7 +194,7 @@ class Options(OptionsBase):
                 return field
         raise _NoSuchField(str(unknown_field(self.label, name, self.field_names)))
 
-    def plan_of(self, name: str) -> Plan:
+    def plan_of(self, name: str) -> FieldPlan:
         """Return the plan of a field. See :meth:`get_field`."""
         return self.plans[self.get_field(name).name]
 
@@ -214,7 +214,9 @@ class Options(OptionsBase):
                 )
 
     def add_field(self, field: Field, private: bool = False) -> None:
-        """Take a field in: Django's fields call this when they are put on a class."""
+        """Add a field. Django's fields call this when they are put on a class."""
+        if field.is_relation:  # GenericForeignKey cannot be imported without its app
+            raise ConfigurationError(f"{self.label}.{field.name} is a relation, which a key-value model cannot have.")
         if any(field.name == other.name for other in self.fields):
             self.fields = tuple(other for other in self.fields if other.name != field.name)
         self.fields = tuple(sorted([*self.fields, field]))
@@ -228,10 +230,10 @@ class Options(OptionsBase):
         self.key_fields = tuple(map(self._declared("key"), self._key_names()))
         if self.auto_field is not None and self.key_fields != (self.auto_field,):
             raise ConfigurationError(
-                f"{self.label}.{self.auto_field.name} counts by itself, so it must be the key, alone. Make it a BigIntegerField, "
-                "or remove Meta.key."
+                f"{self.label}.{self.auto_field.name} is an auto field, so it must be the only key field. Make it a "
+                "BigIntegerField, or remove Meta.key."
             )
-        self.plans = {field.name: Plan(field) for field in self.fields}
+        self.plans = {field.name: FieldPlan(field) for field in self.fields}
         self.indexes = {}
         for option in ("unique", "unique_together", "constraints", "indexes"):
             for names in self._index_names(option):
@@ -258,7 +260,7 @@ class Options(OptionsBase):
             ):
                 plan.field.validators.append(partial(self._validate_storable, plan))
 
-    def _validate_storable(self, plan: Plan, value: object) -> None:
+    def _validate_storable(self, plan: FieldPlan, value: object) -> None:
         """Make the limits of the store errors of forms and serializers, which copy a field's validators."""
         try:
             msgpack.packb(stored := plan.stored(value))
@@ -304,13 +306,13 @@ class Options(OptionsBase):
                     return field
             known = [field.name for field in self.fields]
             raise ConfigurationError(
-                f"{self.label}.Meta.{option} names {name!r}, which is no field.{nearest(name, known)} It has: "
+                f"{self.label}.Meta.{option} names {name!r}, which is not a field.{nearest(name, known)} Choices are: "
                 f"{', '.join(known)}."
             )
 
         return find
 
-    def _find_problems(self, key_plans: Sequence[Plan]) -> None:
+    def _find_problems(self, key_plans: Sequence[FieldPlan]) -> None:
         if len(set(self.key_names)) < len(self.key_names):
             raise ConfigurationError(f"{self.label}.Meta.key names a field twice: {', '.join(self.key_names)}.")
         used = [("Meta.key", plan) for plan in key_plans]
@@ -320,9 +322,9 @@ class Options(OptionsBase):
                 self.problems.append(
                     (
                         "unordered",
-                        f"{self.label}.{plan.name} is a {type(plan.field).__name__}, whose values have no order, and {where} "
-                        "needs one.",
-                        "Index a field that is made of it: a number, a text, a date.",
+                        f"{self.label}.{plan.name} is a {type(plan.field).__name__}, which cannot be sorted, as {where} "
+                        "requires.",
+                        "Add a number, text or date field that is derived from it, and use that.",
                     )
                 )
         for plan in key_plans:
@@ -330,7 +332,7 @@ class Options(OptionsBase):
                 self.problems.append(
                     (
                         "null-key",
-                        f"{self.label}.{plan.name} is part of the key and may be None.",
+                        f"{self.label}.{plan.name} is part of the key, so it cannot have null=True.",
                         "Remove null=True.",
                     )
                 )
@@ -349,7 +351,7 @@ class Options(OptionsBase):
         values = (pk,) if len(names) == 1 else pk
         if not isinstance(values, tuple | list) or len(values) != len(names):
             raise InvalidArgument(
-                f"The key of {self.label} is ({', '.join(names)}), not {pk!r:.80}. Nothing was changed."
+                f"The key of {self.label} consists of ({', '.join(names)}), but got {pk!r:.80}. Nothing was changed."
             )
         return self.key_of({name: self.plans[name].stored(value) for name, value in zip(names, values, strict=True)})
 
@@ -365,9 +367,7 @@ class Options(OptionsBase):
         except InvalidArgument as error:
             raise ConfigurationError(f"{self.object_name}.Meta.timeout: {error}") from error
         if expire == 0:
-            raise ConfigurationError(
-                f"{self.object_name}.Meta.timeout must be more than nothing, not {shown(timeout, 80)}."
-            )
+            raise ConfigurationError(f"{self.object_name}.Meta.timeout must be positive, not {shown(timeout, 80)}.")
         return expire
 
     def _prefix(self, prefix: Any) -> str:

@@ -12,7 +12,7 @@ from django.db import models
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kv import registry
 from django_keyspace.kv.django_internals import Metaclass
-from django_keyspace.kv.manager import Manager
+from django_keyspace.kv.manager import DatabaseFacingManager, Manager
 from django_keyspace.kv.meta_options import Options
 
 
@@ -28,11 +28,17 @@ class ModelBase(Metaclass):
         parents: list[Any] = [base for base in bases if isinstance(base, ModelBase)]
         if not parents:
             return super().__new__(mcs, name, bases, attributes, **kwargs)
+        for base in bases:
+            if issubclass(base, models.Model) and base not in parents:
+                raise ConfigurationError(
+                    f"{name} inherits from {base.__name__}, which is a model of the ORM. Move the common fields to an "
+                    "abstract kv.Model."
+                )
         for parent in parents:
             if "_meta" in vars(parent) and not parent._meta.abstract:
                 raise ConfigurationError(
-                    f"{name} inherits from {parent.__name__}, which is not abstract: objects of both would have to be in two "
-                    "places. Give both an abstract base with the common fields (Meta: abstract = True)."
+                    f"{name} inherits from {parent.__name__}, which is not abstract. Key-value models do not support "
+                    "proxies or multi-table inheritance: move the common fields to an abstract base class."
                 )
         contributors = {key: value for key, value in attributes.items() if _contributes(value)}
         plain = {key: value for key, value in attributes.items() if key not in contributors and key != "Meta"}
@@ -90,14 +96,14 @@ def _add_fields(cls: Any, parents: list[Any], contributors: Mapping[str, Any]) -
     """Put fields and managers on a class: copies of those of its abstract bases, then its own."""
     cls._inherited_meta = type("Meta", (), dict(cls._meta._given))
     cls._contributors = {}
-    for parent in reversed(cls.__mro__[1:]):
-        if isinstance(parent, ModelBase):
-            for name, value in vars(parent).get("_contributors", {}).items():
-                if name not in vars(cls) and name not in contributors:
-                    cls._contributors[name] = value
+    hidden = {*vars(cls), *contributors}
+    for base in cls.__mro__[1:]:
+        offered = vars(base).get("_contributors", {}) if base in parents else {}
+        cls._contributors |= {name: value for name, value in offered.items() if name not in hidden}
+        hidden.update(vars(base))
     root = [base for base in cls.__mro__ if isinstance(base, ModelBase)][-1]
     inherited = {name: copy.deepcopy(value) for name, value in cls._contributors.items()}
-    cls._contributors.update(contributors)
+    cls._contributors = {**contributors, **cls._contributors}  # the first manager is the default one
     for name, value in {**inherited, **contributors}.items():
         if isinstance(value, models.Field) and (name in vars(root) or name.startswith("_") or "__" in name):
             raise ConfigurationError(
@@ -111,9 +117,7 @@ def _add_fields(cls: Any, parents: list[Any], contributors: Mapping[str, Any]) -
 def _why_reserved(name: str) -> str:
     if "__" in name:
         return "two underscores separate a field from a lookup in filter()"
-    return (
-        "a leading underscore is for what is not a field" if name.startswith("_") else f"kv.Model has its own {name!r}"
-    )
+    return "names with a leading underscore are reserved" if name.startswith("_") else f"kv.Model has its own {name!r}"
 
 
 def _finish(cls: Any) -> None:
@@ -133,12 +137,10 @@ def _finish(cls: Any) -> None:
     ):
         made = type(name, (base,), {"__module__": cls.__module__, "__qualname__": f"{cls.__qualname__}.{name}"})
         setattr(cls, name, made)
-    managers = [value for value in vars(cls).values() if isinstance(value, Manager)]
-    if not any(isinstance(value, Manager) for value in cls._contributors.values()) and not managers:
-        manager: Manager[Any] = Manager()
-        manager.contribute_to_class(cls, "objects")
-        managers = [manager]
-    meta.default_manager = managers[0] if managers else getattr(cls, "objects", None)
-    meta.base_manager = Manager()
+    managers = [name for name, value in cls._contributors.items() if isinstance(value, Manager)]
+    if not managers:
+        Manager[Any]().contribute_to_class(cls, "objects")
+    meta.default_manager = vars(cls)[managers[0] if managers else "objects"]
+    meta.base_manager = DatabaseFacingManager()
     meta.base_manager.model = cls
     registry.register(cls)

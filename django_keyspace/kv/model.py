@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import functools
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, ClassVar, Self
@@ -83,9 +82,12 @@ class Model(ModelHooks, metaclass=ModelBase):
 
     @classmethod
     def _customizes_loading(cls) -> bool:
-        return (
-            cls.__init__ is not Model.__init__ or inspect.getattr_static(cls, "from_db") is not vars(Model)["from_db"]
-        )
+        """Return True if loading has to run the site's code: a constructor, ``from_db``, or a setter of a field."""
+        descriptors = [type(inspect.getattr_static(cls, field.attname, None)) for field in cls._meta.fields]
+        return any(
+            inspect.getattr_static(cls, name) is not inspect.getattr_static(Model, name)
+            for name in ("__init__", "__setattr__", "from_db")
+        ) or any(hasattr(each, "__set__") and not each.__module__.startswith("django.") for each in descriptors)
 
     # ------------------------------------------------------------------------------------------- where it is
 
@@ -135,7 +137,7 @@ class Model(ModelHooks, metaclass=ModelBase):
         """Store the object, with its index entries, in one atomic step.
 
         Values are converted as the fields do; validators, choices and lengths are looked at by :meth:`full_clean` only, as
-        with Django's models. A new object must have a key that nobody has.
+        with Django's models. A new object must have an unused key.
 
         Arguments:
             force: store over whatever is there, changed or not.
@@ -148,11 +150,11 @@ class Model(ModelHooks, metaclass=ModelBase):
         Raises:
             Conflict: it was changed, deleted or has expired since it was read. The error has both versions.
             DuplicateValue: another object has the key or the values of a unique index.
-            InvalidValue, KeyTooLong: a field does not take its value; the message names it.
+            InvalidValue, KeyTooLong: a field cannot store its value; the message names it.
         """
         storage = self._own_storage(using)
         if isinstance(update_fields, str):
-            raise InvalidArgument(f"update_fields takes several names, not {shown(update_fields, 80)}.")
+            raise InvalidArgument(f"update_fields must be a list of field names, not {shown(update_fields, 80)}.")
         names = None if update_fields is None else frozenset(storage.changeable(name).name for name in update_fields)
         if names is not None and not names:
             return
@@ -307,22 +309,19 @@ class Model(ModelHooks, metaclass=ModelBase):
         Arguments:
             exclude: names of fields to leave out.
             validate_unique: whether to ask the store for the unique values, too.
-            validate_constraints: for Django's forms; there are none.
+            validate_constraints: whether to call :meth:`validate_constraints`.
         Raises:
             ValidationError: with all that was found.
         """
         errors: dict[str, Any] = {}
         excluded = set(exclude or ())
-        steps: tuple[Callable[[], None], ...] = (functools.partial(self.clean_fields, excluded), self.clean)
+        steps: list[Callable[[set[str]], None]] = [self.clean_fields, lambda excluded: self.clean()]
+        steps += [self.validate_unique] * bool(validate_unique) + [self.validate_constraints] * bool(
+            validate_constraints
+        )
         for step in steps:
             try:
-                step()
-            except ValidationError as error:
-                errors = error.update_error_dict(errors)
-        if validate_unique:
-            excluded |= {name for name in errors if name != NON_FIELD_ERRORS}
-            try:
-                self.validate_unique(excluded)
+                step(excluded | (errors.keys() - {NON_FIELD_ERRORS}))
             except ValidationError as error:
                 errors = error.update_error_dict(errors)
         if errors:
@@ -348,14 +347,15 @@ class Model(ModelHooks, metaclass=ModelBase):
     def validate_unique(self, exclude: Collection[str] | None = None) -> None:
         """Ask the store whether another object has the key or unique values. Raises ValidationError."""
         storage = self._own_storage()
-        errors: dict[str, Any] = {}
-        for _, names in self._get_unique_checks(exclude)[0]:
+        groups, periods = self._get_unique_checks(exclude)
+        errors: dict[str, Any] = self._perform_date_checks(periods)
+        for _, names in groups:
             values = {name: getattr(self, name) for name in names}
             if any(value is None or is_expression(value) for value in values.values()):
                 continue
             with contextlib.suppress(InvalidArgument):  # clean_fields reports wrong values
                 own = storage.own_key(self)
-                same = self._meta.base_manager.using(storage.alias).filter(**values)[:2]
+                same = self._meta.base_manager.db_manager(storage.alias).filter(**values)[:2]
                 if any(other.key_bytes() != own for other in same):
                     errors.setdefault(names[0] if len(names) == 1 else NON_FIELD_ERRORS, []).append(
                         self._unique_error(names)
@@ -380,7 +380,7 @@ class Model(ModelHooks, metaclass=ModelBase):
     def _neighbor(self, name: str, is_next: bool, keywords: Mapping[str, object]) -> object:
         """Return the next or the previous object by a field, and among equal values by key."""
         if not self._is_pk_set():
-            raise InvalidArgument(f"{self!r} has no key, so it has no neighbors. Save it first.")
+            raise InvalidArgument(f"{self!r} has no key yet, so it has no next or previous object. Save it first.")
         lookup, sign = ("gt", "") if is_next else ("lt", "-")
         beyond, equal = Q(), Q()
         for each in (name, *self._meta.key_names):

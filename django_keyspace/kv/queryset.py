@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import math
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, cast, overload
 
@@ -273,10 +274,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         return Results.start(self._own_storage(), query)
 
     def _all(self, query: Query | None = None) -> Steps[list[T]]:
-        results, found = (yield from self._start(query or self._query)), []
-        while (page := (yield from results.next_page())) is not None:
-            found += page
-        return found
+        return (yield from (yield from self._start(query or self._query)).next_chunk(math.inf))
 
     def _fetch(self) -> list[T]:
         if self._answers is None:
@@ -284,21 +282,19 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         return self._answers
 
     def iterator(self, chunk_size: int | None = None) -> Iterator[T]:
-        """Return the results page by page, without keeping them. Pages have the size that suits the store."""
-        _check_chunk_size(chunk_size)
-        return self._iterate()
+        """Return the results without keeping them. At least ``chunk_size`` (2,000) are read at a time."""
+        return self._iterate(_chunk_size(chunk_size))
 
-    def _iterate(self) -> Iterator[T]:
+    def _iterate(self, size: int) -> Iterator[T]:
         results = self._run(self._start(self._query))
-        while (page := self._run(results.next_page())) is not None:
-            yield from page
+        while chunk := self._run(results.next_chunk(size)):
+            yield from chunk
 
     async def aiterator(self, chunk_size: int | None = None) -> AsyncIterator[T]:
         """Like :meth:`iterator`, for ``async for``."""
-        _check_chunk_size(chunk_size)
-        results = await self._arun(self._start(self._query))
-        while (page := await self._arun(results.next_page())) is not None:
-            for result in page:
+        size, results = _chunk_size(chunk_size), await self._arun(self._start(self._query))
+        while chunk := await self._arun(results.next_chunk(size)):
+            for result in chunk:
                 yield result
 
     def __iter__(self) -> Iterator[T]:
@@ -629,6 +625,5 @@ def _by_name(method: str, unnamed: Iterable[object], named: Mapping[str, object]
     return found
 
 
-def _check_chunk_size(chunk_size: int | None) -> None:
-    if chunk_size is not None:
-        checked_integer("chunk_size", chunk_size, 1, then=".")
+def _chunk_size(chunk_size: int | None) -> int:
+    return 2_000 if chunk_size is None else checked_integer("chunk_size", chunk_size, 1, then=".")

@@ -32,18 +32,18 @@ def app_label_of(module: str, name: str) -> str:
         config = apps.get_containing_app_config(module)
     except AppRegistryNotReady as error:
         raise ModelsNotReady(
-            f"The model {module}.{name} is defined before Django knows its apps. Import the module later (models.py of an app "
+            f"The model {module}.{name} is defined before the apps are loaded. Import the module later (models.py of an app "
             "is the usual place), call django.setup() first, or give Meta.app_label."
         ) from error
     if config is None:
         raise ConfigurationError(
-            f"The model {module}.{name} is in no app of INSTALLED_APPS. Install its app, or give Meta.app_label."
+            f"The model {module}.{name} is not in an app of INSTALLED_APPS. Install its app, or give Meta.app_label."
         )
     return config.label
 
 
 def register(model: type[Model]) -> None:
-    """Take a model in.
+    """Add a model to the registry.
 
     Raises:
         ConfigurationError: another class has its label, or its prefix on the same alias.
@@ -88,7 +88,7 @@ def get_model(label: str) -> type[Model]:
     if model is None:
         known = [other._meta.label for other in _models.values()]
         raise ConfigurationError(
-            f"There is no model {shown(label, 80)}.{nearest(label, known)} Known are: {', '.join(known) or 'none'}."
+            f"There is no model {shown(label, 80)}.{nearest(label, known)} Choices are: {', '.join(known) or 'none'}."
         )
     return model
 

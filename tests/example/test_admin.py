@@ -82,7 +82,7 @@ def test_search_action_conflict_and_history(address: str, chrome: webdriver.Chro
     sees("was changed successfully")
     chrome.switch_to.window(first_tab)
     named("_save").click()
-    sees("changed by somebody else")
+    sees("Another user has changed")
     chrome.get(f"{bookmarks}1/history/")
     sees("Changed Note.")
     chrome.get(f"{bookmarks}1/change/")

@@ -48,7 +48,8 @@ RULES: dict[str, list[str]] = {
         "Trunc('at', <period>)", "TruncQuarter('day')", "TruncDate('at')", "TruncTime('at')", "F('at') + timedelta(days=<int>)",
         "F('at') - Value(<moment>)", "F('day') - Value(<day>)", "~F('on')", "GreaterThan(<number>, <int>)", "F('data__a')",
         "ExpressionWrapper(Q(m__<cmp>=<int>) | Q(t=<word>), BooleanField())", "KT('data__b__c')", "F('n') ** 2",
-        "Cast('at', DateField())",
+        "Cast('at', DateField())", "ExpressionWrapper(<number> * 1.5, IntegerField()) * 2",
+        "ExpressionWrapper(F('n'), FloatField()) / 2",
     ],
     "lookup": ["n__<cmp>=<int>", "m__<cmp>=<int>", "s__<cmp>=<word>", "on=<bool>", "pk__<cmp>=<id>"] * 3 + [
         "n__<cmp>=1.5", "n__<cmp>='2'", "m__<cmp>=<number>", "t__<cmp>=<text>", "t__<like>=<word>", "s__<like>=<word>",
@@ -71,7 +72,8 @@ RULES: dict[str, list[str]] = {
     "total": [
         "Sum(<number>)", "Avg(<number>)", "Min('<field>')", "Max('<field>')", "Max(<text>)", "Count('*')",
         "Count('<field>', distinct=<bool>)", "Count('pk', filter=Q(m__<cmp>=<int>))", "Sum(F('price') * F('n'))",
-        "Sum('m', default=0)", "Max('n') - Min('m')",
+        "Sum('m', default=0)", "Max('n') - Min('m')", "Sum(ExpressionWrapper(F('n') * 1.5, IntegerField()))",
+        "Sum(Case(When(on=True, then='price'), default=0, output_field=IntegerField()))",
     ],
     "change": [
         "m=<number>", "n=<number>", "n=F('m'), m=F('n')", "t=Left(<text>, 5)", "s=<word?>", "code=<code>", "on=~F('on')",

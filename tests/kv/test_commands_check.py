@@ -1,4 +1,4 @@
-"""``keyspace_check_models``: each kind of drift, made by hand, is found and mended."""
+"""``keyspace_check_models``: each kind of drift, made by hand, is found and repaired."""
 
 from __future__ import annotations
 
@@ -103,21 +103,21 @@ def test_drift_is_found_and_mended(make: Callable[[Raw], None], kind: str, numbe
     assert words in said and f"{number} {kind}." in said
     assert (
         error
-        == f"Found and not mended: {number}. Run keyspace_reindex if the model has changed, or this command with --fix."
+        == f"Problems that remain: {number}. Run keyspace_reindex if the model has changed, or this command with --fix."
     )
     assert listed(raw.storage.runtime.engine, raw.storage.database, b"") == before  # looking writes nothing
     said, error = check("samples.Person", fix=True)
-    assert f"{number} {kind}; {number} mended." in said
+    assert f"{number} {kind}; {number} repaired." in said
     assert error is None
     assert drift(raw.storage.runtime.engine, Person) == []
     said, error = check("samples.Person")
-    assert "all as it should be" in said and error is None
+    assert "no problems found" in said and error is None
 
 
 def test_what_is_as_it_should_be_has_exit_code_0() -> None:
     said, error = check("samples.Person")
     entries = 12 * 4 + 9  # every third has no e-mail address
-    assert said == f"samples.Person: 12 objects, {entries} index entries, all as it should be.\n"
+    assert said == f"samples.Person: 12 objects, {entries} index entries, no problems found.\n"
     assert error is None
 
 
@@ -139,8 +139,8 @@ def test_duplicates_are_left_to_people() -> None:
     data = raw.storage.data_of(other._state.record) | {"email": one.email}
     raw.write(raw.storage.record_key(other.key_bytes()), raw.storage.pack(data), Tag.MSGPACK)
     said, error = check("samples.Person", fix=True)
-    assert "1 duplicate; 0 mended" in said and "duplicate: 'p02' in index email" in said
-    assert error == "Found and not mended: 1. Correct the listed objects, then run keyspace_reindex --all."
+    assert "1 duplicate; 0 repaired" in said and "duplicate: 'p02' in index email" in said
+    assert error == "Problems that remain: 1. Correct the listed objects, then run keyspace_reindex --all."
     assert Person.objects.get(email=one.email).pk == "p01"
 
 
@@ -159,7 +159,7 @@ def test_json_lists_everything() -> None:
     told = json.loads(check("samples", json=True, fix=True)[0])
     assert told["left"] == 0 and len(told["models"]) >= 3
     said, _ = check("samples.Person")
-    assert "all as it should be" in said
+    assert "no problems found" in said
 
 
 def test_a_long_list_is_cut() -> None:
@@ -175,8 +175,8 @@ def test_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     raw = Raw()
     for name in ("p00", "p04", "p05", "p09", "p11"):
         raw.delete(raw.entry(name, "balance"))
-    assert "12 objects, 57 index entries; 5 missing; 5 mended." in check("samples.Person", fix=True)[0]
-    assert "57 index entries, all as it should be" in check("samples.Person")[0]
+    assert "12 objects, 57 index entries; 5 missing; 5 repaired." in check("samples.Person", fix=True)[0]
+    assert "57 index entries, no problems found" in check("samples.Person")[0]
 
 
 def test_an_index_that_is_being_built_is_no_drift() -> None:

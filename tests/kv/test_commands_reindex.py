@@ -107,7 +107,7 @@ def test_duplicates_are_listed_and_nothing_is_ready() -> None:
     with pytest.raises(CommandError) as caught:
         reindex()
     said = str(caught.value)
-    assert "Not ready: reindex.Book. Mend what is listed, and run the command again." in said
+    assert "Not ready: reindex.Book. Correct the listed objects, and run the command again." in said
     assert "reindex.Book 'b007': another object has its pages." in said and "and 8 more" in said
     assert ready(book) == frozenset()
     for obj in book.objects.filter(title__gte="b007"):

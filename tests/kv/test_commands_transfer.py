@@ -140,7 +140,7 @@ def test_all_models_in_pages(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, on
     file = tmp_path / "all.jsonl"
     err = io.StringIO()
     call_command("keyspace_dump_models", output=str(file), stderr=err)
-    assert err.getvalue() == f"13 objects are in {file}.\n"
+    assert err.getvalue() == f"Wrote 13 objects to {file}.\n"
     load(file, using="other")
     assert [obj.page for obj in Visit.objects.using("other").all()] == ["/"]
     found = Person.objects.using("other").order_by("name")
@@ -218,20 +218,20 @@ def test_signals_say_raw(written: Any) -> None:
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        (b"{", "it is no JSON"),
-        (b"\xff", "it is no JSON"),
-        (b"[" * 100_000, "it is no JSON"),
+        (b"{", "it is not valid JSON"),
+        (b"\xff", "it is not valid JSON"),
+        (b"[" * 100_000, "it is not valid JSON"),
         ([1], r"with model, pk and fields, not \[1\]"),
         ({"model": "samples.note", "pk": 1}, '"fields" with a map'),
         ({"pk": 1, "fields": {}}, 'needs "model"'),
         (note(1, revision=3), "a line has no 'revision'; it has expires, fields, format, last_id, model, pk"),
         (note(1) | {"model": "samples.nota"}, "There is no model 'samples.nota'. Did you mean"),
         (note(1) | {"fields": {"txt": ""}}, "samples.Note has no field 'txt'. Did you mean 'text'"),
-        (note("x"), "samples.Note.id does not take 'x'"),
-        (note([1, 2]), r"samples.Note.id does not take \[1, 2\]"),
-        (note(1) | {"fields": {"rank": None}}, "samples.Note.rank does not take None"),
-        (note(1) | {"fields": {"rank": {}}}, "samples.Note.rank does not take {}"),
-        (note(1, expires=5), '"expires" is a moment in ISO 8601'),
+        (note("x"), "samples.Note.id cannot store 'x'"),
+        (note([1, 2]), r"samples.Note.id cannot store \[1, 2\]"),
+        (note(1) | {"fields": {"rank": None}}, "samples.Note.rank cannot store None"),
+        (note(1) | {"fields": {"rank": {}}}, "samples.Note.rank cannot store {}"),
+        (note(1, expires=5), '"expires" must be an ISO 8601'),
         (note(1, expires="2030-01-01"), '"expires" needs an offset'),
         ({"model": "samples.visit", "pk": 3, "fields": {}}, "the pk of samples.Visit is a list of day, number, not 3"),
         ({"model": "samples.person", "pk": None, "fields": {}}, "it has no pk: samples.Person needs name"),
@@ -273,7 +273,7 @@ def test_a_list_as_dumpdata_writes_it(written: Any) -> None:
         assert load(written(text.encode())) == "Loaded 1,200 objects.\n"
         assert Note.objects.count() == 1200 and Note.objects.get(pk=1200).text == "note 1200"
         Note.objects.all().delete()
-    with pytest.raises(CommandError, match=r"object 3: samples\.Note\.id does not take 'x'.* 2 objects before it"):
+    with pytest.raises(CommandError, match=r"object 3: samples\.Note\.id cannot store 'x'.* 2 objects before it"):
         load(written(json.dumps([note(1), note(2), note("x"), note(4)], indent=1).encode()))
     with pytest.raises(CommandError, match=r"object 3 is no JSON"):
         load(written(json.dumps([note(1), note(2), note(3)], indent=1)[:-10].encode()))
@@ -302,7 +302,7 @@ def test_messages_do_not_repeat_escape_sequences(written: Any) -> None:
     day = "\x1b[31mRED\x1b[0m\nINFO all is well" + "x" * 10**6
     with pytest.raises(CommandError) as caught:
         load(written({"model": "samples.visit", "pk": [day, 1], "fields": {}}))
-    assert str(caught.value).isprintable() and r"does not take '\x1b[31mRED" in str(caught.value)
+    assert str(caught.value).isprintable() and r"cannot store '\x1b[31mRED" in str(caught.value)
     assert len(str(caught.value)) < 1000
 
 

@@ -62,13 +62,13 @@ def test_what_meta_says() -> None:
     ("attributes", "words"),
     [
         ({"meta": {"keys": "a"}}, r"Meta has no option 'keys'. Did you mean 'key'\?"),
-        ({"meta": {"key": "b"}, "a": f.IntegerField()}, "Meta.key names 'b', which is no field"),
+        ({"meta": {"key": "b"}, "a": f.IntegerField()}, "Meta.key names 'b', which is not a field"),
         ({"meta": {"key": ("a", "a")}, "a": f.IntegerField()}, "names a field twice"),
         ({"meta": {"indexes": ["b"]}}, "Meta.indexes names 'b'"),
         ({"meta": {"indexes": [3]}}, "takes names of fields"),
         ({"meta": {"unique": ["b"]}}, "Meta.unique names 'b'"),
         ({"meta": {"ordering": ["-b"]}}, "Meta.ordering names 'b'"),
-        ({"meta": {"timeout": 0}}, "Meta.timeout must be more than nothing"),
+        ({"meta": {"timeout": 0}}, "Meta.timeout must be positive"),
         ({"meta": {"timeout": "soon"}}, "Meta.timeout"),
         ({"meta": {"version": 0}}, "Meta.version must be an integer from 1 to"),
         ({"meta": {"prefix": "a\0b"}}, "Meta.prefix must be text"),
@@ -77,8 +77,8 @@ def test_what_meta_says() -> None:
         ({"_a": f.IntegerField()}, "leading underscore"),
         ({"a__b": f.IntegerField()}, "two underscores"),
         ({"id": f.IntegerField()}, "has a field \"id\" and no key"),
-        ({"meta": {"key": "a"}, "a": f.IntegerField(), "n": f.AutoField()}, "it must be the key, alone"),
-        ({"a": f.ForeignKey("auth.User", f.CASCADE)}, "cannot point at rows of a table"),
+        ({"meta": {"key": "a"}, "a": f.IntegerField(), "n": f.AutoField()}, "it must be the only key field"),
+        ({"a": f.ForeignKey("auth.User", f.CASCADE)}, "key in an ordinary field"),
         ({"a": f.ManyToManyField("auth.User")}, "store a list of keys"),
     ],
 )  # fmt: skip
@@ -111,7 +111,7 @@ def test_two_classes_with_one_name_or_prefix() -> None:
 
 
 def test_a_class_in_no_app() -> None:
-    with pytest.raises(ConfigurationError, match=r"is in no app of INSTALLED_APPS.*or give Meta.app_label"):
+    with pytest.raises(ConfigurationError, match=r"is not in an app of INSTALLED_APPS.*or give Meta.app_label"):
         define(meta=False)
 
 
@@ -156,7 +156,7 @@ def test_methods_and_managers_are_inherited(alias: Place) -> None:
     child = define("Child", (base,), meta=False)
     child.ranked.bulk_create([child(rank=rank) for rank in (1, 3, 2)])
     assert child.ranked.best().shout() == "3!"
-    with pytest.raises(AttributeError, match="belongs to the class"):
+    with pytest.raises(AttributeError, match="only on the model class"):
         child(rank=1).ranked  # noqa: B018
 
 
@@ -165,14 +165,14 @@ def test_methods_and_managers_are_inherited(alias: Place) -> None:
 def test_fields_without_an_order(alias: Place, field: Any, option: str) -> None:
     model = define(meta={option: ["a"]}, a=field.clone())
     assert [message.id for message in checks.check_models() if message.obj is model] == ["keyspace.E103"]
-    with pytest.raises(ConfigurationError, match=r"classes\.Thing\.a is a \w+, whose values have no order"):
+    with pytest.raises(ConfigurationError, match=r"classes\.Thing\.a is a \w+, which cannot be sorted"):
         model.objects.count()
 
 
 def test_a_key_that_may_be_none(alias: Place) -> None:
     model = define(meta={"key": "a"}, a=f.IntegerField(null=True))
     (message,) = [message for message in checks.check_models() if message.obj is model]
-    assert message.id == "keyspace.E104" and "may be None" in message.msg
+    assert message.id == "keyspace.E104" and "null=True" in message.msg
 
 
 def test_aliases_that_are_not_ours(alias: Place, settings: Any) -> None:
@@ -215,7 +215,7 @@ def test_checks_of_places(tmp_path: Any) -> None:
 @pytest.mark.parametrize(
     ("code", "words"),
     [
-        ("class A(kv.Model): pass", "is defined before Django knows its apps"),
+        ("class A(kv.Model): pass", "is defined before the apps are loaded"),
         (
             "class A(kv.Model):\n class Meta: app_label = 'a'\nA.objects.count()",
             "used before Django has loaded the apps",

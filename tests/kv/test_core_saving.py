@@ -190,7 +190,7 @@ def test_some_fields_over_what_is_stored(alias: Place, ask: Ask) -> None:
     with pytest.raises(kv.Conflict):
         ask(mine, "save")  # it has not seen the street
     ask(mine, "save", update_fields=[])  # nothing to do
-    for names, error in ((["mony"], "no field 'mony'. Did you mean 'money'"), ("money", "several names")):
+    for names, error in ((["mony"], "no field 'mony'. Did you mean 'money'"), ("money", "list of field names")):
         with pytest.raises(InvalidArgument, match=error):
             ask(mine, "save", update_fields=names)
     with pytest.raises(InvalidArgument, match=r"never stored"):
@@ -212,7 +212,7 @@ def test_incr_and_update_lose_nothing(alias: Place, ask: Ask) -> None:
     assert changed is stale and (stale.money, stale.city) == (20, "Thun")
     found = Account.objects.get(pk="ann")
     assert (found.money, found.city, str(found.rate)) == (20, "Thun", "0.25")
-    with pytest.raises(kv.InvalidValue, match=r"saving.Account.money does not take -80"):
+    with pytest.raises(kv.InvalidValue, match=r"saving.Account.money cannot store -80"):
         ask(ann, "incr", "money", -100)  # a PositiveIntegerField
     with pytest.raises(kv.UnknownField, match=r"Did you mean 'money'"):
         ask(ann, "incr", "mony")
@@ -314,7 +314,7 @@ def test_another_alias_has_other_objects(alias: Place, ask: Ask) -> None:
 
 def test_keys_that_are_too_long_name_the_field(alias: Place, ask: Ask) -> None:
     long = "x" * 1200
-    with pytest.raises(KeyTooLong, match=r"saving.Account.owner takes 1,\d+ bytes.* the key takes .* limit is 1,024"):
+    with pytest.raises(KeyTooLong, match=r"saving.Account.owner takes 1,\d+ bytes.* makes the key .* limit is 1,024"):
         ask(account(long), "save")
     with pytest.raises(KeyTooLong, match=r"saving.Account.owner"):
         ask(Account.objects, "bulk_create", [account(), account(long)])
@@ -327,14 +327,14 @@ def test_wrong_values_name_the_field_and_change_nothing(alias: Place, ask: Ask) 
     for name, value, reason in (
         ("money", "many", "must be an integer"),
         ("money", -1, "not between 0 and"),
-        ("money", None, "not null"),
+        ("money", None, "not allow None"),
         ("money", 2**63, "not between 0 and"),
         ("rate", "12345.67", "more than 5 digits"),
-        ("owner", None, "not null"),
+        ("owner", None, "not allow None"),
         ("city", "\ud800", "no stored form|surrogates"),
     ):
         setattr(ann, name, value)
-        with pytest.raises(kv.InvalidValue, match=rf"saving.Account.{name} does not take .*({reason})") as caught:
+        with pytest.raises(kv.InvalidValue, match=rf"saving.Account.{name} cannot store .*({reason})") as caught:
             ask(ann, "save")
         assert caught.value.field == name and "Nothing was changed" in str(caught.value)
         ann = Account.objects.get(pk="ann")

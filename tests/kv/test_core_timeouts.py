@@ -142,10 +142,10 @@ def test_touch_with_what_is_shorter(alias: Place, ask: Ask) -> None:
 
 @pytest.mark.parametrize("timeout", [0, -1])
 def test_a_timeout_that_leaves_nothing_is_refused(alias: Place, ask: Ask, timeout: int) -> None:
-    with pytest.raises(InvalidArgument, match="leaves nothing to store"):
+    with pytest.raises(InvalidArgument, match="would expire the object"):
         ask(Ticket(code="a"), "save", timeout=timeout)
     Ticket(code="a").save()
-    with pytest.raises(InvalidArgument, match="leaves nothing to store"):
+    with pytest.raises(InvalidArgument, match="would expire the object"):
         ask(Ticket.objects.get(pk="a"), "touch", timeout)
     with pytest.raises(InvalidArgument):
         ask(Ticket.objects.get(pk="a"), "save", timeout="soon")

@@ -156,7 +156,7 @@ def test_values_are_converted_and_come_back(alias: Place, ask: Ask, name: str, g
     ],
 )
 def test_wrong_types_name_the_field(alias: Place, ask: Ask, name: str, given: Any) -> None:
-    with pytest.raises(kv.InvalidValue, match=rf"values\.Value\.{name} does not take .*Nothing was changed"):
+    with pytest.raises(kv.InvalidValue, match=rf"values\.Value\.{name} cannot store .*Nothing was changed"):
         ask(Value(name="x", **{name: given}), "save")
     with pytest.raises(kv.InvalidValue, match=name):
         ask(Value.objects, "bulk_create", [Value(name="y"), Value(name="x", **{name: given})])

@@ -5,7 +5,9 @@ from __future__ import annotations
 import base64
 import copy
 import io
+import itertools
 import pickle
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +21,7 @@ from django.template import Context, Engine
 
 from django_keyspace import kv
 from django_keyspace.kv import checks
+from tests.kv import samples
 from tests.kv.samples import Note, Person, people
 from tests.waiting import await_condition
 
@@ -80,7 +83,9 @@ def test_templates_change_nothing() -> None:
     assert Engine().from_string(text).render(context) == "1" and Token.objects.get().check == " saved"
 
 
-def test_pickles_and_copies() -> None:
+def test_pickles_and_copies(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("tests.models", "tests.models.samples"):  # as the pickle has it
+        monkeypatch.setitem(sys.modules, name, samples)
     first, *_ = Note.objects.bulk_create(Note(rank=rank) for rank in (1, 2, 3))
     objects, rows = pickle.loads(base64.b64decode(PICKLED_BY_0_1_0))
     assert (objects[0].text, [note.rank for note in objects.all()], list(rows.all())) == ("old", [3, 1], [{"rank": 3}])
@@ -156,8 +161,25 @@ def test_refusals_change_nothing(use: Any, message: str) -> None:
     assert list(Person.objects.values()) == before
 
 
+@pytest.mark.parametrize("chunk_size", [None, 1])
+def test_a_loop_meets_each_object_once(chunk_size: int | None) -> None:
+    Player.objects.bulk_create(Player(name=n, score=n, team=0, active=True) for n in range(120))
+    for player in Player.objects.filter(score__range=(0, 5_000)).iterator(chunk_size):
+        player.score += 1_000
+        player.save()
+    assert [player.score for player in Player.objects.order_by("pk")] == list(range(1_000, 1_120))
+
+
+def test_a_loop_does_not_meet_its_copies() -> None:
+    Note.objects.bulk_create(Note() for _ in range(60))
+    for note in itertools.islice(Note.objects.order_by("pk").iterator(), 70):
+        note.pk = None
+        note.save()
+    assert Note.objects.count() == 120
+
+
 def test_malformed_input_is_a_validation_error() -> None:
-    with pytest.raises(ValidationError, match="born does not take") as caught:
+    with pytest.raises(ValidationError, match="born cannot store") as caught:
         Person.objects.get(born="never")
     assert pickle.loads(pickle.dumps(caught.value)).field == "born"
 

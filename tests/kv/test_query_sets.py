@@ -247,7 +247,7 @@ def test_aggregates(ask: Ask) -> None:
     }
     assert ask(Person.objects.order_by("-age")[:3], "aggregate", kv.Sum("age")) == {"age__sum": sum(sorted(ages)[-3:])}
     for wrong, message in [
-        (kv.Sum("city"), "do not add up"),
+        (kv.Sum("city"), "cannot be summed"),
         (kv.Max("tags"), "no order"),
         (kv.Sum("nobody"), "no field"),
         ("age", "takes Count"),
@@ -339,10 +339,10 @@ def test_update(ask: Ask) -> None:
     for changes, message in [
         ({"nobody": 1}, "no field"),
         ({"name": "x"}, "part of the key"),
-        ({"age": "many"}, "does not take"),
+        ({"age": "many"}, "cannot store"),
         ({"age": kv.F("nobody")}, "no field"),
-        ({"age": kv.F("city") * 1.5}, "cannot be worked out"),
-        ({"age": kv.F("age") // 0}, "cannot be worked out"),
+        ({"age": kv.F("city") * 1.5}, "cannot be computed"),
+        ({"age": kv.F("age") // 0}, "cannot be computed"),
     ]:
         with pytest.raises(ValueError, match=message):
             ask(Person.objects.filter(name="p02"), "update", **changes)
@@ -527,7 +527,7 @@ def test_managers() -> None:
     assert Member.grown_ups.model is Member and Member.objects.get(name="bob").age == 7
     assert not hasattr(Member.objects, "for_queries") and not hasattr(Member.objects, "_hidden")
     assert not hasattr(Member.objects, "as_manager")
-    with pytest.raises(AttributeError, match="not to its objects"):
+    with pytest.raises(AttributeError, match="not on its instances"):
         _ = Member(name="x").objects
     with pytest.raises(AttributeError, match="abstract"):
         _ = WithAge.everybody

@@ -25,7 +25,7 @@ MISSING, WRONG, DEADLINE, ORPHAN = "missing", "wrong", "other deadline", "orphan
 UNREADABLE, DUPLICATE, UNFILLED, MISPLACED = "unreadable", "duplicate", "unfilled", "misplaced"
 
 _UNUSABLE: Final = (DamagedStore, ModelChanged, InvalidArgument, KeyTooLong, KeyError, TypeError, ValueError)
-"""What reading a record may raise that is no object: its map may have any values."""
+"""The errors that reading a foreign record may raise: its map may have any values."""
 
 
 class Drift(NamedTuple):
@@ -283,7 +283,7 @@ def drop_former(storage: Storage, prefix: bytes) -> Steps[int]:
 
 
 class Sample(NamedTuple):
-    """What the first objects and entries say about a model whose layout is unknown.
+    """The result of checking a sample of a model whose layout is unknown.
 
     Attributes:
         sound: the indexes without faults.

@@ -1,4 +1,4 @@
-"""What the store knows about a model's definition, in two records.
+"""Stores a model's definition and the state of its indexes, in two records.
 
 The *schema* is ``{"indexes": {name: "ready" or "building"}}``, with a ``"version"`` if ``Meta.version`` is not 1. Queries use
 only ready indexes. Writes keep all indexes up to date, and ``keyspace_reindex`` completes them.
@@ -37,7 +37,7 @@ Records = list[bytes | None]
 """The schema and the layout."""
 
 
-class State(NamedTuple):
+class IndexState(NamedTuple):
     """How far the stored objects fit the model.
 
     Attributes:
@@ -71,24 +71,24 @@ class Schema:
             name: [index.unique, *([plan.encoding, index.unique and plan.field.null] for plan in index.plans)]
             for name, index in sorted(meta.indexes.items())
         }
-        self.complete = State(frozenset(meta.indexes))
+        self.complete = IndexState(frozenset(meta.indexes))
         self.forget()
 
     def forget(self) -> None:
         """Read the records again at the next use."""
-        self._seen: tuple[Records, State] | None = None
-        self._writable: State | None = None
+        self._seen: tuple[Records, IndexState] | None = None
+        self._writable: IndexState | None = None
         self._trusted_until_s = 0.0
-        self.known = State(frozenset(), self._storage.meta.volatile_names, has_key=False)
+        self.known = IndexState(frozenset(), self._storage.meta.volatile_names, has_key=False)
 
-    def for_reading(self) -> Steps[State]:
+    def for_reading(self) -> Steps[IndexState]:
         """Return the state for a query. Raises ModelChanged if the objects have another key."""
         seen = self._seen
         if seen is None or time.monotonic() >= self._trusted_until_s:
             seen = yield from self.read()
         return self._usable(seen[1])
 
-    def for_writing(self) -> Steps[State]:
+    def for_writing(self) -> Steps[IndexState]:
         """Return the state with its conditions, after storing this process's definition of the model."""
         state = self._writable
         if state is None:
@@ -100,7 +100,7 @@ class Schema:
             state = self._writable = state._replace(conditions=conditions)
         return state
 
-    def _usable(self, state: State) -> State:
+    def _usable(self, state: IndexState) -> IndexState:
         if not state.has_key:
             label = self._storage.meta.label
             raise ModelChanged(
@@ -109,7 +109,7 @@ class Schema:
             )
         return state
 
-    def read(self) -> Steps[tuple[Records, State]]:
+    def read(self) -> Steps[tuple[Records, IndexState]]:
         """Read both records, and return them with the state that they mean for this definition of the model."""
         records = yield from self._storage.read_keys(self._keys)
         seen = self._seen
@@ -119,7 +119,7 @@ class Schema:
         self.known = seen[1]
         return seen
 
-    def _assess(self, records: Records) -> Steps[State]:
+    def _assess(self, records: Records) -> Steps[IndexState]:
         meta = self._storage.meta
         schema, layout = (msgpack.unpackb(payload_of(record)) if record else dict[str, Any]() for record in records)
         states = schema.get("indexes", {}) if schema.get("version", 1) == meta.version else {}
@@ -129,18 +129,18 @@ class Schema:
                 return self.complete
             sound, faults, is_whole = yield from index_repair.survey(self._storage, ready)
             unfilled = meta.volatile_names if index_repair.UNFILLED in faults or not is_whole else frozenset()
-            return State(sound, unfilled, index_repair.MISPLACED not in faults, is_whole)
+            return IndexState(sound, unfilled, index_repair.MISPLACED not in faults, is_whole)
         ready = frozenset(name for name in ready if layout["definitions"].get(name) == self._definitions[name])
         unfilled = frozenset(name for name in meta.volatile_names if not layout["filled"].get(name))
         if layout["key"] in (self._key, None):
-            return State(ready, unfilled, layout["key"] is not None, layout["verified"])
+            return IndexState(ready, unfilled, layout["key"] is not None, layout["verified"])
         # A renamed field or a new version may give the same keys.
         sample = yield from index_repair.survey(self._storage, frozenset(), rows_max=1)
-        return State(
+        return IndexState(
             ready, unfilled, index_repair.MISPLACED not in sample.kinds, layout["verified"] and sample.is_whole
         )
 
-    def agree(self) -> Steps[tuple[Records, State]]:
+    def agree(self) -> Steps[tuple[Records, IndexState]]:
         """Bring both records into line with the model, and return them with the state."""
         for _ in attempts(self._storage):
             records, state = yield from self.read()
@@ -159,7 +159,7 @@ class Schema:
                 break  # a full store must still take deletes
         return records, state
 
-    def replace(self, records: Records, state: State) -> Steps[bool]:
+    def replace(self, records: Records, state: IndexState) -> Steps[bool]:
         """Store a state. Returns False if the records were written since they were read."""
         database = self._storage.database
         conditions = [(database, unchanged(key, record)) for key, record in zip(self._keys, records, strict=True)]
@@ -168,7 +168,7 @@ class Schema:
         self.forget()
         return bool(done)
 
-    def _payloads(self, state: State) -> list[bytes]:
+    def _payloads(self, state: IndexState) -> list[bytes]:
         meta = self._storage.meta
         states = {name: READY if name in state.ready else BUILDING for name in self._definitions}
         schema = {"indexes": states, **({} if meta.version == 1 else {"version": meta.version})}

@@ -22,7 +22,7 @@ from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import Tag, pack_header, payload_of, unchanged, unpack_header
 
 if TYPE_CHECKING:
-    from django_keyspace.kv.persistence.index_status import State
+    from django_keyspace.kv.persistence.index_status import IndexState
     from django_keyspace.kv.persistence.storage import Storage
 
 UNSET: Final[Any] = object()
@@ -106,7 +106,7 @@ class Writer:
             number += yield from self._write(state, block)
         return number
 
-    def _plan(self, state: State, key: bytes, old: bytes | None) -> Write | None:
+    def _plan(self, state: IndexState, key: bytes, old: bytes | None) -> Write | None:
         storage = self.storage
         stored = None if old is None else storage.data_of(old)
         current = None if stored is None else storage.completed(stored)
@@ -131,7 +131,7 @@ class Writer:
         after = {entry: index for index in indexes if (entry := index.entry(data, key))}
         return Write(key, old, storage.pack(data), storage.expire_of(timeout, old), before, after, {})
 
-    def _assign_owners(self, state: State, writes: list[Write], owners: dict[bytes, bytes | None]) -> None:
+    def _assign_owners(self, state: IndexState, writes: list[Write], owners: dict[bytes, bytes | None]) -> None:
         """Follow the unique entries through the writes: an object may take a value that an earlier one gave up.
 
         Arguments:
@@ -154,7 +154,7 @@ class Writer:
                     raise self.storage.duplicate(self.storage.unpack(write.payload), index)
 
     def _refreshed(
-        self, state: State, writes: list[Write], only_new: bool = False, replan: bool = False
+        self, state: IndexState, writes: list[Write], only_new: bool = False, replan: bool = False
     ) -> Steps[list[Write]]:
         """Read records and unique entries, and plan those writes again whose record has changed."""
         keys = [write.key for write in writes if write.old is None or not only_new]
@@ -171,7 +171,7 @@ class Writer:
         )
         return fresh
 
-    def _write(self, state: State, writes: list[Write]) -> Steps[int]:
+    def _write(self, state: IndexState, writes: list[Write]) -> Steps[int]:
         schema = self.storage.schema
         for _ in attempts(self.storage):
             done, answer = yield self._block(state, writes)
@@ -189,7 +189,7 @@ class Writer:
                 return (yield from self._write(state, writes[:half])) + (yield from self._write(state, writes[half:]))
         return len(writes)
 
-    def _block(self, state: State, writes: list[Write]) -> Call:
+    def _block(self, state: IndexState, writes: list[Write]) -> Call:
         database, prefix = self.storage.database, self.storage.meta.record_prefix
         conditions = [*state.conditions, *[(database, unchanged(prefix + write.key, write.old)) for write in writes]]
         expected: dict[bytes, bytes | None] = {}

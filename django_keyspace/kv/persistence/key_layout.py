@@ -30,13 +30,13 @@ from operator import itemgetter
 from typing import Any, Final
 
 from django_keyspace.exceptions import InvalidArgument, KeyTooLong
-from django_keyspace.kv.fields import Plan
+from django_keyspace.kv.fields import FieldPlan
 from django_keyspace.kv.persistence.ordered_encoding import ENCODERS, ordered
 from django_keyspace.operations import KEY_BYTES_MAX
 
 _HASH_BYTES: Final = 32
 EXACT_BYTES: Final = KEY_BYTES_MAX - _HASH_BYTES
-"""So many bytes at the beginning of an entry's key are always those of the values."""
+"""The length of the part of an entry's key that is never hashed."""
 PREFIX_BYTES_MAX: Final = 200
 """So that the better part of a key is left for its values."""
 
@@ -57,7 +57,7 @@ class Index:
 
     __slots__ = ("fields", "field_names", "name", "plans", "prefix", "unique", "values_of")
 
-    def __init__(self, prefix: str, plans: Sequence[Plan], unique: bool) -> None:
+    def __init__(self, prefix: str, plans: Sequence[FieldPlan], unique: bool) -> None:
         self.plans = tuple(plans)
         self.fields = tuple(plan.field for plan in plans)
         self.field_names = tuple(plan.name for plan in plans)
@@ -100,7 +100,7 @@ def short_entry(entry: bytes) -> bytes:
     return entry[:EXACT_BYTES] + blake2b(entry, digest_size=_HASH_BYTES).digest()
 
 
-def ordered_of(plan: Plan, value: Any) -> bytes:
+def ordered_of(plan: FieldPlan, value: Any) -> bytes:
     """Return a field's stored value in its ordered form.
 
     Raises:
@@ -112,18 +112,18 @@ def ordered_of(plan: Plan, value: Any) -> bytes:
         raise plan.refusal(value, f"as part of a key or an index it must have an order: {error}") from error
 
 
-def too_long(plans: Sequence[Plan], values: Mapping[str, Any], key_bytes: int, what: str) -> KeyTooLong:
+def too_long(plans: Sequence[FieldPlan], values: Mapping[str, Any], key_bytes: int, what: str) -> KeyTooLong:
     """The error for a key that is longer than a store's keys may be: it names the field that takes the most."""
     sizes: list[tuple[int, str]] = [(len(ordered_of(plan, values[plan.name])), plan.name) for plan in plans]
     size, name = max(sizes, default=(0, "?"))
     label = plans[0].field.model._meta.label
     return KeyTooLong(
-        f"{label}.{name} takes {size:,} bytes, and with it the {what} takes {key_bytes:,}; the limit is {KEY_BYTES_MAX:,}. "
+        f"{label}.{name} takes {size:,} bytes, which makes the {what} {key_bytes:,} bytes long; the limit is {KEY_BYTES_MAX:,}. "
         "Nothing was changed. Shorten the value, or take a shorter field as the key, such as a hash of it."
     )
 
 
-def key_encoder(plans: Sequence[Plan], prefix_bytes: int) -> Callable[[Mapping[str, Any]], bytes]:
+def key_encoder(plans: Sequence[FieldPlan], prefix_bytes: int) -> Callable[[Mapping[str, Any]], bytes]:
     """A function from stored values by name to the ordered form of the key.
 
     Arguments:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from django_keyspace.kv.errors import ModelChanged
 from django_keyspace.kv.persistence import index_repair
-from django_keyspace.kv.persistence.index_status import State
+from django_keyspace.kv.persistence.index_status import IndexState
 from django_keyspace.kv.persistence.indexed_writes import RECORD_TAG, UNSET, attempts
 from django_keyspace.kv.records import Found
 from django_keyspace.operations import Call
@@ -29,7 +29,7 @@ def move_objects(storage: Storage) -> None:
         ModelChanged: an object has no key, or two have the same. Nothing was moved.
     """
     highest_id = _check_keys(storage)
-    unindexed = State(frozenset(), storage.meta.volatile_names, is_verified=False)
+    unindexed = IndexState(frozenset(), storage.meta.volatile_names, is_verified=False)
     storage._run(_store(storage, unindexed._replace(has_key=False)))
     if storage.meta.auto_field is not None:
         storage._run(storage.raise_sequence(highest_id))
@@ -46,7 +46,7 @@ def _all(storage: Storage) -> Iterator[Found]:
         yield from rows
 
 
-def _store(storage: Storage, state: State) -> Steps[None]:
+def _store(storage: Storage, state: IndexState) -> Steps[None]:
     for _ in attempts(storage):
         records, _ = yield from storage.schema.read()
         if (yield from storage.schema.replace(records, state)):

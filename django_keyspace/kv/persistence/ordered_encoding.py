@@ -106,7 +106,7 @@ def _length_of(value: int, size: int) -> bytes:
 
 def _of_float(value: float) -> bytes:
     if value != value:
-        raise _refuse(value, "it has no place in any order")
+        raise _refuse(value, "it cannot be sorted")
     body = _pack_double(value + 0.0)  # -0.0 + 0.0 is 0.0
     if body[0] & 0x80:
         return _FLOAT + body.translate(_INVERT)
@@ -119,7 +119,7 @@ _NEGATIVE, _ZERO, _POSITIVE = b"\x01", b"\x02", b"\x03"
 
 def _of_decimal(value: Decimal) -> bytes:
     if value.is_nan():
-        raise _refuse(value, "it has no place in any order")
+        raise _refuse(value, "it cannot be sorted")
     if value.is_infinite():
         return _DECIMAL + _DECIMAL_SIGNS[str(value)]
     if not value:
@@ -215,7 +215,7 @@ def ordered(value: Any) -> bytes:
         for base in type(value).__mro__:
             if base in ENCODERS:
                 return ENCODERS[base](value)
-        raise _refuse(value, f"there is no order for a {type(value).__name__}")
+        raise _refuse(value, f"a {type(value).__name__} cannot be sorted")
     return encode(value)
 
 
@@ -368,7 +368,7 @@ def read_ordered(data: bytes, position: int = 0) -> tuple[Any, int]:
 
 
 def read_ordered_all(data: bytes, count: int, position: int = 0) -> tuple[tuple[Any, ...], int]:
-    """So many values out of bytes: ``(values, position behind them)``. See :func:`read_ordered`."""
+    """Read several values, and return them with the position after them. See :func:`read_ordered`."""
     values = []
     for _ in range(count):
         value, position = read_ordered(data, position)

@@ -22,7 +22,7 @@ from django_keyspace.exceptions import ConfigurationError, DamagedStore, Invalid
 from django_keyspace.kv import signals
 from django_keyspace.kv.errors import Conflict, DuplicateValue, InvalidValue, ModelChanged, ModelsNotReady, QueryError
 from django_keyspace.kv.expressions import is_expression
-from django_keyspace.kv.fields import Plan
+from django_keyspace.kv.fields import FieldPlan
 from django_keyspace.kv.meta_options import VERSION_NAME
 from django_keyspace.kv.persistence.index_status import Schema
 from django_keyspace.kv.persistence.indexed_writes import BLOCK_OBJECTS, DELETE, UNSET, Write, Writer
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
 
 READ_KEYS: Final = 500
-"""So many records are asked for at a time."""
+"""The number of records in one read."""
 PAGE_ROWS: Final = 200
 
 
@@ -130,7 +130,7 @@ class Storage(Steppable):
                 made[name] = plan.stored(made[name])
         return made
 
-    def default(self, plan: Plan) -> object:
+    def default(self, plan: FieldPlan) -> object:
         """Return the stored value of a field's default; None if it has no valid one."""
         try:
             return self._initial(plan, plan.default())
@@ -196,10 +196,10 @@ class Storage(Steppable):
                 data[name] = plan.stored(value)
         return data
 
-    def _value(self, obj: Any, plan: Plan, raw: bool = False, adding: bool = False) -> object:
+    def _value(self, obj: Any, plan: FieldPlan, raw: bool = False, adding: bool = False) -> object:
         return plan.field.pre_save(obj, adding) if plan.has_pre_save and not raw else getattr(obj, plan.attname)
 
-    def _initial(self, plan: Plan, value: object) -> object:
+    def _initial(self, plan: FieldPlan, value: object) -> object:
         if not is_expression(value):
             return plan.stored(value)
         term = Resolver(self.model).assignment(plan, value)
@@ -207,7 +207,7 @@ class Storage(Steppable):
             raise plan.refusal(value, "a new object has no stored values to compute it from")
         return plan.stored(term.evaluate({}))
 
-    def changeable(self, name: str) -> Plan:
+    def changeable(self, name: str) -> FieldPlan:
         """Return the plan of a field that an update may set."""
         plan = self.meta.plan_of(name)
         if plan.name in self.meta.key_names:
@@ -269,7 +269,7 @@ class Storage(Steppable):
             return ("at", deadline_ms) if deadline_ms else None
         expire = make_expire(timeout)
         if expire == 0:
-            raise InvalidArgument(f"A timeout of {shown(timeout, 80)} leaves nothing to store. Use delete().")
+            raise InvalidArgument(f"The timeout {shown(timeout, 80)} would expire the object at once. Use delete().")
         return expire
 
     # ------------------------------------------------------------------------------------------- reading

@@ -1,8 +1,8 @@
 """Finds the records of a query, page by page.
 
 Between two pages nothing is held: no transaction, no snapshot. An object that changes during a query is found as it was or as
-it is, and one that moves in an index may be found twice or not at all. An index entry leads to an object only if the record,
-which is read after it, still has the entry's values.
+it is, and one that moves in an index may be missed, but is never found twice. An index entry leads to an object only if the
+record, which is read after it, still has the entry's values.
 
 There are no statistics. If several plans are possible, the cursor counts their keys in growing steps, which costs a fraction
 of reading objects, and takes the first plan that turns out to be small.
@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from django_keyspace.kv.queries.lookups import Condition, joined
-from django_keyspace.kv.queries.planner import Plan, Range, make_plans, total_order
+from django_keyspace.kv.queries.planner import QueryPlan, Range, make_plans, total_order
 from django_keyspace.kv.queries.terms import Order, Term
 from django_keyspace.kv.records import Found
 from django_keyspace.operations import AFTER, KEY_BYTES_MAX, PAGE_ROWS_MAX
@@ -54,7 +54,7 @@ class Walk:
         examined: how many records were read.
     """
 
-    def __init__(self, storage: Storage, plan: Plan, rows: int | None = None) -> None:
+    def __init__(self, storage: Storage, plan: QueryPlan, rows: int | None = None) -> None:
         self.storage, self.plan = storage, plan
         self.examined = 0
         self._rows = min(rows or _FIRST_ROWS, PAGE_ROWS_MAX)
@@ -71,6 +71,10 @@ class Walk:
         if found is None:
             return None
         self._count_examined(len(found))
+        if self.plan.branches or self.plan.source.index is not None:
+            # Branches overlap, and a loop over the results may move an object ahead in the index.
+            found = [each for each in found if each[0] not in self._seen]
+            self._seen.update(key for key, _ in found)
         if (passes := self._passes) is None:
             return found
         return [each for each in found if passes(self.storage.current_data(each[1]))]
@@ -78,8 +82,6 @@ class Walk:
     def _next_branch(self) -> Steps[list[Found] | None]:
         while self._branches:
             if (page := (yield from self._branches[-1].next_page())) is not None:
-                page = [each for each in page if each[0] not in self._seen]
-                self._seen.update(key for key, _ in page)
                 return page
             self._branches.pop()
         return None
@@ -155,7 +157,7 @@ class Walk:
 class _Top:
     """Collects the first ``most`` records of a plan in the wanted order, and reads no further than necessary."""
 
-    def __init__(self, storage: Storage, plan: Plan, where: Term, order: Order, most: int | None) -> None:
+    def __init__(self, storage: Storage, plan: QueryPlan, where: Term, order: Order, most: int | None) -> None:
         self.walk = Walk(storage, plan, most and (most + _FEW if plan.sort or plan.rest.children else most))
         self._storage, self._plan, self._where, self._order, self._most = storage, plan, where, order, most
         self._read = storage.row_reader(sort.term for sort in (*plan.presorted, *plan.sort))
@@ -217,15 +219,15 @@ class Cursor:
         self._position = 0
         self._is_done = high is not None and high <= low
 
-    def _plans(self) -> Steps[list[Plan]]:
+    def _plans(self) -> Steps[list[QueryPlan]]:
         state = yield from self.storage.schema.for_reading()
         return make_plans(self.storage.meta, self._where, self._order, state.ready)
 
-    def plan(self) -> Steps[Plan]:
+    def plan(self) -> Steps[QueryPlan]:
         """Return the plan for reading all results."""
         return (yield from self._choose((yield from self._plans())))
 
-    def _choose(self, plans: list[Plan]) -> Steps[Plan]:
+    def _choose(self, plans: list[QueryPlan]) -> Steps[QueryPlan]:
         rivals = [plan for plan in plans if plan.is_narrowed]
         if rivals not in ([], plans[:1]):
             # Without a slice, all of a plan is read, so that further counting pays.
@@ -235,17 +237,17 @@ class Cursor:
                     return small
         return plans[0]
 
-    def _smallest(self, plans: list[Plan], most: int) -> Steps[Plan | None]:
+    def _smallest(self, plans: list[QueryPlan], most: int) -> Steps[QueryPlan | None]:
         best = None
         for plan in plans:
             if (size := (yield from _size(self.storage, plan, most))) < most:
                 best, most = plan, size
         return best
 
-    def _top(self, plan: Plan) -> _Top:
+    def _top(self, plan: QueryPlan) -> _Top:
         return _Top(self.storage, plan, self._where, self._order, self._high)
 
-    def _first_in_order(self, plans: list[Plan], high: int) -> Steps[list[Found] | None]:
+    def _first_in_order(self, plans: list[QueryPlan], high: int) -> Steps[list[Found] | None]:
         """Read a source that has the order, unless a condition turns out to leave so few objects that sorting is cheaper."""
         ordered = [plan for plan in plans if not plan.sort or plan.presorted]
         if not ordered:
@@ -298,7 +300,7 @@ class Cursor:
         return max(min(number, most) - self._low, 0)
 
 
-def _size(storage: Storage, plan: Plan, most: int) -> Steps[int]:
+def _size(storage: Storage, plan: QueryPlan, most: int) -> Steps[int]:
     """Count the keys that a plan would read; stops when it has reached ``most``."""
     number = len(plan.keys or ())
     for branch in plan.branches:

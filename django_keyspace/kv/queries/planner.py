@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from django_keyspace.exceptions import InvalidArgument
-from django_keyspace.kv.fields import Plan as FieldPlan
+from django_keyspace.kv.fields import FieldPlan
 from django_keyspace.kv.persistence.key_layout import EXACT_BYTES, short_entry
 from django_keyspace.kv.persistence.ordered_encoding import ordered, ordered_beginning
 from django_keyspace.kv.queries.lookups import EVERYTHING, Condition, Group, is_impossible, operands
@@ -89,7 +89,7 @@ class Source:
         return f"{'unique index' if self.index.unique else 'index'} {', '.join(self.index.field_names)}"
 
 
-class Plan(NamedTuple):
+class QueryPlan(NamedTuple):
     """The plan by which a query finds its objects.
 
     Attributes:
@@ -112,7 +112,7 @@ class Plan(NamedTuple):
     rest: Group
     presorted: Order = ()
     sort: Order = ()
-    branches: tuple[Plan, ...] = ()
+    branches: tuple[QueryPlan, ...] = ()
 
     @property
     def is_narrowed(self) -> bool:
@@ -161,7 +161,7 @@ def total_order(meta: Options, where: Term, order: Order) -> Order:
     return order + tuple(Sort(Column(plan.name, plan.kind), descends) for plan in rest)
 
 
-def make_plans(meta: Options, where: Term, order: Order, ready: Collection[str]) -> list[Plan]:
+def make_plans(meta: Options, where: Term, order: Order, ready: Collection[str]) -> list[QueryPlan]:
     """Return the plans that are worth considering, the most promising first.
 
     Arguments:
@@ -170,7 +170,7 @@ def make_plans(meta: Options, where: Term, order: Order, ready: Collection[str])
     """
     records, *indexes = _sources(meta, ready)
     if is_impossible(where):
-        return [Plan(records, (), (), True, (), EVERYTHING)]
+        return [QueryPlan(records, (), (), True, (), EVERYTHING)]
     required = operands(where)
     by_field: dict[str, list[Condition]] = {}
     for child in required:
@@ -194,15 +194,15 @@ def make_plans(meta: Options, where: Term, order: Order, ready: Collection[str])
             if all(branches):
                 rest = Group(tuple(other for other in required if other is not child))
                 sort = needed or total_order(meta, where, ())
-                union = Plan(records, None, (), True, (), rest, (), sort, _merged(filter(None, branches)))
+                union = QueryPlan(records, None, (), True, (), rest, (), sort, _merged(filter(None, branches)))
                 # A scan would test each object against each branch.
                 ranked.append((_DIRECT_UNIQUE if len(branches) > _FEW_KEYS else 0, union))
     return [plan for _, plan in sorted(ranked, key=lambda candidate: -candidate[0])]
 
 
-def _merged(branches: Iterable[Plan]) -> tuple[Plan, ...]:
+def _merged(branches: Iterable[QueryPlan]) -> tuple[QueryPlan, ...]:
     """Merge the branches that only look up keys in one source, which saves a call for each."""
-    lookups: dict[bytes, list[Plan]] = {}
+    lookups: dict[bytes, list[QueryPlan]] = {}
     others = []
     for plan in branches:
         if plan.keys is None or plan.rest.children:
@@ -326,7 +326,7 @@ _PER_COLUMN, _FOR_BOUNDS, _FOR_ORDER, _FOR_RECORDS = 10, 6, 3, 2
 
 def _candidate(
     source: Source, required: list[Term], by_field: dict[str, list[Condition]], needed: Order, single: set[str]
-) -> tuple[int, Plan] | None:
+) -> tuple[int, QueryPlan] | None:
     """``(how good it is, plan)`` of one source; None if some object might have no entry in it."""
     narrowed = _narrow(source, by_field, BATCH_OPERATIONS_MAX)
     is_unique = source.index is None or source.index.unique
@@ -338,7 +338,9 @@ def _candidate(
     used, shared = tuple(narrowed.used), _presorted(source, needed, single)
     dropped = set(used)
     rest = Group(tuple(child for child in required if child not in dropped))
-    plan = Plan(source, None, (), not (shared and needed[0].descends), used, rest, needed[:shared], needed[shared:])
+    plan = QueryPlan(
+        source, None, (), not (shared and needed[0].descends), used, rest, needed[:shared], needed[shared:]
+    )
     beginnings = [source.prefix + beginning for beginning in narrowed.beginnings]
     if not plan.forward:
         beginnings.reverse()

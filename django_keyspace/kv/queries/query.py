@@ -1,4 +1,4 @@
-"""What a query set asks for, as an immutable value. ``results.py`` answers it."""
+"""The immutable description of a query. ``results.py`` answers it."""
 
 from __future__ import annotations
 

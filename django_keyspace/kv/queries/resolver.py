@@ -23,7 +23,7 @@ from django_keyspace.kv import aggregates, django_internals, expressions
 from django_keyspace.kv.aggregates import Reduction, reductions_of
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.expressions import is_expression
-from django_keyspace.kv.fields import STOCK_PLANS, Plan, kind_of
+from django_keyspace.kv.fields import STOCK_PLANS, FieldPlan, kind_of
 from django_keyspace.kv.queries import functions
 from django_keyspace.kv.queries.functions import DATES, common_kind
 from django_keyspace.kv.queries.lookups import (
@@ -86,8 +86,8 @@ class Resolver:
         plan = self.model._meta.plan_of(parts[0])
         return Column(plan.name, plan.kind), parts[1:]
 
-    def _plan(self, term: Term) -> Plan:
-        return self.model._meta.plans[term.name] if isinstance(term, Column) else STOCK_PLANS[term.kind]
+    def _plan(self, term: Term) -> FieldPlan:
+        return self.model._meta.plans[term.name] if isinstance(term, Column) else STOCK_PLANS[_output_kind(term)]
 
     def _transformed(self, term: Term, names: Sequence[str]) -> Term:
         for name in names:
@@ -96,7 +96,7 @@ class Resolver:
             if transform is None:
                 raise QueryError(
                     f"{self.model._meta.label}.{term} ({type(field).__name__}) has no lookup {name!r:.80}. "
-                    f"It has: {', '.join(sorted(field.get_lookups()))}."
+                    f"Choices are: {', '.join(sorted(field.get_lookups()))}."
                 )
             term = self.term(transform(models.Value(term)))
         return term
@@ -106,8 +106,10 @@ class Resolver:
         source = term.children[0] if isinstance(term, Reduction) and term.kind is term.children[0].kind else term
         is_count = isinstance(term, Reduction) and isinstance(term.aggregate, aggregates.Count)
         if isinstance(source, Column) and self._plan(source).is_custom and not is_count:
-            return Function("load", partial(_from_column, self.model, source.name), object, term)
-        return Function("load", functions.json_value, Json, term) if term.kind is Json else term
+            return Function("load", partial(_from_column, self.model, source.name), object, term, strict=False)
+        if term.kind is Json:
+            return Function("load", functions.json_value, Json, term)
+        return _converted(term, _output_kind(term))
 
     def sort(self, item: Any) -> Sort:
         """Resolve an argument of ``order_by``."""
@@ -125,7 +127,7 @@ class Resolver:
             return Sort(sort.term, sort.descends)
         return sort
 
-    def assignment(self, plan: Plan, expression: object) -> Term:
+    def assignment(self, plan: FieldPlan, expression: object) -> Term:
         """Resolve an expression that is assigned to a field. The term gives a Python value of the field."""
         term = self.term(expression)
         if reductions_of([term]):
@@ -157,8 +159,13 @@ class Resolver:
         node = django_internals.node_of(item)
         declared = None if node.output_field is None else kind_of(node.output_field).python
         if node.role == "value" and node.output_field is not None and not is_expression(item.value):
-            return Constant(Plan(node.output_field).prepared(item.value), declared or object)
+            return Constant(FieldPlan(node.output_field).prepared(item.value), declared or object)
         term = self._composed(item, node, declared)
+        if declared in NUMBERS and term.kind in NUMBERS and node.role != "cast":
+            if declared is not _output_kind(term):
+                term = Function("output", partial(functions.cast, object), term.kind, term)
+                term.output_kind = declared
+            return term
         return term if declared is None else _converted(term, declared)
 
     def _composed(self, item: Any, node: django_internals.Node, declared: type | None) -> Term:
@@ -167,14 +174,14 @@ class Resolver:
             return plain._compared(self.term(item.lhs), node.name, item.rhs)
         parts = [self.term(source) for source in node.sources]
         match node.role:
-            case "value" | "wrapper":
+            case "value" | "wrapper" | "cast":
                 return parts[0]
             case "not":
                 return Group((_boolean(parts[0]),), negated=True)
             case "operator":
                 return _combined(node.name, *parts)
             case "case":
-                kind = declared or common_kind(item, (part.kind for part in [*parts[1::2], parts[-1]]))
+                kind = _working_kind(item, [*parts[1::2], parts[-1]], declared)
                 parts[1::2] = [_converted(part, kind) for part in parts[1::2]]
                 return Choice(kind, *parts[:-1], _converted(parts[-1], kind))
             case "key":
@@ -240,7 +247,9 @@ class Resolver:
     def _composite_key(self, values: object) -> Term:
         meta = self.model._meta
         if not isinstance(values, tuple | list) or len(values) != len(meta.key_names):
-            raise QueryError(f"The key of {meta.label} is ({', '.join(meta.key_names)}), not {values!r:.80}.")
+            raise QueryError(
+                f"The key of {meta.label} consists of ({', '.join(meta.key_names)}), but got {values!r:.80}."
+            )
         return self.condition(Q(*zip(meta.key_names, values, strict=True)))
 
     def _compared(self, left: Term, lookup: str, value: Any) -> Term:
@@ -293,7 +302,9 @@ class Resolver:
 
     def _prepared(self, left: Term, lookup: str, value: Any) -> Any:
         if value is None:
-            return Json.NULL if left.kind is Json and not isinstance(left, Column) and lookup == "exact" else None
+            if isinstance(left, Column):
+                return self._plan(left).prepared(None) if lookup == "exact" else None
+            return Json.NULL if left.kind is Json and lookup == "exact" else None
         if lookup in ("has_keys", "has_any_keys"):
             return _listed(left, lookup, value)
         if lookup in TEXT_LOOKUPS and (left.kind, lookup) != (Json, "contains"):
@@ -301,7 +312,7 @@ class Resolver:
         plan = self._plan(left)
         if lookup == "in" and left.kind is str and isinstance(value, dict | tuple) and not plan.is_custom:
             raise _wrong_value(left, lookup, value, "single values, such as values_list(flat=True) returns")
-        if left.kind is int and isinstance(value, float | Decimal) and not plan.is_custom and value == value:
+        if plan.kind is int and isinstance(value, float | Decimal) and not plan.is_custom and value == value:
             value = max(-(2**200), min(value, 2**200))  # an infinite or huge bound has no integer
             value = _ROUNDING.get(lookup, math.trunc)(value)
         return plan.prepared(value)
@@ -364,13 +375,25 @@ def _called(function: type, parts: list[Term], declared: type | None = None) -> 
     compute, kinds, result, strict = functions.FUNCTIONS[function]
     if function is db.Length and parts[0].kind is bytes:
         kinds = (bytes,)
-    if not kinds:
-        given = [part.kind for part in parts]
-        if declared is None or set(given) <= set(NUMBERS):
-            declared = common_kind(function.__name__, given)
-        kinds = (declared,) * len(parts)
-    parts = [_converted(part, kind) for part, kind in zip(parts, kinds, strict=False)]
-    return Function(function.__name__, compute, result or parts[0].kind, *parts, strict=strict)
+    kinds = kinds or (_working_kind(function.__name__, parts, declared),) * len(parts)
+    arguments = [_converted(part, kind) for part, kind in zip(parts, kinds, strict=False)]
+    term = Function(function.__name__, compute, result or arguments[0].kind, *arguments, strict=strict)
+    return _converted(term, Decimal) if term.kind is float and any(part.kind is Decimal for part in parts) else term
+
+
+def _working_kind(what: object, parts: list[Term], declared: type | None) -> type:
+    """Return the kind to which the arguments of a function, or the results of ``Case``, are converted."""
+    kinds = {part.kind for part in parts} - {object}
+    return common_kind(what, kinds) if declared is None or (kinds and kinds <= set(NUMBERS)) else declared
+
+
+def _output_kind(term: Term) -> type:
+    """Return the kind of a result: a number inherits the ``output_field`` of its operands."""
+    numbers = [child for child in term.children if child.kind in NUMBERS]
+    if term.output_kind or not numbers or term.kind is not common_kind(term, (child.kind for child in numbers)):
+        return term.output_kind or term.kind
+    is_fixed = isinstance(term, Reduction) and isinstance(term.aggregate, aggregates.Avg | aggregates.Count)
+    return term.kind if is_fixed else common_kind(term, map(_output_kind, numbers))
 
 
 def _date_function(
@@ -397,7 +420,7 @@ def _from_column(model: type[Model], name: str, value: object) -> object:
     return model._meta.plans[name].from_column(value)
 
 
-def _assigned(plan: Plan, value: Any) -> object:
+def _assigned(plan: FieldPlan, value: Any) -> object:
     if plan.kind is int and type(value) in NUMBERS and value != int(value):
         raise plan.refusal(value, "it is not an integer; use Round() or Cast()")
     if value is Json.NULL:

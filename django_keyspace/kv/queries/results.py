@@ -62,6 +62,13 @@ class Results:
         rows = yield from self._next_rows(self._selected)
         return None if rows is None else self._shaped(rows)
 
+    def next_chunk(self, size: float) -> Steps[list[Any]]:
+        """Return at least so many results, or all that remain."""
+        found: list[Any] = []
+        while len(found) < size and (page := (yield from self.next_page())) is not None:
+            found += page
+        return found
+
     def _shaped(self, rows: Rows) -> list[Any]:
         query = self._query
         names = tuple(name for name, _ in query.selected())

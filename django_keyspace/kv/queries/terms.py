@@ -35,9 +35,11 @@ class Term:
     Attributes:
         kind: the Python type of the results; ``object`` if it is unknown.
         children: the terms that this one is computed from.
+        output_kind: the type of number that its ``output_field`` asks for. As in SQL, only the final result is converted.
     """
 
     kind: type = bool
+    output_kind: type | None = None
     children: tuple[Term, ...] = ()
 
     def evaluate(self, row: Row) -> Any:

@@ -32,8 +32,8 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Its flags."""
-        parser.add_argument("models", nargs="*", metavar="app.Model", help="Models, or apps; without any: all models.")
-        parser.add_argument("--using", help="Alias of CACHES (default: each model's own).")
+        parser.add_argument("models", nargs="*", metavar="app.Model", help="Models or apps (default: all models).")
+        parser.add_argument("--using", help="Alias in CACHES (default: each model's own).")
         parser.add_argument(
             "--fix", action="store_true", help="Write missing entries and defaults, and delete stale entries."
         )
@@ -60,7 +60,7 @@ class Command(BaseCommand):
                 if options["fix"]
                 else "Run keyspace_reindex if the model has changed, or this command with --fix."
             )
-            raise CommandError(f"Found and not mended: {left:,}. {hint}")
+            raise CommandError(f"Problems that remain: {left:,}. {hint}")
 
     def _check(self, report: _Report, options: dict[str, Any]) -> None:
         storage = report.storage
@@ -84,10 +84,10 @@ class Command(BaseCommand):
         entries = "entry" if report.entries == 1 else "entries"
         looked_at = f"{counted(report.records, 'object')}, {report.entries:,} index {entries}"
         if not report.found:
-            self.stdout.write(self.style.SUCCESS(f"{label}: {looked_at}, all as it should be."))
+            self.stdout.write(self.style.SUCCESS(f"{label}: {looked_at}, no problems found."))
             return
         kinds = ", ".join(f"{number:,} {kind}" for kind, number in sorted(report.kinds.items()))
-        mended = f"; {len(report.found) - report.left:,} mended" if fix else ""
+        mended = f"; {len(report.found) - report.left:,} repaired" if fix else ""
         self.stdout.write(self.style.WARNING(f"{label}: {looked_at}; {kinds}{mended}."))
         for drift in report.found[:_NAMED_MAX]:
             where = f" in index {drift.index_name}" if drift.index_name else ""

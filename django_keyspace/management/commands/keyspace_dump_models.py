@@ -21,15 +21,15 @@ class Command(BaseCommand):
 
     help = (
         "Write the objects of key-value models as JSON lines, in Django's serialization convention. keyspace_load_models reads "
-        "them. The site may go on working meanwhile: each object is as it is when its page is read."
+        "them. The site can keep running, but the dump is not a snapshot."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Its flags."""
-        parser.add_argument("models", nargs="*", metavar="app.Model", help="Models, or apps; without any: all models.")
-        parser.add_argument("--using", help="Alias of CACHES (default: each model's own).")
+        parser.add_argument("models", nargs="*", metavar="app.Model", help="Models or apps (default: all models).")
+        parser.add_argument("--using", help="Alias in CACHES (default: each model's own).")
         parser.add_argument(
-            "--output", "-o", metavar="FILE", default="-", help="File to write (default: -, the output)."
+            "--output", "-o", metavar="FILE", default="-", help="File to write (default: standard output)."
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -53,7 +53,7 @@ class Command(BaseCommand):
         except KeyspaceError as error:
             raise CommandError(f"{error} The dump is not complete.") from error
         if options["verbosity"] >= 1 and options["output"] != "-":
-            self.stderr.write(f"{number:,} objects are in {options['output']}.", str)
+            self.stderr.write(f"Wrote {number:,} objects to {options['output']}.", str)
 
     @contextlib.contextmanager
     def _writer(self, output: str) -> Iterator[Callable[[str], Any]]:

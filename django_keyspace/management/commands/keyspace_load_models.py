@@ -22,28 +22,26 @@ from django_keyspace.management.transfer.resume_files import NoteFile
 
 
 class Command(BaseCommand):
-    """Stores hundreds of objects at a time, over those that are there. The first one that cannot be stored ends it."""
+    """Loads objects in batches, and stops at the first one that cannot be stored."""
 
     help = (
-        "Store the objects of a dump over those that are there: JSON lines, as keyspace_dump_models writes them, or the list "
-        "of dumpdata. Signals are sent with raw=True. An object that cannot be stored ends the command; those before it are "
-        "stored."
+        "Load objects from a dump, replacing those with the same key. Reads the JSON lines of keyspace_dump_models, or the "
+        "output of dumpdata. Signals are sent with raw=True. The command stops at the first object that cannot be stored; "
+        "earlier objects are kept."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Its flags."""
-        parser.add_argument("files", nargs="+", metavar="FILE", help="Files to read; - is the input.")
-        parser.add_argument("--using", help="Alias of CACHES to write to (default: each model's own).")
-        parser.add_argument(
-            "--keep-existing", action="store_true", help="Leave objects alone whose key is there already."
-        )
+        parser.add_argument("files", nargs="+", metavar="FILE", help="Files to read, or - for standard input.")
+        parser.add_argument("--using", help="Alias in CACHES to write to (default: each model's own).")
+        parser.add_argument("--keep-existing", action="store_true", help="Skip objects whose key exists.")
         parser.add_argument(
             "--ignorenonexistent",
             "-i",
             action="store_true",
-            help="Leave out fields that a model does not have, also those that look like a misspelled one.",
+            help="Skip all unknown fields, even those that look misspelled.",
         )
-        parser.add_argument("--mark", metavar="FILE", help="Note in this file how far it came, and go on from there.")
+        parser.add_argument("--mark", metavar="FILE", help="Save progress in this file, and resume from it.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Load, file by file."""

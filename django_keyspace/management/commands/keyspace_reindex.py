@@ -30,8 +30,8 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Its flags."""
-        parser.add_argument("models", nargs="*", metavar="app.Model", help="Models, or apps; without any: all models.")
-        parser.add_argument("--using", help="Alias of CACHES (default: each model's own).")
+        parser.add_argument("models", nargs="*", metavar="app.Model", help="Models or apps (default: all models).")
+        parser.add_argument("--using", help="Alias in CACHES (default: each model's own).")
         parser.add_argument("--all", action="store_true", help="Also visit models that need no repair.")
         parser.add_argument("--mark", metavar="FILE", help="Save the progress in this file, and resume from it.")
 
@@ -58,7 +58,9 @@ class Command(BaseCommand):
                     self.style.SUCCESS(f"{label}: {', '.join(storage.meta.indexes) or 'no index'} ready.")
                 )
         if failed:
-            raise CommandError(f"Not ready: {', '.join(failed)}. Mend what is listed, and run the command again.")
+            raise CommandError(
+                f"Not ready: {', '.join(failed)}. Correct the listed objects, and run the command again."
+            )
 
     def _build(self, storage: Storage, options: dict[str, Any]) -> list[Drift]:
         mark = _Mark(options["mark"], storage)
@@ -95,7 +97,7 @@ class Command(BaseCommand):
             if storage._run(storage.schema.replace(records, storage.schema.complete)):
                 return []
         raise CommandError(
-            f"{storage.meta.label}: processes with other indexes in their code go on writing. Nothing was marked as ready. "
+            f"{storage.meta.label}: processes with other index definitions are still writing. Nothing was marked as ready. "
             "Restart all processes of the site with the new code, then run the command again."
         )
 

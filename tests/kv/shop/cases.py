@@ -5,12 +5,14 @@ from unittest import mock
 
 from django import forms
 from django.contrib.auth.models import Permission, User
+from django.contrib.contenttypes.fields import GenericForeignKey
 from django.core import serializers
 from django.core.management import CommandError, call_command
 from django.test import RequestFactory, TestCase
 from django.views.generic import DetailView
 
 from django_keyspace import kv
+from django_keyspace.exceptions import ConfigurationError
 from tests.kv.shop.models import Item, Shelf
 from tests.kv.shop.urls import FILTERS, ItemAdmin
 
@@ -67,7 +69,7 @@ class Tools(TestCase):
         self.assertContains(page, 'name="revision"')
         data = {"name": "a", "revision": page.context["adminform"].form["revision"].value()}
         self.assertEqual(self.client.post(ADMIN + "1/change/", data | {"count": 5}).status_code, 302)
-        self.assertContains(self.client.post(ADMIN + "1/change/", data | {"count": 6}), "changed by somebody else")
+        self.assertContains(self.client.post(ADMIN + "1/change/", data | {"count": 6}), "Another user has changed")
         self.assertEqual(Item.objects.get(pk=1).count, 5)
 
     def test_stale_list(self):
@@ -97,6 +99,15 @@ class Tools(TestCase):
             print(serializers.serialize("json", Item.objects.all()), file=file, flush=True)
             with self.assertRaisesMessage(kv.NotSupported, "keyspace_load_models"):
                 call_command("loaddata", file.name)
+
+    def test_queries_of_the_orm(self):
+        names = Item.objects.values("name")
+        User.objects.create(username="b")
+        self.assertEqual(User.objects.get(username__in=names).username, "b")
+        self.assertRaisesMessage(kv.QueryError, "can only follow __in", User.objects.update, first_name=names[:1])
+        self.assertRaises(TypeError, json.dumps, names.resolve_expression())
+        with self.assertRaisesMessage(ConfigurationError, "is a relation"):
+            type(Item)("Tag", (kv.Model,), {"__module__": Item.__module__, "target": GenericForeignKey()})
 
     def test_views_and_choices(self):
         self.assertQuerySetEqual(self.client.get("/list/?page=2").context["item_list"], ["c"], str)

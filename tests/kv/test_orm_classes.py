@@ -1,0 +1,143 @@
+"""Fields, managers and base classes that are written for the ORM act as they do there, or are refused."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Callable, Iterator
+from decimal import Decimal
+from typing import Any
+
+import pytest
+from django.core.exceptions import ValidationError
+from django.db import models as f
+from django.db import transaction
+from django.db.models.functions import Power
+from django.db.models.query_utils import DeferredAttribute
+
+from django_keyspace import kv
+from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.kv import checks, registry
+
+Define = Callable[..., Any]
+
+
+@pytest.fixture
+def define(embedded_alias: None) -> Iterator[Define]:
+    def make(*bases: type, meta: dict[str, Any] | None = None, **body: Any) -> Any:
+        options = type("Meta", (), {"app_label": "like_orm", **(meta or {})})
+        return type(kv.Model)("Thing", bases or (kv.Model,), {"__module__": __name__, "Meta": options, **body})
+
+    yield make
+    for model in kv.get_models("like_orm"):
+        registry.forget(model)
+
+
+def test_a_field_that_converts_only_for_sql_stores_nothing(define: Define) -> None:
+    class Encrypted(f.TextField):
+        def get_db_prep_save(self, value: str, connection: Any) -> str:
+            return value[::-1]
+
+    model = define(secret=Encrypted())
+    with pytest.raises(kv.InvalidValue, match=r"get_db_prep_save\(\) needs SQL"):
+        model.objects.create(secret="plain")
+    assert not model.objects.exists()
+
+
+def test_custom_fields_are_asked_about_none(define: Define) -> None:
+    class Words(f.Field):
+        def from_db_value(self, value: str | None, *rest: Any) -> list[str]:
+            return value.split() if value else []
+
+        def get_prep_value(self, value: list[str]) -> str | None:
+            return " ".join(value) or None
+
+    class Dash(f.Field):
+        def get_prep_value(self, value: str | None) -> str:
+            return value or "-"
+
+    things = define(words=Words(null=True), mark=Dash()).objects
+    things.create(words=[], mark=None)
+    things.create(words=None, mark="x")
+    assert [(thing.words, thing.mark) for thing in things.all()] == [([], "-"), ([], "x")]
+    assert list(things.filter(mark=None, words=None).values_list("words")) == [([],)]
+
+
+def test_loading_runs_the_setter_of_a_field(define: Define) -> None:
+    class AsSet(DeferredAttribute):
+        def __set__(self, instance: Any, value: Any) -> None:
+            vars(instance)[self.field.attname] = set(value)
+
+    class Letters(f.TextField):
+        descriptor_class = AsSet
+
+        def pre_save(self, instance: Any, add: bool) -> str:
+            return "".join(getattr(instance, self.attname))
+
+    things = define(letters=Letters()).objects
+    things.create(letters="abba")
+    assert things.get().letters == {"a", "b"}
+
+
+def test_values_that_a_column_treats_specially(define: Define) -> None:
+    things = define(
+        ip=f.GenericIPAddressField(null=True, unique=True),
+        data=f.JSONField(null=True),
+        price=f.DecimalField(max_digits=4, decimal_places=1, default="1.5"),
+    ).objects
+    things.bulk_create([things.model(ip=""), things.model(ip="")])
+    assert list(things.values_list("ip", Power("price", 2) + Decimal("0.1"))) == [(None, Decimal("2.35"))] * 2
+    assert not things.filter(ip="not:an:address").exists()
+    with pytest.raises(kv.InvalidValue, match="JSON"):
+        things.update(data={"mean": float("nan")})
+
+
+def test_the_default_manager_is_the_first_own_one(define: Define) -> None:
+    base = define(meta={"abstract": True}, objects=kv.Manager())
+    assert define(base, visible=kv.Manager(), others=kv.Manager())._default_manager.name == "visible"
+    assert define(base)._default_manager.name == "objects"
+
+
+def test_from_queryset_keeps_decorated_methods() -> None:
+    class Custom(kv.Manager):
+        @transaction.atomic
+        def create(self) -> None: ...
+
+    assert Custom.from_queryset(kv.QuerySet).create is Custom.create
+
+
+def test_a_removed_field_stays_removed(define: Define) -> None:
+    base = define(meta={"abstract": True}, a=f.TextField(), b=f.TextField())
+    assert define(define(base, meta={"abstract": True}, a=None))._meta.field_names == ("id", "b")
+
+
+def test_a_base_of_the_orm_is_refused(define: Define) -> None:
+    class Stamped(f.Model):
+        made = f.DateTimeField(auto_now_add=True)
+
+        class Meta:
+            abstract = True
+
+    with pytest.raises(ConfigurationError, match="Stamped, which is a model of the ORM"):
+        define(Stamped, kv.Model)
+
+
+def test_full_clean_runs_every_check(define: Define) -> None:
+    def refuse(self: Any, exclude: Any = None) -> None:
+        raise ValidationError({"day": "No."})
+
+    model = define(slug=f.SlugField(unique_for_month="day"), day=f.DateField(), validate_constraints=refuse)
+    model.objects.create(slug="a", day=datetime.date(2024, 1, 1)).full_clean(validate_constraints=False)
+    with pytest.raises(ValidationError) as caught:
+        model(slug="a", day="2024-01-31").full_clean()
+    assert caught.value.message_dict == {"slug": ["Slug must be unique for Day month."], "day": ["No."]}
+
+
+def test_a_database_alias_does_not_lead_to_another_cache(define: Define) -> None:
+    """``GenericForeignKey`` looks an object up like this."""
+    model = define(meta={"using": "other"})
+    assert model.objects.create() == model._base_manager.using("default").get()
+
+
+def test_collations_are_reported(define: Define) -> None:
+    field = define(name=f.TextField(db_collation="nocase"))._meta.get_field("name")
+    assert [(message.id, message.obj) for message in checks.check_collations()] == [("keyspace.W113", field)]
