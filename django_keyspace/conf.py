@@ -52,16 +52,16 @@ OPTIONS: Final[dict[str, str]] = {
     "evictable": "whether records may be evicted and cleared as a cache's, default True.",
     "on_error": "'raise' (default), or 'miss': an unreachable store reads as empty.",
     "consistency": "'safe' (default), 'lease', 'session' or 'dirty': what a cluster's reads promise.",
-    "max_staleness_ms": "how old the answer of a session or dirty read may be, in milliseconds; default: of any age.",
-    "leader_timeout_ms": "how long of its time a call may look for a leader, in milliseconds; default: all of it.",
+    "max_staleness_ms": "maximum age of a session or dirty read, in milliseconds; default: no limit.",
+    "leader_timeout_ms": "how long a call may search for a leader, in milliseconds; default: timeout_ms.",
     "replica": "data folder of a node on this host, or 'auto': reads come from its store. Default: 'auto' with a Unix socket.",
-    "secret": "what a node's clients must know; default: KEYSPACE_SECRET or KEYSPACE_SECRET_FILE of the environment. Nodes only.",
+    "secret": "the nodes' shared secret; default: KEYSPACE_SECRET or KEYSPACE_SECRET_FILE of the environment. Nodes only.",
     "tls": "a mapping with ca, cert, key (files, PEM) and verify_hostname, for keyspaces:// locations.",
     "model_prefix": "separates this alias's key-value objects from other sites' in the database; models ignore KEY_PREFIX.",
     "scan_warning_keys": "a models' query that scans more objects than this warns, default 10,000; 0 never warns.",
     "reverse_key_function": "callable or dotted path: the user's key from a full key; for listings with a KEY_FUNCTION.",
-    "MAX_ENTRIES": "records in the database from which old ones are culled; without it only max_bytes counts.",
-    "CULL_FREQUENCY": "one in so many records is culled, default 3; 0 culls all.",
+    "MAX_ENTRIES": "number of records at which old ones are culled; without it only max_bytes counts.",
+    "CULL_FREQUENCY": "1/CULL_FREQUENCY of the records are culled, default 3; 0 culls all.",
 }
 """Every key of ``OPTIONS``, with its help text."""
 
@@ -75,7 +75,7 @@ class Config:
         is_remote: whether ``location`` is a URL.
         store: how the embedded store is opened.
         tls: how to use TLS, None for a location without.
-        replica_by_default: whether ``replica`` is what nobody has asked for.
+        replica_by_default: whether ``replica`` was chosen by default, not by the site.
         is_relative: whether the folder in ``LOCATION`` depends on the working directory.
     """
 
@@ -147,7 +147,7 @@ def timeout_problem(timeout: Any) -> str | None:
     if timeout is None or duration_s(timeout) is not None or (isinstance(timeout, str) and _WHOLE.fullmatch(timeout)):
         return None
     return (
-        f"TIMEOUT is a number of seconds, a timedelta, or None for no expiry, not {shown(timeout, 80)}"
+        f"TIMEOUT must be a number of seconds, a timedelta, or None for no expiry, not {shown(timeout, 80)}"
         f"{meant_duration(timeout)}."
     )
 
@@ -158,7 +158,7 @@ def default_timeout(timeout: Any) -> Any:
     if problem is not None:
         if problem not in _logged:
             _logged.add(problem)
-            logger.error("%s It counts as %d seconds.", problem, TIMEOUT_S_DEFAULT)
+            logger.error("%s Using %d seconds instead.", problem, TIMEOUT_S_DEFAULT)
         return TIMEOUT_S_DEFAULT
     seconds = int(timeout) if isinstance(timeout, str) else duration_s(timeout)
     return int(seconds) if isinstance(seconds, float) and seconds.is_integer() else seconds
@@ -183,7 +183,9 @@ def make_config(location: Any, options: Mapping[str, Any]) -> Config:
     for name in _SIZES:
         if isinstance(options.get(name), str):
             size = options[name]
-            raise ConfigurationError(f"Option {name} is a number of bytes, not {shown(size, 80)}{meant_size(size)}.")
+            raise ConfigurationError(
+                f"Option {name} must be a number of bytes, not {shown(size, 80)}{meant_size(size)}."
+            )
     for name, (least, most) in _RANGES.items():
         number = options.get(name, least)
         if number is None and name in _MAY_BE_NONE:
@@ -198,7 +200,7 @@ def make_config(location: Any, options: Mapping[str, Any]) -> Config:
         security = make_security(uses_tls=uses_tls, secret=options.get("secret"), tls=options.get("tls"))
     elif not options.keys().isdisjoint(("secret", "tls", "replica")):
         raise ConfigurationError(
-            "Options secret, tls and replica are for nodes, and the store of this alias is a folder."
+            "The options secret, tls and replica apply only to nodes, but LOCATION is a folder. Remove them."
         )
     database = options.get("database", url_database or 0)
     if url_database and database != url_database:
@@ -282,7 +284,7 @@ def _refuse_embedded_options(options: Mapping[str, Any]) -> None:
     for name in ("durability", "max_bytes", "map_bytes", "databases"):
         if name in options:
             raise ConfigurationError(
-                f"Option {name} belongs to the store, and the store of this alias is a node's: start the node with "
+                f"Option {name} cannot be set here, because LOCATION is a node. Start the node with "
                 f"--{name.replace('_', '-')} instead."
             )
 

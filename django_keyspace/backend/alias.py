@@ -1,7 +1,7 @@
-"""What all cache objects of an alias share in a process: engine, codec, counters.
+"""The state that all cache objects of an alias share in a process: engine, codec, counters.
 
 Django makes one backend object per thread and per task, and a site may make one per call. So the objects are thin, and
-everything that costs something is here, once per ``LOCATION`` and ``OPTIONS``.
+everything expensive is here, once per ``LOCATION`` and ``OPTIONS``.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class AliasState:
         engine: carries operations out.
         codec: encodes and decodes values.
         counters: hits and misses of this process.
-        outages: counts what ``on_error="miss"`` has swallowed.
+        outages: counts the errors that became misses.
         invalidations: with ``on_error="miss"``, remembers the keys of failed writes.
         last_status: status of the last call, per thread and task.
         last_read: where the last read with a level was answered, per thread and task.
@@ -95,7 +95,7 @@ _by_identity: dict[tuple[Any, int], tuple[Any, AliasState]] = {}
 
 
 def get_runtime(location: Any, options: Mapping[str, Any]) -> AliasState:
-    """The runtime of an alias.
+    """Return the shared state of an alias.
 
     Arguments:
         location: the alias's ``LOCATION``.

@@ -1,7 +1,7 @@
 """Groups of operations: ``with cache.batch() as b`` and ``with cache.atomic() as a``, or ``async with``.
 
 A batch offers the cache's own methods. Calling one does not carry it out: it runs the method's steps up to their operation
-and answers a :class:`Reply`, which gets its result when the block ends and everything is sent together. Methods that need
+and returns a :class:`Reply`, which gets its result when the block ends and everything is sent together. Methods that need
 several operations one after the other (listings, for example) are refused.
 """
 
@@ -48,7 +48,7 @@ class Reply:
     def result(self) -> Any:
         """The method's result. Raises its error, or InvalidArgument while the block has not ended."""
         if self.status is None:
-            raise InvalidArgument("A batch's replies are there when its block has ended, not before.")
+            raise InvalidArgument("The replies of a batch are available only after its with block has ended.")
         if self._error is not None:
             raise self._error
         return self._result
@@ -75,7 +75,7 @@ class Batch:
     """Operations that are sent together when the block ends, each on its own: one that fails does not stop the others.
 
     Arguments:
-        cache: whose methods it offers.
+        cache: the cache whose methods the batch offers.
 
     Attributes:
         replies: one :class:`Reply` per call, in order.
@@ -108,9 +108,9 @@ class Batch:
 
     def _add(self, steps: Steps[Any]) -> Reply:
         if not self._is_open:
-            raise InvalidArgument("This batch has ended. Make a new one.")
+            raise InvalidArgument("This batch has already ended. Create a new one.")
         if len(self._calls) >= BATCH_OPERATIONS_MAX:
-            raise InvalidArgument(f"A batch has at most {BATCH_OPERATIONS_MAX:,} operations. Send several.")
+            raise InvalidArgument(f"A batch can have at most {BATCH_OPERATIONS_MAX:,} operations. Split it.")
         reply = Reply(steps)
         try:
             call = next(steps)
@@ -119,8 +119,7 @@ class Batch:
         else:
             if call[0] == "cas" and call[2][0] == "equal":
                 raise NotSupported(
-                    "Serialized values have no canonical form to compare, so that this call needs several operations and "
-                    "cannot be part of a batch: give cas a revision. Nothing was sent."
+                    "cas() cannot compare serialized values inside a batch. Pass a revision instead. Nothing was sent."
                 )
             if call[0] == "delete_range":
                 if call[4] is False:
@@ -183,17 +182,17 @@ class Atomic(Batch):
         self._require(f"{key!r} is present", "present", key, version)
 
     def require_revision(self, key: Any, revision: int, version: Any = None) -> None:
-        """The key must not have been written since ``get_with_revision`` told this revision; 0: it must be absent."""
+        """Require the revision that ``get_with_revision`` returned. 0 requires that the key is absent."""
         if revision:
             self._require(f"{key!r} has revision {revision}", "revision", key, version, revision)
         else:
             self.require_absent(key, version)
 
     def require_value(self, key: Any, value: Any, version: Any = None) -> None:
-        """The key must hold exactly this str, bytes, int, float or bool."""
+        """Require that the key holds exactly this str, bytes, int, float or bool."""
         content = self._cache._runtime.codec.content(self._cache._encode(value))
         if content is None:
-            raise NotSupported("Serialized values have no canonical form to compare: use require_revision.")
+            raise NotSupported("Serialized values cannot be compared. Use require_revision().")
         self._require(f"{key!r} has the given value", "value", key, version, *content)
 
     def _require(self, description: str, kind: str, key: Any, version: Any, *rest: Any) -> None:
@@ -209,6 +208,6 @@ class Atomic(Batch):
     def _finish(self, answer: Any) -> None:
         done, results = answer
         if not done:
-            raise ConditionFailed(f"It does not hold that {self._described[results]}. Nothing was changed.")
+            raise ConditionFailed(f"Condition failed: {self._described[results]}. Nothing was changed.")
         for reply, result in zip(self._sent, results, strict=True):
             reply._settle("ok", result)

@@ -72,7 +72,7 @@ class KeyspaceCache(
         location: ``LOCATION``: a folder (path or ``embedded:`` URL) or ``keyspace://host:port/database``.
         params: the alias's other settings; ``OPTIONS`` are listed in ``django_keyspace.conf.OPTIONS``.
     Raises:
-        ConfigurationError: the settings are not right.
+        ConfigurationError: the settings are invalid.
 
     Objects are thin and hold no per-call state; any number of them may be made. Subclasses may override what ``BaseCache`` lets
     them override: see ``backend/overridden_methods.py``.
@@ -486,8 +486,7 @@ class KeyspaceCache(
         """Status of this alias's last call in this thread or task (Keyspace's codes); None before the first."""
         return self._runtime.last_status.get()
 
-    # THE table of other names: where Django, Keyspace and Kyoto Tycoon have several for one thing, the right side is the one
-    # that is documented first.
+    # Other names for methods, from Keyspace and Kyoto Tycoon.
     exists, aexists = has_key, ahas_key
     get_bulk, aget_bulk = get_many, aget_many
     incr_double, aincr_double = ExtraMethods.incr_float, ExtraMethods.aincr_float

@@ -16,9 +16,9 @@ _LOOK_INTERVAL_S: Final = 5.0
 _SOON_S: Final = 0.5
 """The interval while a store that has room is being filled."""
 _GROWING: Final = 100
-"""It is, if one part in so many of ``max_bytes`` came since the last look."""
+"""A store is being filled if it has grown by 1/_GROWING of ``max_bytes`` since the last request."""
 _FILLING: Final = 8
-"""From one part in so many of ``max_bytes`` on."""
+"""Compression starts at 1/_FILLING of ``max_bytes``."""
 
 
 class Fullness:

@@ -18,6 +18,7 @@ from django_keyspace.operations import KEY_BYTES_MAX, key_too_long
 _REFUSED_KEYS: Final = (bytes, bytearray, list, tuple, dict, set, frozenset, type(None))
 _WARN_CHARACTERS_MAX: Final = 250
 _EMPTY: Final = "The key is empty. Nothing was changed. Give it at least one character."
+_SET_REVERSE: Final = "Set the option reverse_key_function to a function that turns a stored key into the original key."
 _PROBE: Final = "A key: 1/\N{LATIN SMALL LETTER E WITH ACUTE}"
 """A key that a function changes if it shortens, cleans, lower-cases or hashes keys."""
 
@@ -41,7 +42,7 @@ class KeyMethods:
     """Whether a subclass makes or validates keys itself."""
 
     def _key(self, key: Any, version: Any) -> bytes:
-        """The store's key.
+        """Return the stored key.
 
         Raises:
             InvalidKey: it is empty, or of a type that has no sensible text.
@@ -63,7 +64,9 @@ class KeyMethods:
         try:
             encoded = full.encode()
         except (UnicodeEncodeError, AttributeError) as error:
-            raise InvalidKey(f"The key {full!r:.80} has no UTF-8 form: {error}. Nothing was changed.") from error
+            raise InvalidKey(
+                f"The key {full!r:.80} cannot be encoded as UTF-8: {error}. Nothing was changed."
+            ) from error
         if not encoded or len(encoded) > KEY_BYTES_MAX:
             raise key_too_long(len(encoded)) if encoded else InvalidKey("KEY_FUNCTION returned an empty key.")
         return encoded
@@ -77,12 +80,12 @@ class KeyMethods:
         return _encoded(self.make_and_validate_key(key, version))
 
     def _keys(self, keys: Iterable[Any], version: Any) -> dict[bytes, Any]:
-        """The store's keys of many, each with the user's key; a key that comes twice comes once."""
+        """Map the stored keys to the user's keys, without duplicates."""
         keys = list(keys)
         return dict(zip(self._key_list(keys, version), keys, strict=True))
 
     def _key_list(self, keys: list[Any], version: Any) -> list[bytes]:
-        """The store's keys of many, in their order."""
+        """Return the stored keys, in order."""
         if self.key_func is default_key_func and not self._makes_keys:
             full = self._ordinary_keys(keys, version)
             if full is not None:
@@ -113,20 +116,19 @@ class KeyMethods:
             NotSupported: the alias has a ``KEY_FUNCTION`` and no ``reverse_key_function``.
         """
         if not isinstance(prefix, str):
-            raise InvalidKey(f"A prefix is a str, not {type(prefix).__name__}.")
+            raise InvalidKey(f"The prefix must be a str, not {type(prefix).__name__}.")
         if self._makes_keys:
             return _encoded(
                 self._made_head(version) + prefix if self._reverse is None else self.make_key(prefix, version)
             )
         if self.key_func is not default_key_func and self._reverse is None:
             raise NotSupported(
-                "This alias has a KEY_FUNCTION, so keys cannot be listed or matched: give it the option "
-                "reverse_key_function, which makes the user's key from a full key. Nothing was changed."
+                f"Keys cannot be listed or matched, because this alias has a KEY_FUNCTION. {_SET_REVERSE}"
             )
         return _encoded(self.key_func(prefix, self.key_prefix, self.version if version is None else version))
 
     def _user_key(self, key: bytes, version: Any) -> str:
-        """The user's key of a store's key that was found by :meth:`_prefix_key` of the same version."""
+        """Return the user's key for a stored key of this version."""
         return self._key_reverser(version)(key)
 
     def _key_reverser(self, version: Any) -> Callable[[bytes], str]:
@@ -146,10 +148,7 @@ class KeyMethods:
         if self._makes_keys:
             return _encoded(self._made_head(version))
         if self.key_func is not default_key_func:
-            raise NotSupported(
-                "This alias has a KEY_FUNCTION, and for scripts a key is made by putting a prefix before it. Run scripts "
-                "through an alias without one. Nothing was changed."
-            )
+            raise NotSupported("Scripts do not support a KEY_FUNCTION. Run them through an alias without one.")
         return self._prefix_key("", version)
 
     def _made_head(self, version: Any) -> str:
@@ -161,17 +160,14 @@ class KeyMethods:
         made = self.make_key(_PROBE, version)
         if not made.endswith(_PROBE):
             raise NotSupported(
-                f"{type(self).__name__}.make_key does more than to put something before a key, so keys cannot be listed or "
-                "matched: give the alias the option reverse_key_function, which makes the user's key from a full key. Nothing "
-                "was changed."
+                f"Keys cannot be listed or matched, because {type(self).__name__}.make_key does more than add a prefix. "
+                f"{_SET_REVERSE}"
             )
         return made.removesuffix(_PROBE)
 
 
 def _no_key(key: object) -> InvalidKey:
-    return InvalidKey(
-        f"A key is a str (or has a text form, as a number or UUID), not {key!r:.60}. Nothing was changed."
-    )
+    return InvalidKey(f"The key must be a str, a number or a UUID, not {key!r:.60}. Nothing was changed.")
 
 
 def _encoded(full: str) -> bytes:
@@ -179,7 +175,7 @@ def _encoded(full: str) -> bytes:
     try:
         encoded = full.encode()
     except (UnicodeEncodeError, AttributeError) as error:
-        raise InvalidKey(f"The key {full!r:.80} has no UTF-8 form: {error}. Nothing was changed.") from error
+        raise InvalidKey(f"The key {full!r:.80} cannot be encoded as UTF-8: {error}. Nothing was changed.") from error
     if len(encoded) > KEY_BYTES_MAX:
         raise key_too_long(len(encoded))
     return encoded

@@ -145,7 +145,7 @@ class BaseLock(Lease):
         """Try to acquire the lock for ``wait_s`` seconds. Without ``sleep_s``, the pauses between attempts grow."""
         until_s = monotonic() + wait_s
         owner = secrets.token_hex(16).encode() if owner is None else owner
-        lengths_s = pauses_s() if sleep_s is None else repeat(sleep_s)
+        lengths_s = pauses_s() if sleep_s is None else repeat(max(sleep_s, _LEAST_S))
         is_free = True
         while True:
             if is_free and (token := (yield from self._claim(owner, fencing=True))):

@@ -59,16 +59,16 @@ class Memoized(Protocol[P, R_co]):
     __wrapped__: Callable[..., Any]
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
-        """The result, from the cache if it is there. A cached None is one."""
+        """Return the cached result, or compute it. None is cached too."""
 
     def __get__(self, instance: Any, owner: Any = None) -> Any:
         """Methods are bound as usual."""
 
     def cache_key(self, *args: P.args, **kwargs: P.kwargs) -> str:
-        """The key of the result for these arguments, for the cache's other methods."""
+        """Return the cache key for these arguments."""
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
-        """Forget the result for these arguments. True if there was one."""
+        """Forget the result for these arguments. Returns True if there was one."""
 
     async def ainvalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Async version of :meth:`invalidate`."""
@@ -80,7 +80,7 @@ class Memoized(Protocol[P, R_co]):
         """Async version of :meth:`invalidate_all`."""
 
     def uncached(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
-        """The function itself: neither looks at the cache nor changes it."""
+        """Call the function without reading or writing the cache."""
 
 
 class Memoize:
@@ -304,7 +304,7 @@ def _identity(value: Any, name: str) -> object:
 
 
 def legible_key(stem: str, text: str) -> str:
-    """A key of a stem and a text: the text itself if it is short and printable, otherwise ``#`` and its digest."""
+    """Append a text to a stem: as it is if it is short and printable, otherwise as ``#`` and a digest."""
     if len(text) <= _LEGIBLE_CHARACTERS_MAX and text.isprintable() and " " not in text:
         return f"{stem}{text}"
     return f"{stem}#{blake2b(text.encode(errors='surrogatepass'), digest_size=16).hexdigest()}"

@@ -21,7 +21,7 @@ from django_keyspace.backend.waiting_steps import PAUSE, apause, pauses_s
 from django_keyspace.client.embedded import Engine
 from django_keyspace.conf import Config
 from django_keyspace.exceptions import KeyspaceError, LocalError, NoConnection
-from django_keyspace.operations import BLOCKS, Call
+from django_keyspace.operations import BLOCKS, Call, presence_of
 from django_keyspace.operations.range_scans import SLICE_KEYS, delete_range
 from django_keyspace.operations.steps import Steppable, Steps
 
@@ -111,10 +111,10 @@ class InvalidatingEngine(Steppable):
                 self._retrying.start()
 
     def _overflow(self) -> None:
-        consequence = "Further deletes are lost: repeat them when it is back."
+        consequence = "Further deletes are lost: repeat them when the store is reachable again."
         if self._config.evictable:
             self._ranges[self._clear] = object()
-            consequence = "The cache will be cleared when it is back."
+            consequence = "The cache will be cleared when the store is reachable again."
         message = f"More than {DELETES_MAX:,} invalidations are waiting for {self._config.location}. {consequence}"
         self._log.say(logging.ERROR, (), message)
 
@@ -190,7 +190,7 @@ def _outdated_by(call: Call, evictable: bool) -> Iterator[bytes | Call]:
     if name in BLOCKS:
         for inner in call[-1] if evictable or name == "batch" else ():
             yield from _outdated_by(inner, evictable)
-    elif (name == "set" and call[5] == "absent") or (name == "cas" and call[2][0] == "absent"):
+    elif presence_of(call) == "absent" or (name == "cas" and call[2][0] == "absent"):
         return  # it would not have changed an existing value, which may be another process's lock
     elif name in ("delete", "remove") or (name == "set" and call[4] == 0) or (name == "touch" and call[3] == 0):
         yield call[2]

@@ -42,19 +42,19 @@ _HARMLESS: Final[dict[tuple[str, str], Callable[..., Any]]] = {
     ("datetime", "timezone"): timezone,
     ("decimal", "Decimal"): Decimal,
 }
-"""What a pickle may call, by module and name."""
+"""The callables that a plain pickle may use, by module and name."""
 
 
 class _PlainUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         make = _HARMLESS.get(("builtins" if module == "__builtin__" else module, name))
         if make is None:
-            raise pickle.UnpicklingError(f"it holds a {module}.{name}, which takes a signature")
+            raise pickle.UnpicklingError(f"it contains a {module}.{name}, which is loaded only with a signature")
         # A pickle may also set attributes of what it has found: it gets something that nobody else uses.
         return lambda *arguments: make(*arguments)  # noqa: PLW0108
 
     def persistent_load(self, reference: Any) -> Any:
-        raise pickle.UnpicklingError("it refers to something outside")
+        raise pickle.UnpicklingError("it refers to an external object")
 
 
 def load_plain(payload: bytes) -> Any:

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from django_keyspace.backend.codec import Codec, Unreadable
 from django_keyspace.exceptions import NotANumber, WrongType, error_from_code
-from django_keyspace.operations import BLOCKS, Call, Value, created_keys
+from django_keyspace.operations import BLOCKS, Call, Value, created_keys, presence_of
 from django_keyspace.operations.range_scans import delete_range
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import OK
@@ -66,7 +66,7 @@ class Planner:
             return self._cas(call)
         if name == "script":
             return self._script(call)
-        if name in _UPDATES or (name == "set" and call[5] == "absent"):
+        if name in _UPDATES or presence_of(call) == "absent":
             return self._write_or_discard(call)
         return self._discard_and_write(call) if _depends_on_record(call) else self._write(call)
 
@@ -194,7 +194,7 @@ class Planner:
 
 def _depends_on_record(call: Call) -> bool:
     """Return whether a write other than ``cas`` acts differently if its key exists."""
-    return call[5] != "always" if call[0] == "set" else call[0] in _UPDATES or call[0] in ("touch", "rename")
+    return presence_of(call) != "always" if call[0] == "set" else call[0] in _UPDATES or call[0] in ("touch", "rename")
 
 
 def _value_of(record: bytes) -> Value:

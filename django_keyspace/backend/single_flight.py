@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 FLIGHT_STEM: Final = "flight:"
 """The lease of a key is under the key after this, or under its digest if it is long or hard to read."""
 _LEASES_WAITED_MAX: Final = 2
-"""A caller waits for so many leases. After that it makes the value itself rather than wait for ever."""
+"""A caller waits for this many lease times, then computes the value itself."""
 _PLACEHOLDER_GRACE_S: Final = 600
 """A placeholder outlives the lease by this time, so that a late result can still be stored."""
 _PLACEHOLDER: Final = int(Tag.PLACEHOLDER)
@@ -51,12 +51,10 @@ class Flight(Lease):
     """One call of ``get_or_set`` with a lease.
 
     Arguments:
-        cache: where the value lies.
-        key, version: the value's.
-        default: what to store: a value, or what to call for it.
-        expire: the value's timeout, made.
-        lease_s: how long making the value may take.
-        stale_ms: how long a value is kept beyond its timeout, for those who do not make the new one.
+        cache, key, version, default: as in ``get_or_set``.
+        expire: the value's timeout, as an operation's argument.
+        lease_s: how long the computation may take.
+        stale_ms: how long a value is served after its timeout.
     """
 
     def __init__(
@@ -85,10 +83,10 @@ class Flight(Lease):
         return self._cache._key(legible_key(FLIGHT_STEM, str(self._key)), self._version)
 
     def steps(self, is_looked_up: bool = False) -> Steps[Any]:
-        """The value: the one that is there, or a new one.
+        """Return the stored value, or a new one.
 
         Arguments:
-            is_looked_up: the caller has looked, and there was none.
+            is_looked_up: the caller has already found the key missing.
         """
         value: Any = _MISSING
         if not is_looked_up:
@@ -108,7 +106,7 @@ class Flight(Lease):
             is_ours = False
         if is_ours:
             return (yield from self._compute(owner))
-        # Either there is a value, if only a stale one, or it is time to do without the others.
+        # There is a value, perhaps a stale one, or the wait has run out.
         return (yield MAKE, self._default) if value is _MISSING else value
 
     def _look(self, *, safely: bool = False) -> Steps[tuple[Any, bool, bytes | None]]:
@@ -176,10 +174,15 @@ class Flight(Lease):
         """Store the value if the guard holds, and release the lease, in one operation. Returns False in an outage."""
         database = self._cache._database
         release = ("cas", database, owned_by(self._full, owner), None, None)
+        call: Call = ("atomic", [], [("cas", database, guard, encoded, self._expire), release])
         try:
-            yield "atomic", [], [("cas", database, guard, encoded, self._expire), release]
+            yield call
         except OUTAGES as error:
             self._swallow(error)
+            if (
+                invalidations := self._cache._runtime.invalidations
+            ):  # the stale value must not return, nor the lease stay
+                invalidations.remember(call)
             return False
         return True
 
@@ -198,7 +201,7 @@ class Flight(Lease):
 
 
 class FlightMethods:
-    """Mixed into :class:`~django_keyspace.backend.cache.KeyspaceCache`: what makes callers wait for each other."""
+    """Mixed into :class:`~django_keyspace.backend.cache.KeyspaceCache`: locks, single flight and ``memoize``."""
 
     if TYPE_CHECKING:
         _expire: Callable[[Timeout], Expire]
@@ -208,16 +211,7 @@ class FlightMethods:
         aadd: Callable[..., Any]
 
     def lock(self, name: str, timeout: Any = LEASE_S_DEFAULT, wait: Any = WAIT_S_DEFAULT, version: Any = None) -> Lock:
-        """A lease lock: ``with cache.lock("job", timeout=30) as lease: ... lease.token``, or ``async with``.
-
-        Arguments:
-            name: what it is for.
-            timeout: seconds until it ends by itself.
-            wait: seconds to wait for it.
-            version: as for keys.
-        Returns:
-            A :class:`~django_keyspace.backend.locks.Lock`, not acquired yet. Read there what a lease lock is not.
-        """
+        """Return a lock that is not acquired yet. ``KeyspaceCache.lock`` describes the arguments."""
         return Lock(self._as_cache(), name, timeout, wait, version)
 
     def get_or_set(
@@ -229,13 +223,14 @@ class FlightMethods:
         lock: Any = None,
         stale_timeout: Any = None,
     ) -> Any:
-        """The value under a key; if there is none, ``default`` (called if it is callable), which is stored first.
+        """Return a key's value. If it is missing, store and return ``default``, or the result of calling it.
 
         Arguments:
-            lock: let one caller make the value, over all threads and processes, while the others wait for it. True, or
-                the seconds that making it takes at most (30 for True). Whoever waited twice as long makes it too.
-            stale_timeout: seconds to keep a value beyond ``timeout``. Meanwhile one caller makes the new value and the
-                others get the old one at once. All callers of a key must give the same. Implies ``lock``.
+            lock: let one caller compute the value, among all threads and processes, while the others wait. Pass the
+                longest time that it may take in seconds, or True for 30. A write or delete of the key during the
+                computation keeps the result from being stored.
+            stale_timeout: seconds to keep a value beyond ``timeout``. Meanwhile one caller computes the new value and the
+                others get the old one. All callers of a key must pass the same number. Implies ``lock``.
         Raises:
             Whatever ``default`` raises; the next caller tries again.
         """
@@ -260,7 +255,7 @@ class FlightMethods:
         lock: Any = None,
         stale_timeout: Any = None,
     ) -> Any:
-        """As :meth:`get_or_set`; ``default`` may also be a coroutine function."""
+        """Async version of :meth:`get_or_set`. ``default`` may also be a coroutine function."""
         if stale_timeout is None:
             value = await self.aget(key, _MISSING, version)
             if value is not _MISSING:
@@ -289,15 +284,15 @@ class FlightMethods:
 
         Arguments:
             timeout, version, lock, stale_timeout: as for :meth:`get_or_set`.
-            prefix: what the keys begin with; without it, the function's module and qualified name.
-            key: called with the function's arguments; what it returns takes their place in the key. Needed for arguments
+            prefix: the start of the keys; by default, the function's module and qualified name.
+            key: called with the function's arguments; its result replaces them in the key. Needed for arguments
                 without a stable text, such as a request or a queryset.
         Returns:
             A decorator; :mod:`django_keyspace.backend.memoize` says what it adds to the function.
         """
         if inspect.isroutine(timeout):
-            raise InvalidArgument("Write @cache.memoize() with brackets.")
-        # A wrong argument shows when it is written, not when the function is called.
+            raise InvalidArgument("Write @cache.memoize() with parentheses.")
+        # Refuse wrong arguments now, not at the function's first call.
         make_expire(0 if timeout is DEFAULT_TIMEOUT else timeout)
         self._flight("key", None, timeout, version, lock, stale_timeout)
         return Memoize(self._as_cache(), timeout, prefix, version, lock, stale_timeout, key)
@@ -313,7 +308,7 @@ class FlightMethods:
             return None
         if lock is False:
             raise InvalidArgument(
-                "stale_timeout needs a lock: without one, every caller would make the new value. Leave lock=False out."
+                "stale_timeout cannot be combined with lock=False: every caller would compute the new value."
             )
         lease_s = LEASE_S_DEFAULT if lock is None or lock is True else seconds("lock", lock, 0.001)
         stale = 0 if stale_timeout is None else make_expire(seconds("stale_timeout", stale_timeout, 0))

@@ -28,7 +28,7 @@ def make_expire(timeout: Timeout) -> Expire:
     """The ``expire`` argument for a timeout, to the millisecond; fractions of one are rounded up.
 
     Raises:
-        InvalidArgument: it is not a number, or NaN, or endless.
+        InvalidArgument: it is not a finite number.
     """
     if type(timeout) is int:
         if 0 <= timeout <= _TIMEOUT_MS_MAX // 1000:
@@ -42,13 +42,13 @@ def make_expire(timeout: Timeout) -> Expire:
         seconds = duration_s(timeout)
         if seconds is None:
             raise InvalidArgument(
-                "A timeout is a number of seconds, a timedelta, or None for no expiry; not "
+                "The timeout must be a number of seconds, a timedelta, or None for no expiry, not "
                 f"{shown(timeout, 80)}{meant_duration(timeout)}. Nothing was changed."
             )
         timeout_ms = math.ceil(seconds * 1000)
     if timeout_ms > _TIMEOUT_MS_MAX:
         raise InvalidArgument(
-            f"A timeout of {shown(timeout, 80)} is beyond any calendar. None means no expiry. Nothing was changed."
+            f"The timeout {shown(timeout, 80)} is too large. Use None for no expiry. Nothing was changed."
         )
     return max(timeout_ms, 0)
 
@@ -64,7 +64,7 @@ def duration_ms(timeout: int | timedelta | None) -> timedelta | None:
     number = duration_s(timeout)
     if number is None or abs(number) > _TIMEOUT_MS_MAX:
         raise InvalidArgument(
-            f"A timeout in milliseconds is a number, a timedelta or None, not {shown(timeout, 80)}. Nothing was changed."
+            f"The timeout must be milliseconds, a timedelta or None, not {shown(timeout, 80)}. Nothing was changed."
         )
     return timedelta(milliseconds=number)
 
@@ -111,7 +111,7 @@ def make_deadline(moment: datetime | float) -> Expire:
             )
     else:
         raise InvalidArgument(
-            f"A deadline is a datetime or seconds since the epoch, not {shown(moment, 80)}. Nothing was changed."
+            f"The deadline must be a datetime or seconds since the epoch, not {shown(moment, 80)}. Nothing was changed."
         )
     # Log time does not follow a wall clock that was set. The duration until the deadline depends on neither.
     return max(math.ceil(seconds * 1000) - time.time_ns() // 1_000_000, 0)

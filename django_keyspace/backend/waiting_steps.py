@@ -3,7 +3,7 @@
 Steps (``operations/steps.py``) yield operations. Those of locks and of single flight yield three more things, so that they too
 are written once for threads and for event loops:
 
-- ``("pause", seconds)``: nothing for so long;
+- ``("pause", seconds)``: sleep;
 - ``("make", default)``: the value of ``default``, which is called if it is callable, and awaited on a loop if need be;
 - ``("encode", value)``: the value's stored form.
 
@@ -45,12 +45,12 @@ _PAUSE_FACTOR: Final = 1.6
 
 
 class Waiting(Steppable):
-    """Carries such steps out.
+    """Runs steps that may also pause, compute or encode.
 
     Arguments:
-        cache: whose engine does the operations.
+        cache: the cache whose engine runs the operations.
 
-    Outages are raised always, whatever ``on_error`` says: an answer that stands for an outage must not win a lock.
+    Outages always raise, whatever ``on_error`` says: a fallback answer must not acquire a lock.
     """
 
     _thrown = (BaseException,)
@@ -88,7 +88,7 @@ class Waiting(Steppable):
             raise
 
     def _noted(self, answer: Any) -> Any:
-        """An operation's answer, after the cache's ``last_status`` was set by it."""
+        """Set the cache's ``last_status`` from an answer, and return the answer."""
         verdict = answer[0] if isinstance(answer, list | tuple) and answer else answer
         self._cache._note(Status.FAILED if verdict is None or verdict is False else Status.SUCCESS)
         return answer
@@ -125,20 +125,20 @@ async def apause(pause_s: float) -> None:
 
 
 def seconds(name: str, length: Any, least_s: float) -> float:
-    """A length of time that a caller gave, in seconds.
+    """Validate a duration and return it in seconds.
 
     Arguments:
         name: of the argument, for the error.
         length: int, float or timedelta.
         least_s: anything shorter is refused.
     Raises:
-        InvalidArgument: it is no such length, or it is endless.
+        InvalidArgument: it is too short, infinite or of another type.
     """
     if isinstance(length, timedelta):
         length = length.total_seconds()
     if isinstance(length, bool) or not isinstance(length, int | float) or not math.isfinite(length) or length < least_s:
         raise InvalidArgument(
-            f"{name} must be a number of seconds or a timedelta, {least_s:g} s or more and not endless; not {shown(length, 80)}. "
+            f"{name} must be a finite number of seconds or a timedelta, at least {least_s:g} s, not {shown(length, 80)}. "
             "Nothing was changed."
         )
     return float(length)

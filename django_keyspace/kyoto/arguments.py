@@ -37,7 +37,9 @@ def encode_key(key: Any) -> bytes:
         try:
             data = key.encode()
         except UnicodeEncodeError as error:
-            raise InvalidKey(f"The key {key!r:.80} has no UTF-8 form: {error.reason}. Nothing was changed.") from None
+            raise InvalidKey(
+                f"The key {key!r:.80} cannot be encoded as UTF-8: {error.reason}. Nothing was changed."
+            ) from None
     else:
         data = key if type(key) is bytes else _other_key(key)
     if not 0 < len(data) <= KEY_BYTES_MAX:

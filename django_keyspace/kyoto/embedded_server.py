@@ -81,8 +81,8 @@ def node_flags(server_args: Sequence[str]) -> tuple[list[str], list[str]]:
             databases.append(argument)
         elif argument not in _FLAGS:
             raise ImproperlyConfigured(
-                f"server_args: the node does not know {argument!r:.40}. It takes -scr FILE, its own flags (they begin with "
-                "--, see docs/node.md) and databases."
+                f"server_args: unknown argument {argument!r:.40}. Use -scr FILE, database names, or the node's own flags "
+                "(see keyspace_node --help)."
             )
     if scripts:  # the node takes all of them in one flag
         flags.append(f"--scripts={os.pathsep.join(scripts)}")

@@ -45,7 +45,7 @@ class Queue:
         self._key = encode_key(key)
         if len(self._key) + _SUFFIX_BYTES > KEY_BYTES_MAX:
             raise KeyTooLong(
-                f"The name of a queue may have {KEY_BYTES_MAX - _SUFFIX_BYTES:,} bytes, not {len(self._key):,}."
+                f"The name of a queue can have at most {KEY_BYTES_MAX - _SUFFIX_BYTES:,} bytes, not {len(self._key):,}."
             )
         self._prefix = self._key + b"\t"
         self._database = client._database(db)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.exceptions import LockNotAcquired
+from django_keyspace.exceptions import LockNotAcquired, NoSpace
 from django_keyspace.testing import running_cluster, running_node
 
 MAX_BYTES = 2 * 2**20
@@ -49,3 +49,26 @@ def test_what_is_in_use_stays(cache: KeyspaceCache) -> None:
         with pytest.raises(LockNotAcquired), cache.lock("job", timeout=600, wait=0):
             pass
     assert 100 < cache.count("page:") < 1_000, "most of 4,000 pages went"
+
+
+@pytest.mark.parametrize("method", ["set", "cas", "append", "single flight"])
+def test_every_write_counts_for_max_bytes(cache: KeyspaceCache, method: str) -> None:
+    value = bytes(2 * MAX_BYTES)
+    with pytest.raises(NoSpace):
+        if method == "single flight":
+            cache.get_or_set("k", value, lock=True)
+        else:
+            getattr(cache, method)("k", *[None] * (method == "cas"), value)
+    assert cache.keys() == []
+
+
+def test_a_lock_can_be_released_in_a_store_that_refuses_writes(cache: KeyspaceCache) -> None:
+    config = cache._runtime.config
+    options = {"evictable": False, **({} if config.is_remote else {"max_bytes": MAX_BYTES})}
+    durable = KeyspaceCache(config.location, {"OPTIONS": options})
+    with durable.lock("job", timeout=600) as lock:
+        for size_bytes in (100_000, 2_000):
+            with pytest.raises(NoSpace):
+                for number in range(1_000):
+                    durable.set(f"{size_bytes}:{number}", bytes(size_bytes))
+    assert not lock.locked()

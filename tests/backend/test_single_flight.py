@@ -23,6 +23,7 @@ from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.memoize import argument_text, legible_key
 from django_keyspace.exceptions import InvalidArgument, NoConnection, NoSpace
 from tests.multiprocess.fleet import Fleet
+from tests.waiting import await_condition
 
 
 @pytest.fixture
@@ -217,6 +218,18 @@ def test_a_store_that_fails_when_the_value_is_made_gets_its_lease_back(store_fol
     assert cache.keys() == []
 
 
+def test_a_refresh_that_is_not_stored_invalidates_the_stale_value_and_its_lease(store_folder: Path) -> None:
+    cache = KeyspaceCache(str(store_folder), {"OPTIONS": {"on_error": "miss"}})
+
+    def make() -> str:
+        break_engine(cache, NoConnection("gone"), ("atomic", "cas"))
+        return "new"
+
+    cache.set("k", "stale", 300)
+    assert cache.get_or_set("k", make, stale_timeout=600) == "new"
+    await_condition(lambda: cache.status() and cache.keys() == [])
+
+
 def test_hits_and_misses_are_counted_once_per_call(local: KeyspaceCache) -> None:
     counters = local._runtime.counters
     for options in ({"lock": True}, {"stale_timeout": 60}):
@@ -258,6 +271,9 @@ def test_waiting_ends_under_frozen_time(local: KeyspaceCache, monkeypatch: pytes
     now_s = time.monotonic()
     monkeypatch.setattr(time, "monotonic", lambda: now_s)
     assert local.get_or_set("k", "made", lock=0.01) == asyncio.run(local.aget_or_set("k", "made", lock=0.01)) == "made"
+    monkeypatch.setattr("django_keyspace.backend.locks.monotonic", lambda: now_s)
+    with local.lock("job"):
+        assert not local.lock("job", wait=0.01).acquire() and not local.lock("job", wait=0.01, sleep=0).acquire()
 
 
 def test_a_record_that_cannot_be_read_is_replaced(store_folder: Path, local: KeyspaceCache) -> None:
@@ -372,7 +388,7 @@ def test_what_cannot_be_memoized_is_refused_when_it_is_written(local: KeyspaceCa
     for function in (lambda: 1, generate, classmethod(work), 5, Report):
         with pytest.raises(InvalidArgument):
             local.memoize()(function)  # type: ignore[arg-type,type-var]
-    with pytest.raises(InvalidArgument, match="brackets"):
+    with pytest.raises(InvalidArgument, match="parentheses"):
         local.memoize(work)
     for options in ({"timeout": "x"}, {"lock": "x"}, {"stale_timeout": -1}, {"lock": False, "stale_timeout": 1}):
         with pytest.raises(InvalidArgument):

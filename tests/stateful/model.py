@@ -154,3 +154,36 @@ class Model:
     pop = seize = remove
     match_prefix = dirty_list_keys = list_keys
     list_keyvalues = dirty_list_keyvalues = dirty_list_key_values = list_key_values
+
+
+class DjangoRedisModel:
+    """The direct calls of ``DjangoRedisCache`` on a model. Those that are not listed here behave as in ``KeyspaceCache``."""
+
+    def __init__(self, model: Model) -> None:
+        self.model = model
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.model, name)
+
+    def set(self, key: str, value: Any, timeout: int | None = HOUR) -> Any:
+        return self.model.delete(key) if timeout == 0 else self.model.set(key, value, timeout)
+
+    def set_many(self, data: dict[str, Any]) -> None:
+        self.model.set_many(data)
+
+    def delete_many(self, keys: list[str]) -> Any:
+        return self.model.remove_bulk(keys)
+
+    def touch(self, key: str, timeout: int | None = None) -> bool:
+        return (timeout is not None or bool(self.model.ttl(key))) and self.model.touch(key, timeout)
+
+    def expire(self, key: str, timeout: int | None) -> Any:
+        return ANY if timeout is None else self.model.touch(key, timeout)  # None raises redis-py's DataError
+
+    def incr(self, key: str, delta: int, default: int | None = None) -> Any:
+        return self.model.incr(key, float(delta) if type(self.model.get(key)) is float else delta, default)
+
+    def decr(self, key: str, delta: int, default: int | None = None) -> Any:
+        return self.incr(key, -delta, default)
+
+    persist = touch

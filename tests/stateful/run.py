@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import math
 import tempfile
 from collections.abc import Collection
 from dataclasses import make_dataclass
@@ -14,13 +15,13 @@ from typing import Any, NamedTuple
 
 from django.test import override_settings
 
-from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.backend.alias import forget_runtimes
 from django_keyspace.backend.batch import METHODS as BLOCK_METHODS
 from django_keyspace.exceptions import ConditionFailed, KeyspaceError, LocalError
 from django_keyspace.store import forget_store, open_store
 from django_keyspace.testing import RunningNode, running_node
-from tests.stateful.model import HOUR, NATIVE, Model
+from tests.stateful.model import HOUR, NATIVE, DjangoRedisModel, Model
 from tests.waiting import await_condition
 
 KEYS = ["a:1", "a:2", "a:3", "b:1", "b:2"]
@@ -33,7 +34,7 @@ METHODS = sorted(
 _FREQUENT = ["set", "set", "set_many", "add", "cas", "get", "get_or_set"] * 4
 ACTIONS = {
     "call": 50, "block": 25, "compute": 6, "memoize": 3, "move_version": 2,
-    "fill": 1, "outage": 1, "change_secret": 1, "rename_class": 1, "change_compressor": 2,
+    "fill": 1, "outage": 2, "change_secret": 1, "rename_class": 1, "change_compressor": 2,
 }  # fmt: skip
 """Methods of :class:`Run`, with their weights."""
 
@@ -76,13 +77,13 @@ class Run:
         self.model = Model()
         self.may_have_zlib = False
         choice = self.random.choice
-        self.backend = choice([KeyspaceCache, TenantCache])
+        self.backend = choice([KeyspaceCache, TenantCache, DjangoRedisCache])
         self.params = {"KEY_PREFIX": choice(["", "site"]), "VERSION": choice([1, 7]), "TIMEOUT": HOUR}
         self.options: dict[str, Any] = {
             "serializer": choice(["pickle", "pickle", "json", "msgpack"]),
             "on_error": choice(["raise", "miss", "miss"]),
             "timeout_ms": 60_000,
-            **choice([{}, {"MAX_ENTRIES": MAX_ENTRIES}]),
+            **choice([{}, {} if self.backend is DjangoRedisCache else {"MAX_ENTRIES": MAX_ENTRIES}]),
             **({} if node else {"max_bytes": MAX_BYTES, "durability": "none"}),
         }
         self.history = [f"{self.backend.__name__} {self.params} {self.options}"]
@@ -171,7 +172,8 @@ class Run:
 
     def call(self) -> None:
         call = self.draw(self.model)
-        self.compare(call, outcome(self.send, call), outcome(call.on, self.model))
+        model = DjangoRedisModel(self.model) if self.backend is DjangoRedisCache else self.model
+        self.compare(call, outcome(self.send, call), outcome(call.on, model))
 
     def block(self) -> None:
         kind, after = self.random.choice(["batch", "atomic"]), self.model.copy()
@@ -207,16 +209,25 @@ class Run:
                 None,
                 None,
                 Call("set", [key, self.value()], {}),
+                Call("set_many", [{key: self.value()}], {}),
                 Call("delete", [key], {}),
+                Call("delete_many", [[key]], {}),
+                Call("pop", [key], {}),
+                Call("touch", [key, 0], {}),
                 Call("prune", [key[:2]], {}),
                 Call("delete_pattern", [f"?{key[1:]}"], {}),
                 Call("clear", [], {}),
             ]
         )
 
+        form = self.random.choice(["batch", "atomic", None])
+
         def compute() -> Any:
-            self.history.append(f"  meanwhile {write}")
-            if write:
+            self.history.append(f"  meanwhile {form} {write}")
+            if write and form and write.name in BLOCK_METHODS:
+                with getattr(self.cache, form)() as block:
+                    write.on(block)
+            elif write:
                 write.on(self.cache)
             return value
 
@@ -262,10 +273,23 @@ class Run:
             self.send_somehow(calls)
             assert self.cache.count() <= MAX_ENTRIES, f"{name} ignores MAX_ENTRIES"
         else:
-            for number in range(110):
-                self.cache.set(f"fill-{number}", self.random.randbytes(MAX_BYTES // 100))
+            name, args, kwargs = self.random.choice(
+                [("set", [], {}), ("append", [], {}), ("cas", [None], {}), ("get_or_set", [], {"lock": 600})]
+            )
+            self.history.append(f"  by {name}")
+            for number in range(30):
+                Call(name, [f"fill-{number}", *args, self.random.randbytes(MAX_BYTES // 20)], kwargs).on(self.cache)
+            assert self.cache.size() < 1.15 * MAX_BYTES, f"{name} ignores max_bytes"
+            self.notice_fullness()
         self.cache.prune("fill-")
         self.check(may_miss=KEYS)
+
+    def notice_fullness(self) -> None:
+        """Make the client of a node start compressing now, and keep doing so. It would otherwise ask every few seconds."""
+        if self.node is not None:
+            fullness = self.cache._runtime.codec._lacks_room
+            fullness.look()
+            fullness._look_at_s = math.inf
 
     def send_somehow(self, calls: list[Call]) -> None:
         kind = self.random.choice(["batch", "atomic", None])
@@ -281,7 +305,7 @@ class Run:
             return
         self.node.stop()
         named = set()
-        for _ in range(3):
+        for _ in range(4):
             call = self.draw(self.model, in_block=True)
             with contextlib.suppress(KeyspaceError):
                 self.send_somehow([call])

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from operator import itemgetter
+from typing import Any
+
 import pytest
 
-from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend import KeyspaceCache, pending_deletes
+from django_keyspace.backend.planner import Planner
 from tests.contract.test_coverage import public_names
 from tests.stateful.run import METHODS, run
 
+EXPAND = Planner._expand
 WITH_OWN_ACTIONS = {"batch", "atomic", "memoize", "incr_version", "decr_version"}
 EXEMPT = {
     "touches no record": "close shutdown status report size members last_read last_status cull_num",
@@ -35,3 +40,31 @@ def test_folder(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_node(seed: int) -> None:
     run(seed, on_node=True)
+
+
+def keep_unreadable_records(planner: Planner, call: Any) -> Any:
+    return planner._write(call)
+
+
+def compare_stored_bytes(planner: Planner, call: Any, forms: Any) -> Any:
+    return ([call], itemgetter(-1)) if call[0] == "cas" and call[2][0] == "value" else EXPAND(planner, call, forms)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("owner", "name", "fault", "on_node"),
+    [
+        pytest.param(Planner, "_write_or_discard", keep_unreadable_records, False, id="unreadable records stay"),
+        pytest.param(Planner, "_expand", compare_stored_bytes, False, id="blocks compare compressed bytes"),
+        pytest.param(
+            pending_deletes, "_WRITES_OF_ONE_KEY", (), True, id="failed writes leave old values", marks=pytest.mark.node
+        ),
+    ],
+)
+def test_a_planted_fault_is_found(
+    monkeypatch: pytest.MonkeyPatch, owner: object, name: str, fault: object, on_node: bool
+) -> None:
+    monkeypatch.setattr(owner, name, fault)
+    with pytest.raises(AssertionError):
+        for seed in range(40):
+            run(seed, on_node=on_node)

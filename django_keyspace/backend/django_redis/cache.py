@@ -247,7 +247,11 @@ class DjangoRedisCache(KeyspaceCache):
         full = self._key(key, version)
         record = (yield "at", "safe", 0, None, ("get", self._database, full))[0]
         while True:
-            value = self._value(record, _MISSING if default is None else default)
+            value = self._value(record, _MISSING)
+            if value is _MISSING and not self._runtime.codec.counts_as_missing(record):
+                raise NotANumber(f"The value of {key!r} cannot be loaded and is not evictable. Nothing was changed.")
+            if value is _MISSING and default is not None:
+                value = default
             if value is _MISSING or self.last_status is Status.NOSERVICE:
                 raise MissingKey(f"Key {key!r} not found.")
             try:

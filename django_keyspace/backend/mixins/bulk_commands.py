@@ -1,6 +1,6 @@
 """Methods that return Kyoto Tycoon's results where Django's differ.
 
-What differs in name only is an alias: see the table at the end of ``backend/cache.py``.
+Methods that differ only in name are aliases: see the table at the end of ``backend/cache.py``.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ class BulkMethods(Methods):
     """Mixed into :class:`~django_keyspace.backend.cache.KeyspaceCache`. Source: kt's KyotoTycoon, with users' keys."""
 
     def _replace(self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[bool]:
-        """Store a value if there is one under the key. True if it was stored."""
+        """Store a value if the key exists. Returns True if it was stored."""
         return (yield from self._set(key, value, timeout, version, xx=True))
 
     replace, areplace = twins(_replace)
 
     def _set_bulk(self, data: Mapping[Any, Any], timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[int]:
-        """Store many values, all or none of them. Their number."""
+        """Store many values atomically. Returns their number."""
         return len(data) - len((yield from self._set_many(data, timeout, version)))
 
     set_bulk, aset_bulk = twins(_set_bulk)
 
     def _remove_bulk(self, keys: Iterable[Any], version: Any = None) -> Steps[int]:
-        """Delete many keys, in one step. The number of those that were there."""
+        """Delete many keys atomically. Returns how many existed."""
         full = list(self._keys(keys, version))
         return (yield "delete_many", self._database, full) if full else 0
 

@@ -31,58 +31,58 @@ class ExtraMethods(Methods):
     # ------------------------------------------------------------------------------------------- deadlines
 
     def _ttl(self, key: Any, version: Any = None) -> Steps[float | None]:
-        """Seconds until a key expires; None if it never does; 0 if it is not there."""
+        """Return the seconds until a key expires: None if it never does, 0 if it is missing."""
         left_ms = yield "ttl", self._database, self._key(key, version)
         return 0 if left_ms is None else None if left_ms < 0 else left_ms / 1000
 
     ttl, attl = twins(_ttl)
 
     def _pttl(self, key: Any, version: Any = None) -> Steps[int | None]:
-        """Milliseconds until a key expires; None if it never does; 0 if it is not there."""
+        """Like :meth:`ttl`, in milliseconds."""
         left_ms = yield "ttl", self._database, self._key(key, version)
         return 0 if left_ms is None else None if left_ms < 0 else left_ms
 
     pttl, apttl = twins(_pttl)
 
     def _expire_key(self, key: Any, timeout: Timeout, version: Any = None) -> Steps[bool]:
-        """Let a key expire after a timeout. True if it was there. (``touch`` without a default timeout.)"""
+        """Set a key's timeout, like ``touch`` without a default. Returns True if the key exists."""
         return (yield "touch", self._database, self._key(key, version), self._expire(timeout))
 
     expire, aexpire = twins(_expire_key)
 
     def _expire_at(self, key: Any, when: datetime | float, version: Any = None) -> Steps[bool]:
-        """Let a key expire at a moment: a datetime, or seconds since the epoch. True if it was there."""
+        """Let a key expire at a datetime or a Unix time. Returns True if the key exists."""
         return (yield "touch", self._database, self._key(key, version), self._deadline(when))
 
     expire_at, aexpire_at = twins(_expire_at)
 
     def _persist(self, key: Any, version: Any = None) -> Steps[bool]:
-        """Take a key's timeout away. True if it was there."""
+        """Remove a key's timeout. Returns True if the key exists."""
         return (yield "touch", self._database, self._key(key, version), self._expire(None))
 
     persist, apersist = twins(_persist)
 
     def _set_expiry(self, key: Any, timeout: Timeout, version: Any = None) -> Steps[bool]:
-        """Hang a deadline on a key's name, whether or not there is a value. True.
+        """Set an expiry on the key itself, for present and future values. Returns True.
 
-        It stays when the value is overwritten, deleted or moved away, until :meth:`remove_expiry`; a value dies at it or at
-        the end of its own timeout, whichever is earlier. Source: Keyspace's set_expiry.
+        It stays when the value is overwritten, deleted or renamed, until :meth:`remove_expiry`. If the value has a timeout
+        too, the earlier one counts. Source: Keyspace's set_expiry.
         """
         expiry = self._expire(timeout)
         if expiry is None:
-            raise InvalidArgument("A deadline of a name needs a timeout. Nothing was changed. Use remove_expiry.")
+            raise InvalidArgument("set_expiry() needs a timeout, not None. Use remove_expiry() to remove an expiry.")
         return (yield "set_expiry", self._database, self._key(key, version), expiry)
 
     set_expiry, aset_expiry = twins(_set_expiry)
 
     def _remove_expiry(self, key: Any, version: Any = None) -> Steps[int]:
-        """Take the deadline off a key's name; the value keeps the timeout of its own. 1 if there was one, else 0."""
+        """Undo :meth:`set_expiry`; the value keeps its own timeout. Returns 1 if there was an expiry, otherwise 0."""
         return (yield "remove_expiry", self._database, self._key(key, version))
 
     remove_expiry, aremove_expiry = twins(_remove_expiry)
 
     def _clear_expiries(self) -> Steps[int]:
-        """Take the deadlines off all names of the database, of all prefixes and versions. Their number."""
+        """Undo :meth:`set_expiry` for all keys of the database, with all prefixes and versions. Returns their number."""
         return (yield "clear_expiries", self._database)
 
     clear_expiries, aclear_expiries = twins(_clear_expiries)
@@ -112,7 +112,8 @@ class ExtraMethods(Methods):
     ) -> Steps[int]:
         """Append text to text or bytes to bytes, atomically; the timeout stays as it is.
 
-        A missing key is made, with ``timeout``.
+        A missing key is created with ``timeout``.
+
         Returns:
             The new length in bytes.
         Raises:
@@ -126,7 +127,7 @@ class ExtraMethods(Methods):
     append, aappend = twins(_append)
 
     def _get_with_revision(self, key: Any, default: Any = None, version: Any = None) -> Steps[tuple[Any, int]]:
-        """``(value, revision)``: the revision changes with each write of the key, and is 0 if it is not there."""
+        """Return ``(value, revision)``. The revision changes with each write, and is 0 for a missing key."""
         record = yield "get", self._database, self._key(key, version)
         value = self._value(record, _MISSING)
         return (default, 0) if value is _MISSING else (value, revision_of(record)[0])
@@ -146,9 +147,9 @@ class ExtraMethods(Methods):
         """Compare and swap, atomically.
 
         Arguments:
-            old: the value that must be there; None: there must be none.
-            new: the value to store; None: delete the key.
-            revision: the revision that must be there, as ``get_with_revision`` tells; then ``old`` is not looked at.
+            old: the expected value; None if the key must be missing.
+            new: the value to store; None deletes the key.
+            revision: the expected revision, from ``get_with_revision``. It replaces ``old``.
         Returns:
             True if it was swapped.
         """
@@ -168,7 +169,7 @@ class ExtraMethods(Methods):
     def _test_and_set(
         self, key: Any, test: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None
     ) -> Steps[Any]:
-        """Store a value if the present one equals ``test``. The value if so, otherwise None. (Keyspace's name for cas.)"""
+        """Like :meth:`cas`, but return the new value if it was stored, otherwise None."""
         return value if (yield from self._cas(key, test, value, timeout, version)) else None
 
     test_and_set, atest_and_set = twins(_test_and_set)
@@ -180,7 +181,7 @@ class ExtraMethods(Methods):
     rename, arename = twins(_rename)
 
     def _remove(self, key: Any, default: Any = None, version: Any = None) -> Steps[Any]:
-        """Delete a key and answer the value that it had, atomically; ``default`` if it is missing."""
+        """Atomically delete a key and return its value, or ``default``."""
         return self._value((yield "remove", self._database, self._key(key, version)), default)
 
     remove, aremove = twins(_remove)
@@ -195,17 +196,17 @@ class ExtraMethods(Methods):
     # ------------------------------------------------------------------------------------------- several operations
 
     def batch(self) -> Batch:
-        """Several operations in one go, each with its own status: see :class:`~django_keyspace.backend.batch.Batch`."""
+        """Collect calls and send them together, each with its own status: see :class:`~django_keyspace.backend.batch.Batch`."""
         return Batch(self)
 
     def atomic(self) -> Atomic:
-        """Several operations, all or nothing: see :class:`~django_keyspace.backend.batch.Atomic`."""
+        """Collect calls and apply all or none of them: see :class:`~django_keyspace.backend.batch.Atomic`."""
         return Atomic(self)
 
     # ------------------------------------------------------------------------------------------- figures
 
     def _status(self) -> Steps[dict[str, Any]]:
-        """Figures of the store: records, bytes, limits, revision; and of this process: ``counters``, ``outages``, ``replica``."""
+        """Return the store's statistics, and this process's ``counters``, ``outages`` and ``replica``."""
         figures = yield ("status",)
         replica = self._runtime.replica
         return {
@@ -219,16 +220,16 @@ class ExtraMethods(Methods):
     status, astatus = twins(_status)
 
     def _members(self) -> Steps[dict[str, Any]]:
-        """The nodes of the cluster: ``cluster`` (its id), ``leader`` (a name) and ``nodes``, each with name, address and role.
+        """Return ``cluster`` (its id), ``leader`` (a name) and ``nodes``, each with name, address and role.
 
-        Of a single node, the cluster is None; of a folder, there are no nodes either.
+        For a single node, ``cluster`` is None. For a folder, ``nodes`` is empty too.
         """
         return (yield ("members",))
 
     members, amembers = twins(_members)
 
     def _size(self) -> Steps[int]:
-        """Bytes that the store's data takes on the disk now, of all databases."""
+        """Return the size of the store's data in bytes, for all databases together."""
         return int((yield ("status",))["used_bytes"])
 
     size, asize = twins(_size)

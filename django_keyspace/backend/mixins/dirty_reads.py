@@ -1,8 +1,7 @@
 """Dirty reads: any node may answer them from its own copy.
 
-An embedded store and a single node have one state only, so that these answer what the safe reads answer. Of a cluster, they
-share the load of all nodes, and are answered while there is no leader. Whoever uses them says that an older answer will do;
-``cache.last_read`` says how old it was.
+In a folder and on a single node they equal safe reads. On a cluster they spread the load over all nodes and work without a
+leader, but may be stale. ``cache.last_read`` has the age of the last answer.
 """
 
 from __future__ import annotations
@@ -52,12 +51,12 @@ class DirtyMethods(ListingMethods):
     def _dirty_get(
         self, key: Any, default: Any = None, version: Any = None, *, max_staleness_ms: int | None = None
     ) -> Steps[Any]:
-        """As ``get``, but perhaps not the latest value.
+        """Like ``get``, but may be stale.
 
         Arguments:
-            max_staleness_ms: how long ago, at most, the copy that answers was current; None: any time.
+            max_staleness_ms: the maximum age of the answer; None for no limit.
         Raises:
-            TooStale: no node is so fresh.
+            TooStale: no node is fresh enough.
         """
         return (yield from self._dirtily(self._get(key, default, version), max_staleness_ms))
 
@@ -74,7 +73,7 @@ class DirtyMethods(ListingMethods):
         *,
         max_staleness_ms: int | None = None,
     ) -> Steps[list[str]]:
-        """As ``list_keys``, but perhaps not the latest keys."""
+        """Like ``list_keys``, but may be stale."""
         steps = self._list_keys(prefix, start_key, count, skip, forward, version)
         return (yield from self._dirtily(steps, max_staleness_ms))
 
@@ -91,7 +90,7 @@ class DirtyMethods(ListingMethods):
         *,
         max_staleness_ms: int | None = None,
     ) -> Steps[dict[str, Any]]:
-        """As ``list_key_values``, but perhaps not the latest keys and values."""
+        """Like ``list_key_values``, but may be stale."""
         steps = self._list_key_values(prefix, start_key, count, skip, forward, version)
         return (yield from self._dirtily(steps, max_staleness_ms))
 
@@ -108,7 +107,7 @@ class DirtyMethods(ListingMethods):
         *,
         max_staleness_ms: int | None = None,
     ) -> Steps[int]:
-        """As ``count``, but perhaps not the latest number."""
+        """Like ``count``, but may be stale."""
         steps = self._count(prefix, start_key, count, skip, forward, version)
         return (yield from self._dirtily(steps, max_staleness_ms))
 

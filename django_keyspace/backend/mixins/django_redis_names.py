@@ -1,4 +1,4 @@
-"""Names and arguments of django-redis that sites use, so that they can change their backend without changing their code.
+"""Names and arguments of django-redis on ``KeyspaceCache``. ``DjangoRedisCache`` has django-redis' behaviour as well.
 
 Methods that cannot exist here are not silently missing: using one raises an error that names the replacement.
 """
@@ -76,7 +76,7 @@ class RedisNames(ListingMethods, FlightMethods):
             yield key
 
     def _delete_pattern(self, pattern: str, version: Any = None, *, itersize: int | None = None) -> Steps[int]:
-        """Delete the keys that match a glob pattern, some hundred at a time. Returns their number.
+        """Delete the keys that match a glob pattern, up to 1,000 at a time. Returns their number.
 
         A pattern that is a literal and one ``*`` at its end is a :meth:`prune`. ``itersize`` has no effect.
         """

@@ -18,7 +18,7 @@ class SearchMethods(ListingMethods):
     """The cache's methods that find keys. Names and results are Kyoto Tycoon's."""
 
     def _match_prefix(self, prefix: str, max_keys: int | None = None, version: Any = None) -> Steps[list[str]]:
-        """Keys that begin with a prefix, in byte order: at most ``max_keys``, all for None."""
+        """Return the keys with a prefix, in byte order: at most ``max_keys``, or all for None."""
         limit = _limit(_checked_limit(max_keys))
         if limit == 0:
             self._prefix_key(prefix, version)
@@ -28,12 +28,12 @@ class SearchMethods(ListingMethods):
     match_prefix, amatch_prefix = twins(_match_prefix)
 
     def _match_regex(self, pattern: str, max_keys: int | None = None, version: Any = None) -> Steps[list[str]]:
-        """Keys in which a regular expression is found, in byte order.
+        """Return the keys in which a regular expression matches, in byte order.
 
         Arguments:
             pattern: RE2's syntax, which matches in linear time; case counts. It may be found anywhere in a key: ``^`` and ``$``
                 stand for its ends. If the pattern begins with ``^`` and a literal, only keys that begin so are looked at.
-            max_keys: at most so many; None: all.
+            max_keys: the most keys to return; None for all.
         Raises:
             InvalidArgument: the pattern is not legal, or would grow too large.
             NotSupported: the extra ``search`` is not installed where the store is.
@@ -49,11 +49,11 @@ class SearchMethods(ListingMethods):
     def _match_similar(
         self, origin: str, distance: int | None = None, max_keys: int | None = None, version: Any = None
     ) -> Steps[list[str]]:
-        """Keys that are like a word, the nearest first, then in byte order.
+        """Return the keys within an edit distance of ``origin``, the nearest first, then in byte order.
 
         Arguments:
             distance: how many insertions, deletions and substitutions of a character there may be; None: one.
-            max_keys: at most so many; None: all.
+            max_keys: the most keys to return; None for all.
         Raises:
             NotSupported: the extra ``search`` is not installed where the store is.
         """
@@ -83,7 +83,9 @@ def _word(name: str, word: Any) -> bytes:
     try:
         encoded = word.encode()
     except UnicodeEncodeError as error:
-        raise InvalidArgument(f"{name} {word!r:.80} has no UTF-8 form: {error}. Nothing was searched.") from error
+        raise InvalidArgument(
+            f"{name} {word!r:.80} cannot be encoded as UTF-8: {error}. Nothing was searched."
+        ) from error
     if len(encoded) > KEY_BYTES_MAX:
         raise InvalidArgument(
             f"{name} has {len(encoded):,} bytes and the limit is {KEY_BYTES_MAX:,}, as for keys. Nothing was searched."

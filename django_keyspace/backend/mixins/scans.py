@@ -44,7 +44,7 @@ class ListingMethods(Methods):
         self, prefix: str, start_key: str, count: int, skip: bool, forward: bool, with_values: bool, version: Any
     ) -> Steps[list[Any]]:
         """The stored keys of a listing, or its ``(key, record)``."""
-        checked_integer("count", count, 0, then=". 0 is no limit.")
+        checked_integer("count", count, 0, then=". Use 0 for no limit.")
         full, start = self._prefix_key(prefix, version), self._start_key(start_key, version)
         scan = RangeScan(
             self._database, full, start, skip, forward=forward, limit=count or None, with_values=with_values
@@ -66,11 +66,11 @@ class ListingMethods(Methods):
         forward: bool = True,
         version: Any = None,
     ) -> Steps[list[str]]:
-        """Keys with a prefix, in byte order.
+        """Return the keys with a prefix, in byte order.
 
         Arguments:
             start_key: a whole key to start at, inclusive; it need not exist.
-            count: at most so many; 0 for all.
+            count: the most keys to return; 0 for all.
             skip: leave out the first one: with ``start_key`` the last key of a page, this is the next page.
             forward: False lists downwards, from the end of the prefix or from ``start_key``.
         """
@@ -88,7 +88,7 @@ class ListingMethods(Methods):
         forward: bool = True,
         version: Any = None,
     ) -> Steps[dict[str, Any]]:
-        """Keys with a prefix and their values, as a dict in byte order. See :meth:`list_keys`."""
+        """Return the keys with a prefix and their values, as a dict in byte order. See :meth:`list_keys`."""
         values: dict[str, Any] = {}
         reverse = self._key_reverser(version)
         for key, record in (yield from self._rows(prefix, start_key, count, skip, forward, True, version)):
@@ -110,7 +110,7 @@ class ListingMethods(Methods):
         version: Any = None,
     ) -> Steps[int]:
         """Return the number of keys that :meth:`list_keys` would list."""
-        checked_integer("count", count, 0, then=". 0 is no limit.")
+        checked_integer("count", count, 0, then=". Use 0 for no limit.")
         full, start = self._prefix_key(prefix, version), self._start_key(start_key, version)
         total = RangeCount(self._database, full, start, skip, forward=forward, limit=count or None)
         for call in total:
@@ -120,7 +120,7 @@ class ListingMethods(Methods):
     count, acount = twins(_count)
 
     def iter_keys(self, pattern: str = "*", version: Any = None) -> Iterator[str]:
-        """Keys that match a glob pattern, in byte order, page by page; ``news:*`` looks at ``news:`` keys only.
+        """Return the keys that match a glob pattern, in byte order, page by page; ``news:*`` looks at ``news:`` keys only.
 
         Keys that come or go meanwhile may or may not be seen. No transaction is held while the caller works.
         """
@@ -132,7 +132,7 @@ class ListingMethods(Methods):
                     yield user_key
 
     async def aiter_keys(self, pattern: str = "*", version: Any = None) -> AsyncIterator[str]:
-        """As :meth:`iter_keys`."""
+        """Async version of :meth:`iter_keys`."""
         prefix, matches = _glob(pattern)
         scan, reverse = RangeScan(self._database, self._prefix_key(prefix, version)), self._key_reverser(version)
         for call in scan:
@@ -141,15 +141,15 @@ class ListingMethods(Methods):
                     yield user_key
 
     def keys(self, pattern: str = "*", version: Any = None) -> list[str]:
-        """Keys that match a glob pattern, in byte order. See :meth:`iter_keys`."""
+        """Return the keys that match a glob pattern, in byte order. See :meth:`iter_keys`."""
         return list(self.iter_keys(pattern, version))
 
     async def akeys(self, pattern: str = "*", version: Any = None) -> list[str]:
-        """As :meth:`keys`."""
+        """Async version of :meth:`keys`."""
         return [key async for key in self.aiter_keys(pattern, version)]
 
     def _delete_pattern(self, pattern: str, version: Any = None) -> Steps[int]:
-        """Delete keys that match a glob pattern, some hundred at a time. The number of them.
+        """Delete keys that match a glob pattern, up to 1,000 at a time. Returns their number.
 
         A pattern that is a literal and one ``*`` at its end is a :meth:`prune`.
         """
@@ -165,7 +165,7 @@ class ListingMethods(Methods):
 def _glob(pattern: str) -> tuple[str, Callable[[str], bool]]:
     """The literal beginning of a glob pattern, and a test for whole keys."""
     if not isinstance(pattern, str):
-        raise InvalidArgument(f"A pattern is a str such as 'news:*', not {shown(pattern, 80)}.")
+        raise InvalidArgument(f"The pattern must be a str such as 'news:*', not {shown(pattern, 80)}.")
     warn_of_redis_syntax(pattern)
     special = _GLOB.search(pattern)
     prefix = pattern[: special.start()] if special else pattern

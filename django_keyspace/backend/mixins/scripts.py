@@ -34,7 +34,7 @@ def configured_sources() -> tuple[Source, ...]:
     if isinstance(paths, str | os.PathLike):
         paths = [paths]
     if not isinstance(paths, list | tuple) or not all(isinstance(path, str | os.PathLike) for path in paths):
-        raise ConfigurationError('settings.KEYSPACE["SCRIPTS"] is a path or a list of paths of Lua files.')
+        raise ConfigurationError('settings.KEYSPACE["SCRIPTS"] must be a path to Lua files, or a list of such paths.')
     return tuple(read_sources(paths))
 
 
@@ -64,13 +64,15 @@ class ScriptMethods(Methods):
             arguments: a mapping, which it gets as one table; or a sequence, which it gets one by one.
             time_ms: how long it may take, in milliseconds; default: 2,000.
         Returns:
-            What it returns: None, bool, int, float, str (bytes if not UTF-8), or lists and dicts of them.
+            The function's result: None, bool, int, float, str (bytes if not UTF-8), or lists and dicts of them.
         Raises:
             ScriptError: it failed, or was stopped. Nothing was changed.
         Source: Kyoto Tycoon's ``script``; docs/scripts.md.
         """
         if not isinstance(function, str) or not function:
-            raise InvalidArgument(f"The name of a Lua function is a str, not {function!r:.80}. Nothing was changed.")
+            raise InvalidArgument(
+                f"The name of a Lua function must be a str, not {function!r:.80}. Nothing was changed."
+            )
         sources = [*configured_sources(), *self._runtime.scripts.items()]
         call = self._script_call(function, arguments, sources, version, time_ms)
         return script_result((yield call))
@@ -81,15 +83,15 @@ class ScriptMethods(Methods):
         """Make the functions of a Lua source known to :meth:`script`, for this alias in this process.
 
         Arguments:
-            source: text of Lua. It is run once, without effect on the data, to see whether it is right.
-            name: what messages call it. A source of the same name is replaced.
+            source: Lua code. It runs once, without effect on the data, to find errors.
+            name: its name in error messages. A source of the same name is replaced.
         Returns:
             The names of the functions that it defines.
         Raises:
-            ScriptSyntaxError, ScriptFailed: it is not right. Nothing was changed.
+            ScriptSyntaxError, ScriptFailed: the source has an error. Nothing was changed.
         """
         if not isinstance(source, str) or not isinstance(name, str):
-            raise InvalidArgument("A script's source and its name are str. Nothing was changed.")
+            raise InvalidArgument("A script's source and name must be str. Nothing was changed.")
         # By itself first: its own functions are wanted, not those of the others.
         names = script_result((yield self._script_call("", None, [(name, source)], None, None)))
         self._runtime.scripts = {**self._runtime.scripts, name: source}

@@ -268,7 +268,7 @@ def _jump(forward: bool) -> Function:
     def jump(call: RpcCall) -> Steps[Pairs]:
         name = call.get(b"CUR")
         if name not in call.cursors and len(call.cursors) >= CURSORS_MAX:
-            raise Overloaded(f"A connection may have {CURSORS_MAX:,} cursors. Delete some with cur_delete.")
+            raise Overloaded(f"A connection can have at most {CURSORS_MAX:,} cursors. Delete some with cur_delete.")
         cursor = call.cursors[name] = CursorState(call.database)
         _present((yield from cursor.jump(call.arguments.get(b"key", b""), forward)))
         return {}

@@ -119,13 +119,13 @@ class Budget:
     def take(self, size: int) -> None:
         """Count bytes that are about to come. Raises :class:`ProtocolError`."""
         if not 0 <= size <= self._left:
-            raise ProtocolError(
-                f"A request may have {self._most:,} bytes, and this one is larger. Nothing was changed."
-            )
+            raise ProtocolError(f"A request can have at most {self._most:,} bytes. Nothing was changed.")
         self._left -= size
 
     def check_count(self, number: int) -> int:
         """Validate a request's record count. Raises :class:`ProtocolError` above the limit."""
         if not 0 <= number <= RECORDS_MAX:
-            raise ProtocolError(f"A request may have {RECORDS_MAX:,} records, not {number:,}. Nothing was changed.")
+            raise ProtocolError(
+                f"A request can have at most {RECORDS_MAX:,} records, not {number:,}. Nothing was changed."
+            )
         return number

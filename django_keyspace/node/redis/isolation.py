@@ -17,7 +17,7 @@ from django_keyspace.node.redis.errors import VALUE_ERRORS, error_reply
 from django_keyspace.node.redis.protocol import ErrorReply
 from django_keyspace.node.redis.scripts import reply_to_lua
 from django_keyspace.node.redis.table import Context
-from django_keyspace.operations import KEEP, WRITES, Call
+from django_keyspace.operations import KEEP, WRITES, Call, presence_of
 from django_keyspace.store.record import unchanged
 from django_keyspace.store.scripting.database import methods_of
 from django_keyspace.store.scripting.originals import OriginalsDatabase
@@ -83,7 +83,7 @@ class RedisDatabase(OriginalsDatabase):
             return None
         if name not in WRITES:
             return database._read(name, *call[2:])
-        is_blind = name == "set_many" or (name == "set" and call[4] != KEEP and call[5] == "always")
+        is_blind = name == "set_many" or (presence_of(call) == "always" and call[4] != KEEP)
         return database._write(name, *call[2:], is_blind=is_blind)
 
 

@@ -24,7 +24,7 @@ from django_keyspace.exceptions import (
     ScriptTimeout,
     UnknownScript,
 )
-from django_keyspace.operations import Call, check_call
+from django_keyspace.operations import Call, WriteId, check_call, unwrap_once, wrap_once, write_id_of
 from django_keyspace.store.concurrency.exclusive_writes import ExclusiveWrites
 from django_keyspace.store.deduplication import kept_answer
 from django_keyspace.store.errors import explain
@@ -43,8 +43,6 @@ HELD_ATTEMPTS: Final = 4
 """Further attempts that block them. Expiry and eviction can still cause conflicts."""
 _LOST_SNAPSHOTS_MAX: Final = 20
 
-WriteId = tuple[bytes, int, int, bool]
-"""Session, sequence, lowest sequence, and whether this is a retry."""
 WriteMany = Callable[[Sequence[Call]], list[Any]]
 
 
@@ -103,9 +101,8 @@ class ScriptRunner:
             KeyspaceError: the operation is not legal, or what it wrote could not be stored. Nothing was changed.
         """
         check_call(call, self._store.limits)
-        write_id: WriteId | None = None
-        if call[0] == "once":
-            write_id, call = call[1:5], call[5]
+        write_id, call = write_id_of(call), unwrap_once(call)
+        if write_id is not None:
             with self._store.snapshot() as snapshot:
                 kept = kept_answer(snapshot.txn, snapshot.environment, write_id[0], write_id[1])
             if kept is not None:
@@ -139,7 +136,7 @@ class ScriptRunner:
             self._keep(database)
             return result  # nothing was written: what it read was true at one moment
         block = ("atomic", conditions, calls)
-        (answer,) = write_many([block if write_id is None else ("once", *write_id, block, result)])
+        (answer,) = write_many([block if write_id is None else wrap_once(write_id, block, result)])
         if isinstance(answer, KeyspaceError):
             raise answer
         if (write_id is None and not answer[0]) or (write_id is not None and answer is None):

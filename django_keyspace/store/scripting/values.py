@@ -56,7 +56,7 @@ def _put(value: Any, add: Callable[[bytes], None], depth: int) -> None:
         try:
             add(b"I" + _INT64.pack(value))
         except struct.error:
-            raise InvalidArgument(f"Lua's integers have 64 bits, {value} has more. Nothing was changed.") from None
+            raise InvalidArgument(f"{value} does not fit into Lua's 64-bit integers. Nothing was changed.") from None
     elif isinstance(value, float):
         add(b"D" + _DOUBLE.pack(value))
     elif not isinstance(value, list | tuple | dict):
@@ -65,7 +65,7 @@ def _put(value: Any, add: Callable[[bytes], None], depth: int) -> None:
             "dicts of them. Nothing was changed."
         )
     elif depth >= DEPTH_MAX:
-        raise InvalidArgument(f"Values for scripts may be nested {DEPTH_MAX} deep, not deeper. Nothing was changed.")
+        raise InvalidArgument(f"Values for scripts can be nested at most {DEPTH_MAX} levels deep. Nothing was changed.")
     elif isinstance(value, dict):
         add(b"M" + _LENGTH.pack(len(value)))
         for key, item in value.items():
@@ -155,9 +155,9 @@ class _Reader:
         length = self._length()
         self._items += length
         if depth >= DEPTH_MAX:
-            raise ScriptLimit(f"A script's values may be nested {DEPTH_MAX} deep, not deeper. Nothing was changed.")
+            raise ScriptLimit(f"A script's values can be nested at most {DEPTH_MAX} levels deep. Nothing was changed.")
         if self._items > ITEMS_MAX:
-            raise ScriptLimit(f"A script's values may have {ITEMS_MAX:,} items, not more. Nothing was changed.")
+            raise ScriptLimit(f"A script's values can have at most {ITEMS_MAX:,} items. Nothing was changed.")
         if letter == 0x41:
             return [self.take(depth + 1) for _ in range(length)]
         return {self.take(depth + 1): self.take(depth + 1) for _ in range(length)}

@@ -13,7 +13,7 @@ import pytest
 from redis.exceptions import LockError, LockNotOwnedError
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
-from django_keyspace.exceptions import LockLost, NotSupported
+from django_keyspace.exceptions import LockLost, NotANumber, NotSupported
 from django_keyspace.node_process import node_environment
 from django_keyspace.testing import running_node
 from tests.waiting import await_condition
@@ -88,6 +88,19 @@ def test_sums_beyond_integers_of_64_bits_are_atomic(make_cache, start):
     with ThreadPoolExecutor(4) as pool:
         assert sorted(pool.map(cache.incr, ["n"] * 40)) == [start + step for step in range(1, 41)]
     assert 800 < cache.ttl("n") <= 1000
+
+
+@pytest.mark.parametrize("delta", [1, 0.5])
+def test_incr_replaces_an_unreadable_record_only_if_it_is_evictable(make_cache, settings, delta):
+    cache = make_cache()
+    cache.set("cached", ["page"])
+    make_cache(OPTIONS={"evictable": False}).set("durable", ["order"])
+    old_key, settings.SECRET_KEY = settings.SECRET_KEY, "another key"
+    assert cache.incr("cached", delta, ignore_key_check=True) == delta
+    with pytest.raises(NotANumber, match="cannot be loaded"):
+        cache.incr("durable", delta, ignore_key_check=True)
+    settings.SECRET_KEY = old_key
+    assert cache.get("durable") == ["order"]
 
 
 def test_a_subclass_keeps_its_tenant_apart(make_cache):
