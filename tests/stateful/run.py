@@ -303,6 +303,9 @@ class Run:
         """With ``on_error="miss"``, values that a failed write would have changed must be gone. Others that it names may be."""
         if self.node is None:
             return
+        old_values = {key: self.value() for key in KEYS if key not in self.model.values}
+        for target in (self.cache, self.model):
+            target.set_many(old_values)
         self.node.stop()
         named = set()
         for _ in range(4):
