@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 from django.core.cache import caches
-from django.db import close_old_connections
 
 from django_keyspace.backend import KeyspaceCache, alias
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
@@ -66,7 +65,8 @@ def test_django_hands_out_objects_that_share(settings: Any, store_folder: Path) 
     assert found[0] is not caches["default"] and found[1] == 1
     assert found[0]._runtime is caches["default"]._runtime
     assert caches["other"]._runtime.engine.store is caches["default"]._runtime.engine.store
-    close_old_connections()
+    caches.close_all()  # as after each request
+    assert caches["default"].get("k") == 1
 
 
 def test_aliases_with_other_options_of_the_store_are_refused(store_folder: Path) -> None:

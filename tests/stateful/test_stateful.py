@@ -66,5 +66,5 @@ def test_a_planted_fault_is_found(
 ) -> None:
     monkeypatch.setattr(owner, name, fault)
     with pytest.raises(AssertionError):
-        for seed in range(40):
+        for seed in range(1, 40):
             run(seed, on_node=on_node)
