@@ -70,7 +70,7 @@ class ExtraMethods(Methods):
         """
         expiry = self._expire(timeout)
         if expiry is None:
-            raise InvalidArgument("set_expiry() needs a timeout, not None. Use remove_expiry() to remove an expiry.")
+            raise InvalidArgument("set_expiry() needs a timeout, not None. Nothing was changed. Use remove_expiry().")
         return (yield "set_expiry", self._database, self._key(key, version), expiry)
 
     set_expiry, aset_expiry = twins(_set_expiry)
