@@ -7,9 +7,10 @@ Closing by number would then close an unrelated file.
 from __future__ import annotations
 
 import fcntl
+import mmap
 import os
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Final
 
 Identity = tuple[int, int]
@@ -52,7 +53,7 @@ def lowest_free() -> int:
 
 
 @contextmanager
-def protect_strangers(descriptors: dict[int, Identity]) -> Iterator[None]:
+def protect_strangers(descriptors: Mapping[int, Identity]) -> Iterator[None]:
     """While a library closes its descriptors by number: keep files open that have got these numbers since."""
     kept = []
     for descriptor, identity in descriptors.items():
@@ -65,3 +66,26 @@ def protect_strangers(descriptors: dict[int, Identity]) -> Iterator[None]:
         for descriptor, copy, flags in kept:
             os.dup2(copy, descriptor, inheritable=not flags & fcntl.FD_CLOEXEC)
             os.close(copy)
+
+
+class _Mapping(mmap.mmap):
+    """``mmap`` keeps a duplicate of the descriptor, and closes it by number."""
+
+    descriptors: Mapping[int, Identity] = {}
+
+    def close(self) -> None:
+        with protect_strangers(self.descriptors):
+            super().close()
+        self.descriptors = {}
+
+    def __del__(self) -> None:
+        with suppress(BufferError, OSError):
+            self.close()
+
+
+def map_file(descriptor: int, size_bytes: int, access: int = mmap.ACCESS_DEFAULT) -> mmap.mmap:
+    """Like ``mmap.mmap``, but releasing the mapping never closes an unrelated file."""
+    identity, first = identity_of(descriptor), lowest_free()
+    mapping = _Mapping(descriptor, size_bytes, access=access)
+    mapping.descriptors = find_descriptors([identity] if identity else [], 1, first)
+    return mapping
