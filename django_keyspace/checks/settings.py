@@ -40,6 +40,8 @@ def check_entry(alias: str, entry: Mapping[str, Any], config: Config) -> Iterato
             id="keyspace.W008",
         )
     for name in entry:
+        if name == "REVERSE_KEY_FUNCTION" and config.reverse_key_function is not None:  # where django-redis has it
+            continue
         meant = _meant(name, _ENTRY_NAMES)
         if name not in _ENTRY_NAMES and _is_option(name):
             yield _ignored(f"CACHES[{alias!r}][{name!r}]", f"Move it into OPTIONS: CACHES[{alias!r}]['OPTIONS'].")
