@@ -244,6 +244,21 @@ def test_an_interrupted_backup_leaves_the_one_before(backup: Path, tmp_path: Pat
     assert backup.read_bytes() == before and not list(tmp_path.glob("*.new"))
 
 
+@pytest.mark.parametrize("filler", [b"\0", b"\xff"])
+def test_a_damaged_store_does_not_replace_a_backup(filler: bytes, tmp_path: Path) -> None:
+    store, file = open_store(tmp_path / "store"), tmp_path / "backup"
+    store.write("set_many", 0, [(b"key %04d" % number, (2, 0, bytes(100))) for number in range(1000)], None)
+    forget_store(store)
+    assert run("keyspace_backup", "--location", store.path, "--to", file).error is None
+    forget_store(open_store(store.path))
+    earlier, data = file.read_bytes(), tmp_path / "store" / "data.mdb"
+    with data.open("r+b") as damaged:
+        damaged.seek(data.read_bytes().index(b"key 0501") // 4096 * 4096)
+        damaged.write(filler * 4096)
+    error = run("keyspace_backup", "--location", store.path, "--to", file).error
+    assert "keyspace_salvage" in str(error) and file.read_bytes() == earlier
+
+
 def test_a_copy_that_gives_way_is_begun_again(backup: Path, tmp_path: Path) -> None:
     target = target_from({"location": str(tmp_path / "store")})
     beginnings = []

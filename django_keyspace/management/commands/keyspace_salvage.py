@@ -59,6 +59,8 @@ def _sentences(report: Report, source: str, target: str) -> Iterator[str]:
         yield f"Could not read about {counted(report.unreadable, 'record')}, evictable ones included."
     if report.unlinked:
         yield f"Found {counted(report.unlinked, 'record')} only by searching the file. Deleted records may be among them."
+    if report.from_checkpoint:
+        yield "The copy is of the store's last checkpoint. Writes of about the last second may be missing."
     if report.exact:
         yield "No damage was found: the copy is a consistent state of the store."
     else:

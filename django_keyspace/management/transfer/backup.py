@@ -1,4 +1,4 @@
-"""Backups of a folder, a node or a cluster while it is used: one consistent moment of everything that is stored."""
+"""Writes a consistent backup of a folder, a node or a cluster in use."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from django_keyspace.client.session_protocol import Link
 from django_keyspace.client.sync_pool import BlockingConnection
 from django_keyspace.exceptions import (
     ConfigurationError,
+    DamagedStore,
     DiskFailed,
     KeyspaceError,
     NoConnection,
@@ -36,6 +37,7 @@ from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import OK
 from django_keyspace.protocol.security import Security
 from django_keyspace.store import Store
+from django_keyspace.store.files.page_check import checked_copy
 
 ATTEMPTS_MAX: Final = 5
 """A store cancels a copy when it needs exclusive access, for example to grow its map."""
@@ -45,7 +47,7 @@ ALONE: Final = "alone"
 
 
 class Source(Protocol):
-    """Copies of what is to be backed up.
+    """The store to back up.
 
     Attributes:
         kind: ``folder``, ``node`` or ``cluster``.
@@ -56,7 +58,7 @@ class Source(Protocol):
     name: str
 
     def copy(self) -> Any:
-        """A context manager that gives what the copy is of, as a dict, and an iterator over the bytes of a store."""
+        """Return a context manager that yields the copy's description and an iterator over its bytes."""
 
 
 class FolderSource:
@@ -187,7 +189,7 @@ class Backup:
     Attributes:
         path: its file.
         size_bytes: the file's size.
-        description: what it is of.
+        description: its source and contents.
         read_from: the folder or the node that was read.
     """
 
@@ -205,7 +207,7 @@ def make_backup(
     Arguments:
         source: what to copy.
         path: the file; an earlier backup of that name is replaced once this one is whole.
-        begun: called at each beginning with about how many bytes there will be; returns what is told of each piece's length.
+        begun: called before each attempt with the estimated size; returns a callback for the size of each chunk.
         site: the part of the description that the settings supply: database and aliases.
     Raises:
         ConfigurationError: nothing can be written there.
@@ -215,6 +217,9 @@ def make_backup(
     for attempt in range(1, ATTEMPTS_MAX + 1):
         try:
             return _attempt(source, path, begun, site or Description())
+        except DamagedStore as error:
+            remedy = "Back up another member with --node." if source.kind == "cluster" else "See keyspace_salvage."
+            raise DamagedStore(f"{error} No backup was written, so keep your earlier ones. {remedy}") from error
         except (NoSpace, DiskFailed):
             raise
         except StorageError:
@@ -231,7 +236,7 @@ def _attempt(source: Source, path: str, begun: Callable[[int], Callable[[int], N
         advance = begun(description.used_bytes)
         writer = BackupWriter(path, description)
         try:
-            for piece in pieces:
+            for piece in checked_copy(pieces, DamagedStore(f"The store of {source.name} has overwritten pages.")):
                 writer.write(piece)
                 advance(len(piece))
             size_bytes = writer.finish()

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple, Self
 
 import lmdb
@@ -64,6 +64,33 @@ def write_roots(path: str, roots: bytes) -> None:
         os.fsync(file.fileno())
 
 
+def checked_copy(pieces: Iterable[bytes], damaged: Exception) -> Iterator[bytes]:
+    """Pass on the bytes of a compact copy, or raise ``damaged``: LMDB copies overwritten pages without noticing."""
+    rest, start, number, page_bytes = b"", 0, _METAS, 0  # "rest" begins at byte "start" of the copy
+    layout = _LAYOUTS[1]
+    for piece in pieces:
+        rest += piece
+        if not page_bytes and len(rest) >= 256:
+            layout = next((one for one in _LAYOUTS.values() if _has_magic(rest, one)), layout)
+            page_bytes = _DATABASE.unpack(_META.unpack_from(rest, layout.header.size)[2])[0]
+        if page_bytes:
+            while (at := number * page_bytes - start) + layout.header.size <= len(rest):
+                *_, flags, lower, upper = layout.header.unpack_from(rest, at)
+                if flags & _KINDS == _OVERFLOW and lower | upper:
+                    number += lower | upper << 16
+                elif flags & _KINDS in (_BRANCH, _LEAF) and 0 < lower <= upper <= page_bytes:
+                    number += 1
+                else:
+                    raise damaged
+            passed = min(at, len(rest))
+            rest, start = rest[passed:], start + passed
+        yield piece
+
+
+def _has_magic(first_page: bytes, layout: _Layout) -> bool:
+    return first_page.startswith(struct.pack("=I", _MAGIC), layout.header.size)
+
+
 class LmdbFile:
     """A data file, open for reading, in a ``with``. No process may write to it, or a read transaction must protect its pages.
 
@@ -95,7 +122,8 @@ class LmdbFile:
         os.close(self._file)
 
     def _latest_roots(self) -> bytes:
-        version = next((version for version, layout in _LAYOUTS.items() if self._has_magic(layout)), None)
+        start = os.pread(self._file, 64, 0)
+        version = next((version for version, layout in _LAYOUTS.items() if _has_magic(start, layout)), None)
         if version is None:
             raise lmdb.CorruptedError("the first page is not LMDB's")
         self._layout = _LAYOUTS[version]
@@ -116,9 +144,6 @@ class LmdbFile:
     def read_roots(self, transaction: int) -> bytes:
         """Return the content of the meta page that a commit has written. The next commit but one overwrites it."""
         return self._read(transaction % _METAS * self.page_bytes + self._layout.header.size, _META.size)
-
-    def _has_magic(self, layout: _Layout) -> bool:
-        return os.pread(self._file, 4, layout.header.size) == struct.pack("=I", _MAGIC)
 
     # ------------------------------------------------------------------------------------------------ the checks
 

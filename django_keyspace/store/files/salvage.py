@@ -48,6 +48,7 @@ class Report:
         evictable: records that were left out, because they may have been invalidated.
         unreadable: about how many records are lost, of any kind.
         exact: the new store has all non-evictable records of a state that really existed.
+        from_checkpoint: that state is the last checkpoint, so later writes are missing.
     """
 
     records: int = 0
@@ -56,6 +57,7 @@ class Report:
     evictable: int = 0
     unreadable: int = 0
     exact: bool = False
+    from_checkpoint: bool = False
 
 
 def salvage(source: str, target: str) -> Report:
@@ -78,6 +80,7 @@ def salvage(source: str, target: str) -> Report:
         with DamagedFile(old.file(DATA_FILE), checkpoint.roots if checkpoint else None) as file:
             map_bytes = max(MAP_BYTES_DEFAULT, 3 * os.path.getsize(old.file(DATA_FILE)))
             report = _Salvage(file, is_synced or checkpoint is not None).into(new, map_bytes)
+        report.from_checkpoint = checkpoint is not None
         os.rename(new.path, target)
         sync_folder(os.path.dirname(target))
     except lmdb.Error as error:

@@ -84,6 +84,16 @@ def test_a_sound_folder_is_reported_as_exact(store: Store) -> None:
     assert "No damage was found" in run(store)
 
 
+def test_the_report_says_when_it_is_of_a_checkpoint(tmp_path: Path) -> None:
+    store = make(tmp_path / "old")
+    put(store, b"synced", kept=True)
+    store.sync()
+    put(store, b"later", kept=True)
+    store._close()
+    report, found = salvaged(store)
+    assert report["from_checkpoint"] and report["exact"] and list(found) == [b"synced"]
+
+
 @pytest.mark.parametrize("part", ["meta pages", "catalogue", "root", "state file"])
 def test_records_are_found_without_the_pages_that_lead_to_them(store: Store, part: str) -> None:
     store.shutdown()
