@@ -1,13 +1,29 @@
-"""The queries of a leaderboard, which ``models.py`` runs on our models and on the ORM with the same indexes."""
+"""The queries of a leaderboard, on key-value models and on the ORM with the same indexes.
+
+    python benchmarks/model_queries.py [PLAYERS ...]
+
+Prints the processor time of each query for each number of players (50,000 and 500,000), to show how it grows. ``models.py``
+measures the same queries by the wall clock, which includes waiting for the disk.
+"""
 
 from __future__ import annotations
 
+import statistics
+import sys
+import tempfile
 from collections.abc import Callable
+from pathlib import Path
+from time import process_time
 from typing import Any
 
 from django.core.paginator import Paginator
 from django.db import connections, models
 from django.db.models import F, Max, Q
+
+if __name__ == "__main__":
+    sys.path[0] = str(Path(__file__).resolve().parent.parent)
+
+from benchmarks import django_setup
 
 CHANGED = 2_000
 
@@ -57,10 +73,53 @@ def make_players(base: Any, alias: str) -> Any:
 
 def fill(players: Any, number: int, first: int | None = None) -> None:
     """Store so many players, or the first of them again. Three share a score, and ten a team."""
-    players.bulk_create(
-        (
-            players.model(id=n, name=f"p{n}", score=n * 7919 % number // 3, team=n // 10, active=n % 4 > 0)
-            for n in range(1, min(first or number, number) + 1)
-        ),
-        ignore_conflicts=first is not None,
-    )
+    ids = range(1, min(first or number, number) + 1)
+    for start in range(0, len(ids), 10_000):
+        players.bulk_create(
+            (
+                players.model(id=n, name=f"p{n}", score=n * 7919 % number // 3, team=n // 10, active=n % 4 > 0)
+                for n in ids[start : start + 10_000]
+            ),
+            ignore_conflicts=first is not None,
+        )
+
+
+def _medians_ms(name: str, subjects: list[Any], number: int) -> list[float]:
+    """Run a query on the subjects in turn. Raises RuntimeError if their answers differ."""
+    times: list[list[float]] = [[] for _ in subjects]
+    for _ in range(7 if name in ("update", "delete") else 21):
+        answers = []
+        for players, taken in zip(subjects, times, strict=True):
+            began_s = process_time()
+            answers.append(QUERIES[name][1](players, number))
+            taken.append((process_time() - began_s) * 1000)
+            if name == "delete":
+                fill(players, number, CHANGED)
+        if answers[0] != answers[1]:
+            raise RuntimeError(f"{name}: the answers differ: {answers!r:.200}")
+    return [statistics.median(taken) for taken in times]
+
+
+def main(sizes: list[int]) -> None:
+    """Print a table for each number of players."""
+    from django_keyspace import kv
+
+    with tempfile.TemporaryDirectory() as folder:
+        entry = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "OPTIONS": {"max_bytes": 4 << 30}}
+        django_setup.configure(
+            {f"kv{size}": entry | {"LOCATION": f"{folder}/{size}"} for size in sizes},
+            Path(folder, "unused.db"),
+            {f"sql{size}": django_setup.sqlite(Path(folder, f"{size}.db"), "normal") for size in sizes},
+        )
+        for size in sizes:
+            subjects = [make_players(kv.Model, f"kv{size}"), make_players(models.Model, f"sql{size}")]
+            for players in subjects:
+                fill(players, size)
+            print(f"{f'{size:,} players, ms':40}{'models':>10}{'ORM':>10}{'ratio':>8}")
+            for name, (title, _) in QUERIES.items():
+                ours, theirs = _medians_ms(name, subjects, size)
+                print(f"{title:40}{ours:10.2f}{theirs:10.2f}{ours / theirs:8.1f}", flush=True)
+
+
+if __name__ == "__main__":
+    main([int(size) for size in sys.argv[1:]] or [50_000, 500_000])
