@@ -8,6 +8,7 @@ measures the same queries by the wall clock, which includes waiting for the disk
 
 from __future__ import annotations
 
+import contextlib
 import statistics
 import sys
 import tempfile
@@ -103,8 +104,10 @@ def _medians_ms(name: str, subjects: list[Any], number: int) -> list[float]:
 def main(sizes: list[int]) -> None:
     """Print a table for each number of players."""
     from django_keyspace import kv
+    from django_keyspace.store import registry
 
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
+        stack.callback(registry.shutdown_all)
         entry = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "OPTIONS": {"max_bytes": 4 << 30}}
         django_setup.configure(
             {f"kv{size}": entry | {"LOCATION": f"{folder}/{size}"} for size in sizes},
