@@ -1,4 +1,4 @@
-"""Which form of the package runs: the source itself, or what mypyc has made of it."""
+"""Detects whether the package runs as pure Python or was compiled by mypyc."""
 
 from __future__ import annotations
 
@@ -8,4 +8,4 @@ from typing import Final
 IS_COMPILED: Final[bool] = __file__.endswith(tuple(EXTENSION_SUFFIXES))
 """This module is compiled whenever others are."""
 BUILD_FORM: Final[str] = "compiled" if IS_COMPILED else "pure Python"
-"""As it is shown to people."""
+"""The form's name in reports."""

@@ -1,17 +1,17 @@
-"""The one public tree of errors.
+"""The exceptions of this package.
 
 Every error that leaves this package is a :class:`KeyspaceError`: nothing from lmdb, msgpack, ssl or asyncio leaks out.
-The four branches say whose turn it is:
+The base class tells you where the problem lies:
 
 - :class:`LocalError`: the caller's argument or the key's current state does not allow the call; nothing was changed.
-- :class:`StorageError`: this machine's store cannot do it (full, locked, damaged, not ours).
-- :class:`TransportError`: no node answered, or what it answered was not the protocol; nothing was changed, as far as known.
+- :class:`StorageError`: the store cannot carry out the call, because it is full, locked, damaged or foreign.
+- :class:`TransportError`: no node answered, or its reply was invalid; nothing was changed, as far as is known.
 - :class:`UnknownOutcome`: a write was sent and its answer was lost: it may or may not have happened.
 
 Classes also derive from the built-in error that Django users already catch (``ValueError``, ``TypeError``,
 ``TimeoutError``), so that ``cache.incr("missing")`` is a ``ValueError`` as Django documents.
 
-Each class has a ``code``: the word that stands for it on the wire. :data:`ERRORS_BY_CODE` is that table.
+Each class has a ``code`` that identifies it in the wire protocol; see :data:`ERRORS_BY_CODE`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class KeyspaceError(Exception):
 
 
 class LocalError(KeyspaceError):
-    """The call cannot be done as asked; nothing was changed."""
+    """The arguments or the key's current state do not allow the call. Nothing was changed."""
 
     code = "refused"
 
@@ -56,7 +56,7 @@ class ValueTooLarge(InvalidArgument):
 
 
 class UnknownOperation(LocalError, ValueError):
-    """No operation has this name: the other side speaks a newer protocol, or the frame is garbage."""
+    """The operation is unknown: the other side runs a newer release, or the frame is corrupt."""
 
     code = "unknown-operation"
 
@@ -68,7 +68,7 @@ class MissingKey(LocalError, ValueError):
 
 
 class NotANumber(LocalError, ValueError, TypeError):
-    """The value under the key is not a number of the kind that the operation counts."""
+    """The stored value is not a number of the type that the operation increments."""
 
     code = "not-a-number"
 
@@ -80,49 +80,49 @@ class NumberOverflow(LocalError, ValueError, OverflowError):
 
 
 class WrongType(LocalError, TypeError):
-    """The value under the key has another type than the operation needs."""
+    """The stored value has the wrong type for the operation."""
 
     code = "wrong-type"
 
 
 class CannotSerialize(LocalError, TypeError):
-    """The alias's serializer does not take this value."""
+    """The alias's serializer cannot encode the value."""
 
     code = "cannot-serialize"
 
 
 class ConditionFailed(LocalError):
-    """A condition of an ``atomic`` block did not hold; none of its operations was done."""
+    """A condition of an ``atomic`` block failed, so none of its operations was applied."""
 
     code = "condition-failed"
 
 
 class ChangeRefused(LocalError):
-    """The members of the cluster cannot be changed like this, or not now, or nobody can take over. Nothing was changed."""
+    """The cluster refused a membership change or a leadership transfer. Nothing was changed."""
 
     code = "change-refused"
 
 
 class LockNotAcquired(LocalError):
-    """Somebody else holds the lock, and did not let go of it within the time that the caller would wait."""
+    """The lock was not released within the time that the caller was willing to wait."""
 
     code = "lock-not-acquired"
 
 
 class LockLost(LocalError):
-    """The lease is not the caller's any more: it ran out, was taken away, or was never acquired. Others may hold the lock."""
+    """The caller does not hold the lock: it expired, was deleted or was never acquired. Another process may hold it."""
 
     code = "lock-lost"
 
 
 class NotSupported(LocalError):
-    """This alias cannot do that as it is configured."""
+    """The alias's configuration does not support the call."""
 
     code = "not-supported"
 
 
 class ScriptError(LocalError):
-    """A script was not carried out to its end. Nothing that it did was kept."""
+    """A script did not finish. Its writes were discarded."""
 
     code = "script"
 
@@ -134,31 +134,31 @@ class ScriptSyntaxError(ScriptError, ValueError):
 
 
 class UnknownScript(ScriptError, LookupError):
-    """No script that is loaded, and no library, has a function of this name."""
+    """No loaded script or library has a function with this name."""
 
     code = "unknown-script"
 
 
 class ScriptFailed(ScriptError):
-    """The script raised an error; the message has it, with file and line."""
+    """The script raised an error. The message includes it, with the file and line."""
 
     code = "script-failed"
 
 
 class ScriptTimeout(ScriptError, TimeoutError):
-    """The script was stopped because its time was over."""
+    """The script exceeded its time limit."""
 
     code = "script-timeout"
 
 
 class ScriptLimit(ScriptError):
-    """The script wanted more memory, more database calls, or to hand over more than scripts may."""
+    """The script exceeded its limit on memory, database calls or data size."""
 
     code = "script-limit"
 
 
 class ScriptConflict(ScriptError):
-    """Whatever the script had read was changed each time before what it wrote could be stored. Call it again."""
+    """In every attempt, another write changed the script's data before the script could commit. Call it again."""
 
     code = "script-conflict"
 
@@ -176,7 +176,7 @@ class StorageError(KeyspaceError):
 
 
 class NoSpace(StorageError):
-    """The store is at its limit and holds nothing that may be evicted; deletes and reads still work."""
+    """The store is full and has no evictable records. Reads and deletes still work."""
 
     code = "no-space"
 
@@ -188,43 +188,43 @@ class LockTimeout(StorageError, TimeoutError):
 
 
 class DamagedStore(StorageError):
-    """The store's files are damaged, and it holds records that must not be dropped silently."""
+    """The store's files are damaged. It holds non-evictable records, so it is not emptied automatically."""
 
     code = "damaged-store"
 
 
 class UncleanStore(StorageError):
-    """The machine went down while the store held unsynced writes, and it holds records that must not be dropped."""
+    """The machine crashed while the store had unsynced writes. It holds non-evictable records, so it is not emptied."""
 
     code = "unclean-store"
 
 
 class DiskFailed(StorageError):
-    """The disk refused a read, a write or a sync. A node stops then: only a new process can find out what was kept."""
+    """A disk read, write or sync failed. A node stops, because only a restart can determine what reached the disk."""
 
     code = "disk-failed"
 
 
 class DamagedJournal(StorageError):
-    """The journal of a node lacks something that the node had promised to keep, so it must not take part as if it had it."""
+    """The node's journal lacks votes or entries that the node acknowledged, so the node must not take part in its cluster."""
 
     code = "damaged-journal"
 
 
 class DamagedSnapshot(StorageError):
-    """A snapshot is incomplete, or its bytes are not those that were written; it is not used."""
+    """A snapshot is incomplete or corrupt. It is not used."""
 
     code = "damaged-snapshot"
 
 
 class ForeignStore(StorageError):
-    """The folder holds a database that this package did not make, or one of a newer format."""
+    """The folder holds a database that this package did not create, or one in a newer format."""
 
     code = "foreign-store"
 
 
 class UnsafeFork(StorageError):
-    """This process was forked in mid-transaction by a program that does not announce its forks to Python."""
+    """The process was forked during a transaction, by code that bypasses Python's fork hooks."""
 
     code = "unsafe-fork"
 
@@ -233,7 +233,7 @@ class TransportError(KeyspaceError):
     """The node could not be reached, or the connection broke before the operation was sent.
 
     Attributes:
-        reached: whether a node had been met when it happened: it was there, and then it did not answer.
+        reached: True if a node had been reached before it stopped answering.
     """
 
     code = "transport"
@@ -247,25 +247,25 @@ class NoConnection(TransportError, ConnectionError):
 
 
 class DeadlineExceeded(TransportError, TimeoutError):
-    """The call's time was over before an answer came. Only for reads and for writes that were never sent."""
+    """The call timed out. Raised only for reads, and for writes that were never sent."""
 
     code = "deadline-exceeded"
 
 
 class ProtocolError(TransportError):
-    """The other side sent something that is not this protocol, or a frame above the size limit."""
+    """The other side violated the protocol, or sent a frame above the size limit."""
 
     code = "protocol"
 
 
 class AuthenticationFailed(KeyspaceError):
-    """The other side does not know the secret, or this side has none where one is wanted. Nothing was done."""
+    """Authentication failed: the secrets differ, one side has none, or a certificate was refused. Nothing was done."""
 
     code = "authentication-failed"
 
 
 class PeerRefused(TransportError):
-    """A node does not take another one for a member of its cluster: it is of another one, or it lost its data."""
+    """A node refused a peer that belongs to another cluster or has lost its data."""
 
     code = "peer-refused"
 
@@ -277,10 +277,10 @@ class NodeRemoved(PeerRefused):
 
 
 class NoLeader(TransportError):
-    """No node that takes the call was found within the leader timeout; nothing was done.
+    """No node accepted the call within the leader timeout. Nothing was done.
 
     Attributes:
-        took_all: whether the whole time of the call went by, not only its leader timeout.
+        took_all: True if the call's whole timeout has elapsed, not only its leader timeout.
     """
 
     code = "no-leader"
@@ -288,10 +288,10 @@ class NoLeader(TransportError):
 
 
 class NotLeader(TransportError):
-    """This node does not lead its cluster, and only the leader does what was asked; nothing was done.
+    """The call needs the leader, and this node is not the leader. Nothing was done.
 
     Arguments:
-        message: the sentence.
+        message: the error message.
         leader: the id of the node that is believed to lead; it may be wrong.
         address: that node's address, if it is known.
     """
@@ -305,7 +305,7 @@ class NotLeader(TransportError):
 
 
 class LeadershipLost(TransportError):
-    """The node ceased to lead before it knew what became of the write. Sent again under the same session, it happens once."""
+    """The node lost its leadership before the write was confirmed. A retry in the same session is safe."""
 
     code = "leadership-lost"
 
@@ -323,19 +323,19 @@ class Overloaded(TransportError):
 
 
 class SessionExpired(TransportError):
-    """The session of a write has ended, or the node never knew it; nothing was changed. Clients begin a new one."""
+    """The write's session has expired or is unknown to the node. Nothing was changed; the client starts a new session."""
 
     code = "session-expired"
 
 
 class StaleSequence(TransportError):
-    """A copy of a write came after its client had stopped to wait for it; nothing was changed by this copy."""
+    """A duplicate of a write arrived after its client had stopped waiting for it. The duplicate changed nothing."""
 
     code = "stale-sequence"
 
 
 class UnknownOutcome(KeyspaceError):
-    """A write was sent, and there was no answer before the time was over, or its session is gone: it may have happened."""
+    """A write was sent, but it timed out or its session was lost. It may or may not have been applied."""
 
     code = "unknown-outcome"
 
@@ -348,16 +348,16 @@ def _subclasses(cls: type[KeyspaceError]) -> list[type[KeyspaceError]]:
 
 
 ERRORS_BY_CODE: dict[str, type[KeyspaceError]] = {cls.code: cls for cls in _subclasses(KeyspaceError)}
-"""Every error class by the word that stands for it on the wire."""
+"""Maps each wire code to its exception class."""
 
 
 def error_from_code(code: str, message: str) -> KeyspaceError:
-    """The exception for a status word of the wire.
+    """Return the exception for an error reply.
 
     Arguments:
-        code: the status word of a reply.
-        message: the sentence that came with it.
+        code: the reply's error code.
+        message: the reply's error message.
     Returns:
-        An instance of the class with that code, of :class:`KeyspaceError` itself for a word from a newer release.
+        An instance of the class with that code, or of :class:`KeyspaceError` if the code is from a newer release.
     """
     return ERRORS_BY_CODE.get(code, KeyspaceError)(message)

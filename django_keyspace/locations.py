@@ -1,8 +1,8 @@
-"""Read ``LOCATION``: the folder of a store, or the addresses of nodes.
+"""Parses ``LOCATION``: the folder of a store, or the addresses of nodes.
 
-People write it as they did for their last cache (``127.0.0.1:11211``), as in a shell (``~/cache``) or paste it with a line
-break. Each of these is understood, or refused with a message that shows the right form. A folder that already holds a store
-is always opened, whatever its name looks like.
+A location may be written as for another cache (``127.0.0.1:11211``), as in a shell (``~/cache``), or with a stray line break.
+Each form is either accepted, or refused with a message that shows the right one. A folder that already holds a store is
+always opened, whatever its name looks like.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _OTHER_SCHEMES: Final = ("file", "unix", "redis", "rediss", "memcached", *SCHEME
 _FORMS: Final = "a folder for the store (an absolute path) or a node (keyspace://HOST:PORT/DATABASE)"
 
 
-class Place(NamedTuple):
+class StoreLocation(NamedTuple):
     """The location of an alias's data.
 
     Attributes:
@@ -37,8 +37,8 @@ class Place(NamedTuple):
     is_relative: bool = False
 
 
-def find_place(location: Any) -> Place:
-    """Return the place that a ``LOCATION`` names. Nothing is opened.
+def find_place(location: Any) -> StoreLocation:
+    """Parse a ``LOCATION`` without opening anything.
 
     Arguments:
         location: a path, an ``embedded:`` URL, a URL of nodes, ``host:port`` of nodes separated by commas, or a list of
@@ -54,7 +54,7 @@ def find_place(location: Any) -> Place:
         raise ConfigurationError(f"LOCATION must be {_FORMS}, not {shown(location)}.")
     if is_remote(location):
         url = tidy_url(location)
-        return Place(url, is_remote=True, database=parse_location(url).database)
+        return StoreLocation(url, is_remote=True, database=parse_location(url).database)
     if location.strip()[: len(EMBEDDED_SCHEME)].lower() == EMBEDDED_SCHEME:
         path = location.lstrip()[len(EMBEDDED_SCHEME) :]
         return _folder(path.removeprefix("//") if path.startswith("///") else path, location)
@@ -68,10 +68,9 @@ def find_place(location: Any) -> Place:
 
 
 def folder_path(path: str | os.PathLike[str]) -> str:
-    """Return the absolute path of a folder that a person named.
+    """Return the absolute path of a folder that the user named.
 
-    ``~`` stands for the home folder, and spaces or line breaks at the ends of text are dropped, unless a store lies in the folder
-    with exactly that name.
+    Expands ``~`` and strips surrounding whitespace, unless the folder with exactly that name holds a store.
     """
     text = os.fspath(path)
     if holds_store(text):
@@ -82,20 +81,20 @@ def folder_path(path: str | os.PathLike[str]) -> str:
 
 
 def holds_store(path: str) -> bool:
-    """Return whether a store lies in the folder with exactly this name."""
+    """Return whether the folder with exactly this name holds a store."""
     try:
         return any(os.path.exists(os.path.join(path, name)) for name in _STORE_FILES)
     except ValueError:  # a null byte
         return False
 
 
-def _folder(path: str, location: object) -> Place:
+def _folder(path: str, location: object) -> StoreLocation:
     if not path.strip():
         raise ConfigurationError(f"LOCATION {shown(location)} names no folder. It must be {_FORMS}.")
     if "\0" in path:
-        raise ConfigurationError(f"LOCATION {shown(location)} has a null byte, which no path may have.")
+        raise ConfigurationError(f"LOCATION {shown(location)} contains a null byte. Remove it.")
     is_relative = not os.path.isabs(os.path.expanduser(path.strip()))
-    return Place(folder_path(path), is_remote=False, is_relative=is_relative)
+    return StoreLocation(folder_path(path), is_remote=False, is_relative=is_relative)
 
 
 def _refuse_url(location: str) -> None:
@@ -113,20 +112,25 @@ def _refuse_url(location: str) -> None:
         remedy = f"Write {shown(f'{scheme}://{path}')}"
     else:
         known = ", ".join(f"{known}://" for known in SCHEMES)
-        remedy = f"Only {known} and embedded: URLs and paths are known"
+        remedy = f"Use a path, or a {known} or embedded: URL"
     raise ConfigurationError(f"LOCATION {shown(location)} cannot be used. {remedy}.")
 
 
 def _joined(addresses: Sequence[Any]) -> str:
     """Return one URL for a list of addresses. The scheme and the database of one of them apply to all."""
     if not addresses or not all(isinstance(address, str) for address in addresses):
-        raise ConfigurationError(f"LOCATION as a list has the addresses of a cluster's nodes, not {shown(addresses)}.")
+        raise ConfigurationError(
+            f"A list in LOCATION must contain the addresses of a cluster's nodes, not {shown(addresses)}."
+        )
     parts = [tidy_url(address).rpartition("://") for address in addresses]
     schemes = {scheme for scheme, _, _ in parts if scheme}
     databases = {database for _, _, rest in parts if (database := rest.partition("/")[2])}
     if len(schemes) > 1 or len(databases) > 1:
         raise ConfigurationError(
-            f"LOCATION {shown(addresses)}: all nodes of a list have the same scheme and the same database."
+            f"LOCATION {shown(addresses)}: all addresses must have the same scheme and the same database."
         )
     hosts = ",".join(rest.partition("/")[0] for _, _, rest in parts)
     return f"{min(schemes, default='keyspace')}://{hosts}/{min(databases, default='')}"
+
+
+Place = StoreLocation  # former name

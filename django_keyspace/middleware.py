@@ -18,19 +18,19 @@ from django_keyspace.client.consistency import Seen, session
 
 COOKIE_NAME: Final = "keyspace_token"
 COOKIE_AGE_S: Final = 3600
-"""Every node has long seen by then what the token asks for."""
+"""Long enough for every node to have applied the entries that the token refers to."""
 COOKIE_CHARACTERS_MAX: Final = 1024
 CLUSTERS_MAX: Final = 8
-"""A token is about so many clusters at most."""
+"""The maximum number of clusters in a token."""
 _DIGITS_MAX: Final = 19
 
 
 class SessionTokenMiddleware:
-    """Carries what a visitor has written and read in a signed cookie, from request to request.
+    """Carries a visitor's position in each cluster's log from request to request, in a signed cookie.
 
-    The cookie holds the id of each cluster and an index of its log, no data and nothing about the visitor. It is set by pages
-    that have read or written something newer than what it says. A cookie that is not ours, or of a cluster that is gone, counts
-    as none. Sync and async.
+    The cookie holds only cluster ids and log indexes: no data, and nothing about the visitor. It is set when a request has
+    read or written something newer. A forged cookie, or one for a cluster that no longer exists, is ignored. The middleware
+    supports sync and async requests.
     """
 
     sync_capable = True
@@ -58,7 +58,7 @@ class SessionTokenMiddleware:
 
 
 def read_token(text: str | None) -> dict[str, int]:
-    """Read a cookie: an index by cluster. Returns an empty dict if it is missing, forged or malformed."""
+    """Return the log index for each cluster in a cookie. Returns an empty dict if it is missing, forged or malformed."""
     if not text or len(text) > COOKIE_CHARACTERS_MAX:
         return {}
     try:
@@ -74,7 +74,7 @@ def read_token(text: str | None) -> dict[str, int]:
 
 
 def make_token(indexes: dict[str, int]) -> str:
-    """The cookie's text for an index by cluster; the last clusters, if there are too many."""
+    """Return the signed cookie value for a log index per cluster. Keeps only the last clusters if there are too many."""
     parts = [f"{cluster}-{index}" for cluster, index in list(indexes.items())[-CLUSTERS_MAX:] if "." not in cluster]
     return _signer().sign(".".join(parts))
 

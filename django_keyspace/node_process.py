@@ -27,13 +27,13 @@ PACKAGE_ROOT: Final = Path(__file__).resolve().parents[1]
 
 
 PORTS: Final = range(10_240, 32_000)
-"""Below those that systems give to outgoing connections, one of which could take a port that a stopped node needs again."""
+"""Below the ephemeral range, where an outgoing connection could take the port that a stopped node needs again."""
 _SHARES: Final = 8
 _given: deque[int] = deque(maxlen=500)
 
 
 class NodeDidNotStart(KeyspaceError):
-    """The node process ended, or did not get ready in time; the message has what it printed."""
+    """The node process exited or did not become ready in time. The message includes its output."""
 
     code = "node-did-not-start"
 
@@ -52,11 +52,11 @@ def is_free(host: str, port: int) -> bool:
 def free_ports(number: int, host: str = "127.0.0.1") -> list[int]:
     """Return free ports, sorted. They may be taken before they are used.
 
-    That is rare between processes that do this at the same time: most of them look at different ports. Nor does a process soon
-    get the same one again, which may be that of a node that was stopped and is to be started again.
+    That is rare, because concurrent processes mostly search different ports. A process does not reuse its recent ports
+    either, since a stopped node may be restarted on one.
 
     Raises:
-        NodeDidNotStart: there are not so many.
+        NodeDidNotStart: there are not enough free ports.
     """
     found: list[int] = []
     for port in random.SystemRandom().sample(PORTS[os.getpid() % _SHARES :: _SHARES], 1_000):
@@ -168,16 +168,16 @@ class NodeProcess:
 
 
 class RunningNode(NodeProcess):
-    """A node process that this process has started. :func:`running_node` makes it.
+    """A node that runs as a child process. Create it with :func:`running_node`.
 
     Attributes:
         data: the data folder.
         location: ``LOCATION`` of its first database, such as ``keyspace://127.0.0.1:40123/0``.
         address: its host and port.
         options: ``OPTIONS`` that a client of it needs: its secret, if it has one.
-        facts: what it printed when it was ready, by word: ``tls``, ``http`` and so on.
-        root: the folder of the package that it runs, this one's; a test of upgrades starts it again with another release.
-        within: words before its command, such as those that start it in a network of its own.
+        facts: the values that the node printed at startup, by name: ``tls``, ``http`` and so on.
+        root: the folder from which the node imports this package. Upgrade tests point it at another release.
+        within: a prefix for the node's command, for example to start it in a network namespace.
     """
 
     def __init__(self, data: Path, flags: Sequence[str], node_id: str, listen: str, secret: str | None = None) -> None:
@@ -194,18 +194,18 @@ class RunningNode(NodeProcess):
         self._errors: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - lives as long as this object
 
     def start(self) -> None:
-        """Start the process, again after :meth:`kill` or :meth:`stop`, and return when it serves.
+        """Start the process, or restart it after :meth:`kill` or :meth:`stop`, and wait until it is ready.
 
-        A second start takes the port of the first.
+        A restart uses the same port.
 
         Raises:
-            NodeDidNotStart: it does not serve.
+            NodeDidNotStart: the node did not become ready.
         """
         if self.launch():
             self.await_ready()
 
     def launch(self) -> bool:
-        """Start the process, and do not wait for it; :meth:`await_ready` does. False if it runs already."""
+        """Start the process without waiting for it; see :meth:`await_ready`. Returns False if it is already running."""
         if self.is_running():
             return False
         address = self.address or self._listen
@@ -220,7 +220,7 @@ class RunningNode(NodeProcess):
         return True
 
     def await_ready(self) -> None:
-        """Return when the process serves. Raises :class:`NodeDidNotStart` if it does not."""
+        """Wait until the node is ready. Raises :class:`NodeDidNotStart` otherwise."""
         if self._process is None:
             raise NodeDidNotStart("The node was not started.")
         try:
@@ -231,7 +231,7 @@ class RunningNode(NodeProcess):
         self.address = self.location.partition("://")[2].partition("/")[0]
 
     def _await_location(self, process: subprocess.Popen[bytes]) -> str:
-        """Read what the node prints until its address has come, which is its last word before it serves."""
+        """Read the node's output up to its address, which is the last line that it prints before it serves."""
         if process.stdout is None:
             raise NodeDidNotStart("The node's output cannot be read.")
         deadline_at_s = time.monotonic() + START_TIMEOUT_S
@@ -254,14 +254,14 @@ class RunningNode(NodeProcess):
                 return self.facts["address"]
 
     def _have_stacks_printed(self, process: subprocess.Popen[bytes]) -> None:
-        """Let a process that hangs say where: its fault handler prints what each thread is doing."""
+        """Abort a hanging process, so that its fault handler prints the stack of each thread."""
         process.send_signal(signal.SIGABRT)
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(STOP_TIMEOUT_S)
 
     def errors(self) -> str:
-        """The node's log, which it writes to its standard error."""
-        # Not by reading: the process writes at this very file's place, and reading would move that.
+        """Return the node's log, which it writes to standard error."""
+        # pread, because the process shares this file's offset and a plain read would move it.
         descriptor = self._errors.fileno()
         return os.pread(descriptor, os.fstat(descriptor).st_size, 0).decode(errors="replace").strip()
 
@@ -281,18 +281,18 @@ def running_node(
     secret: str | None = None,
     **options: Any,
 ) -> Iterator[RunningNode]:
-    """Run a node for as long as the block runs. No process is left behind, however the block ends.
+    """Run a node during a ``with`` block. The process is stopped however the block ends.
 
     Arguments:
-        data: its data folder; without it, a temporary one that goes with the node.
+        data: its data folder; by default a temporary one, which is removed afterwards.
         node_id: its id.
         listen: its address; the default takes a free port.
-        secret: what its clients must know; they take :attr:`RunningNode.options` as their ``OPTIONS``.
+        secret: the shared secret. Clients use :attr:`RunningNode.options` as their ``OPTIONS``.
         **options: other flags of the node, such as ``durability="commit"`` or ``max_bytes=2**24``.
     Returns:
-        A context manager that gives the :class:`RunningNode`, which serves already.
+        A context manager that yields the :class:`RunningNode` once it is ready.
     Raises:
-        NodeDidNotStart: it does not serve.
+        NodeDidNotStart: the node did not become ready.
     """
     flags = option_flags(options)
     with contextlib.ExitStack() as stack:

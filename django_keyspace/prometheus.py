@@ -1,14 +1,14 @@
-"""Metrics of a site's stores for a site that has a page for Prometheus itself.
+"""Exports the metrics of a site's stores through the site's own Prometheus endpoint.
 
-With ``prometheus-client``, also by way of ``django-prometheus``::
+With ``prometheus-client`` or ``django-prometheus``::
 
     from prometheus_client import REGISTRY
     from django_keyspace.prometheus import StoreCollector
 
     REGISTRY.register(StoreCollector())
 
-The names are those of a node's ``/metrics``, with the label ``alias``. Processes of a site share a store, so each of them tells
-the same figures. Nodes have more to say on their own pages.
+The metrics are named as on a node's ``/metrics``, with the label ``alias``. A site's processes share a store, so they all
+report the same values. A node's own endpoint has more metrics.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from django_keyspace.node.server.monitoring.metrics import store_families
 
 
 class StoreCollector:
-    """Gives the figures of stores whenever Prometheus asks.
+    """Collects the metrics of stores on each scrape.
 
     Arguments:
-        aliases: of ``CACHES``; None: all whose store is ours.
+        aliases: aliases in ``CACHES``; None for all that use this package.
     Raises:
         ConfigurationError: prometheus-client is not installed.
     """
@@ -38,7 +38,7 @@ class StoreCollector:
             from prometheus_client import core
         except ImportError as error:
             raise ConfigurationError(
-                "This needs prometheus-client. Install it: pip install django-keyspace[prometheus]"
+                "StoreCollector needs prometheus-client. Install it: pip install 'django-keyspace[prometheus]'"
             ) from error
         self._core: Any = core
         self._aliases = aliases
@@ -48,7 +48,7 @@ class StoreCollector:
         return []
 
     def collect(self) -> Iterator[Any]:
-        """The families of metrics, each with the samples of all aliases."""
+        """Yield the metric families, each with the samples of all aliases."""
         up = self._core.GaugeMetricFamily("keyspace_store_up", "1 if the store can be read.", labels=["alias"])
         found: dict[str, Any] = {}
         for alias in self._aliases if self._aliases is not None else keyspace_aliases():

@@ -1,8 +1,8 @@
-"""Fixtures for pytest, with pytest-django: they are there as soon as this package is installed.
+"""Fixtures for pytest with pytest-django. They are available as soon as this package is installed.
 
 ``keyspace_caches``
-    For the whole run of a process (of each worker of pytest-xdist): every alias of this package has a folder, or a node,
-    of its own. Each test begins with empty ones. Let an autouse fixture of your ``conftest.py`` ask for it.
+    Gives every alias of this package a temporary folder or node per test process, and empties it before each test. Request it
+    from an autouse fixture in your ``conftest.py``.
 ``keyspace_node``
     A node for one test, such as ``keyspace_node.location``; :class:`~django_keyspace.testing.RunningNode` can stop and kill it.
 """
@@ -30,7 +30,7 @@ def _keyspace_places(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[
 
 @pytest.fixture
 def keyspace_caches(_keyspace_places: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    """Places of their own for all aliases, empty."""
+    """Give every alias an empty, temporary store."""
     from django_keyspace.testing.isolation import clear_caches
 
     clear_caches()

@@ -1,6 +1,7 @@
 """The status codes of Scalien Keyspace, as one table, and how our errors map to them.
 
-Source: the ancestor's Python API documentation, "Status codes". ``cache.last_status`` and the Keyspace client show them.
+The codes follow "Status codes" in Keyspace's Python API documentation. ``cache.last_status`` and the Keyspace client report
+them.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from django_keyspace import exceptions
 
 
 class Status(IntEnum):
-    """The outcome of a command. The numbers are the ancestor's."""
+    """The outcome of a command, with Scalien Keyspace's numbers."""
 
     SUCCESS = 0
     """The command was carried out."""
@@ -23,17 +24,17 @@ class Status(IntEnum):
     FAILURE = -102
     """No command of a batch was answered."""
     NOMASTER = -201
-    """Nodes answer, but none of them leads."""
+    """Nodes answer, but there is no leader."""
     NOCONNECTION = -202
     """No node answers."""
     MASTER_TIMEOUT = -301
     """No leader was found within the leader timeout."""
     GLOBAL_TIMEOUT = -302
-    """The call's whole time was over."""
+    """The call timed out."""
     NOSERVICE = -401
     """The command could not be served."""
     FAILED = -402
-    """The command was served and said no: a missing key, a failed comparison."""
+    """The command ran and failed, for example on a missing key or a failed comparison."""
 
 
 _BY_ERROR: tuple[tuple[type[exceptions.KeyspaceError], Status], ...] = (
@@ -49,7 +50,7 @@ _BY_ERROR: tuple[tuple[type[exceptions.KeyspaceError], Status], ...] = (
 
 
 def status_of_error(error: exceptions.KeyspaceError) -> Status:
-    """The command status that stands for an error of this package."""
+    """Return the command status for an error of this package."""
     return next(status for cls, status in _BY_ERROR if isinstance(error, cls))
 
 
@@ -58,7 +59,7 @@ _SEQUENCES = (list, tuple)
 
 
 def status_of_answer(answer: object) -> Status:
-    """The command status that stands for an operation's answer: whether there was something to answer with."""
+    """Return the command status for an operation's result: FAILED if it found nothing or its condition failed."""
     if answer is None or answer is False:
         return _FAILED
     if isinstance(answer, _SEQUENCES) and len(answer) == 2 and answer[0] is False:
@@ -70,10 +71,10 @@ class Statuses(NamedTuple):
     """The four statuses of a call, as Keyspace has them.
 
     Attributes:
-        command: what became of the command.
+        command: the outcome of the command.
         transport: whether it was sent and answered.
-        connectivity: whether a node that leads was found; None: nobody looked, it is as it was.
-        timeout: which time was over, if any; None: as it was.
+        connectivity: whether a leader was found; None leaves the previous status.
+        timeout: which timeout elapsed, if any; None leaves the previous status.
     """
 
     command: Status
@@ -95,17 +96,17 @@ _OUTAGES: Final[tuple[tuple[type[exceptions.KeyspaceError], bool, Status, Status
     (exceptions.TransportError, False, Status.FAILURE, Status.NOCONNECTION, Status.SUCCESS),
     (exceptions.KeyspaceError, False, Status.FAILURE, Status.SUCCESS, Status.SUCCESS),
 )
-"""Class, whether a node must have been met for the row to count, then transport, connectivity and timeout."""
+"""Each row: the error class, whether it applies only if a node was reached, then transport, connectivity and timeout."""
 
 
 def statuses_of_error(error: exceptions.KeyspaceError) -> Statuses:
-    """The four statuses of a call that ended with an error of this package."""
+    """Return the four statuses of a call that raised an error of this package."""
     command = status_of_error(error)
     if command is Status.FAILED:
         return Statuses(command)
     if command is Status.API_ERROR:
         return Statuses(command, Status.FAILURE, None, None)
-    # What is unknown is the outcome; why it is, its cause says.
+    # The statuses of an unknown outcome are those of its cause.
     cause = error.__cause__ if isinstance(error, exceptions.UnknownOutcome) else error
     reached = getattr(cause, "reached", False)
     transport, connectivity, timeout = next(
@@ -117,7 +118,7 @@ def statuses_of_error(error: exceptions.KeyspaceError) -> Statuses:
 
 
 def str_status(status: int) -> str | None:
-    """The ancestor's name of a status code, such as ``KEYSPACE_SUCCESS``; None for a number that is none."""
+    """Return Scalien Keyspace's name for a status code, such as ``KEYSPACE_SUCCESS``, or None if the code is unknown."""
     try:
         return f"KEYSPACE_{Status(status).name}"
     except ValueError:

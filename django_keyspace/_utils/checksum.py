@@ -1,4 +1,4 @@
-"""``crc32`` as in ``zlib``, by ISA-L where it is installed: that takes half the time for short data and a quarter for long."""
+"""``crc32`` as in ``zlib``. Uses ISA-L if it is installed, which is two to four times faster."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Tells a process from the one that it was forked from, without a system call.
+"""Returns the process id without a system call, so that forks can be detected cheaply.
 
-``os.getpid()`` asks the system each time, and that can take a fifth of a read. So the id is kept in a page of memory that Linux
-empties in each forked child, also where a C program forks without Python's hooks. Elsewhere :func:`process_id` is ``os.getpid``.
+``os.getpid()`` makes a system call, which can take a fifth of a read. So the id is kept in a page that Linux zeroes in each
+forked child, even if C code forks without Python's hooks. On other systems, :func:`process_id` is ``os.getpid``.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _NO_ADVICE = -1
 
 
 def wiped_on_fork() -> memoryview | None:
-    """Return numbers that are 0 here, and 0 again in each forked child; None where the system has nothing like it."""
+    """Return an array of integers that is zeroed in each forked child, or None if the system does not support that."""
     if sys.platform != "linux":
         return None
     page = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
@@ -29,11 +29,11 @@ def wiped_on_fork() -> memoryview | None:
         page.madvise(_NO_ADVICE)
     except OSError:
         return memoryview(page).cast("i")
-    return None  # an emulator that accepts whatever it is told, and does nothing
+    return None  # an emulator that accepts any advice and ignores it
 
 
 def make_process_id(kept: memoryview | None) -> Callable[[], int]:
-    """Return :func:`process_id`, which keeps the id in the first of some numbers that :func:`wiped_on_fork` has made."""
+    """Return :func:`process_id`, which caches the id in the first item of an array from :func:`wiped_on_fork`."""
     if kept is None:
         return os.getpid
 

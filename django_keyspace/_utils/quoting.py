@@ -1,4 +1,4 @@
-"""Put values from outside into messages: short, printable and without passwords."""
+"""Formats untrusted values for messages: short, printable and without passwords."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def shown(value: object, most: int = SHOWN_MAX) -> str:
     try:
         text = without_passwords(repr(value))
     except Exception:  # an integer of thousands of digits, or an object that cannot be shown
-        return f"a {type(value).__name__} that has no text"
+        return f"an unprintable {type(value).__name__}"
     return text if len(text) <= most + 2 else f"{text[:most]}..."
 
 

@@ -1,4 +1,4 @@
-"""Logs what happens again and again at most once per interval."""
+"""Logs recurring messages at most once per interval."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ _REMEMBERED_MAX: Final = 1_000
 
 
 class RateLimitedLog:
-    """Logs each kind of message at most once per interval, and how often it was left out.
+    """Logs each kind of message at most once per interval, with the number of suppressed repetitions.
 
-    It has no lock, since a handler of the log may use what logs here.
+    The class has no lock, because a log handler may use the cache, which may log here again.
 
     Arguments:
         logger: where the messages go.
-        interval_s: how long a message of the same kind is left out.
+        interval_s: how long further messages of a kind are suppressed.
     """
 
     def __init__(self, logger: logging.Logger, interval_s: float = INTERVAL_S) -> None:
@@ -29,8 +29,8 @@ class RateLimitedLog:
         """Log a message, unless one of its kind was logged a short time ago.
 
         Arguments:
-            level: of ``logging``.
-            kind: what makes two messages the same.
+            level: a level of ``logging``.
+            kind: messages with an equal kind count as repetitions.
             message: the text.
         """
         now_s = monotonic()
@@ -44,6 +44,6 @@ class RateLimitedLog:
         self._logger.log(level, "%s%s", message, f" ({hidden} more times meanwhile)" if hidden else "")
 
     def forget(self, *beginning: object) -> None:
-        """Log the next message whose kind begins so, however soon it comes."""
+        """Stop suppressing the kinds that start with these items."""
         for kind in [kind for kind in self._said if kind[: len(beginning)] == beginning]:
             del self._said[kind]

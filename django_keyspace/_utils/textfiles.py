@@ -1,7 +1,7 @@
-"""Read the text files that people write.
+"""Reads hand-edited text files.
 
-Editors on Windows begin a UTF-8 file with a byte-order mark, which is not part of the text. Text in UTF-16 or an old code page
-is refused by name, because guessing would change it.
+Editors on Windows start a UTF-8 file with a byte-order mark, which is not part of the text. UTF-16 and legacy code pages are
+refused, because a wrong guess would change the text.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Read integers, sizes and durations.
+"""Parses integers, sizes and durations.
 
 Every setting, flag and argument uses these functions, so that a value means the same everywhere.
 """
@@ -31,17 +31,17 @@ def checked_integer(
     error: type[KeyspaceError] = InvalidArgument,
     then: str = ". Nothing was changed.",
 ) -> int:
-    """Return an integer that a caller gave. A bool is none.
+    """Validate and return an integer argument. A bool is refused.
 
     Arguments:
-        name: what it is, for the message.
-        number: what the caller gave.
+        name: the argument's name in the message.
+        number: the value to check.
         least: the lowest integer that is allowed; None: any.
         most: the highest one.
         error: the class of the error.
         then: the end of the message, with its full stop.
     Raises:
-        KeyspaceError: it is no integer, or out of bounds.
+        KeyspaceError: the value is not an integer, or is out of bounds.
     """
     if isinstance(number, int) and type(number) is not bool:
         if (least is None or number >= least) and (most is None or number <= most):
@@ -55,7 +55,7 @@ def checked_integer(
 
 
 def checked_int64(name: str, number: Any) -> int:
-    """Return an integer within 64 bits that a caller gave. Raises InvalidArgument."""
+    """Validate and return a signed 64-bit integer. Raises InvalidArgument."""
     # Fast path: every ``incr`` comes here, and the general check takes several times as long.
     if type(number) is int and INT64_MIN <= number <= INT64_MAX:
         return number
@@ -79,7 +79,7 @@ def duration_s(length: Any) -> float | int | None:
     """Return the seconds of a duration: an int, a float or a ``timedelta``.
 
     Returns:
-        None if the value is something else, such as text, a bool, NaN or infinity. The caller says what it is for.
+        None for any other value, such as text, a bool, NaN or infinity. The caller raises the error.
     """
     if type(length) is int:
         return length

@@ -1,7 +1,7 @@
 """Scalien Keyspace's Python API: change ``import keyspace`` to ``from django_keyspace import keyspace``.
 
-Everything that the original's documentation lists, with its names, arguments and return values, on a node or on a folder.
-What was broken there is mended; ``docs/keyspace-api.md`` lists the cases. Works without Django's settings.
+Provides everything in the original's documentation, with the same names, arguments and return values, on nodes or on a
+folder. ``docs/keyspace-api.md`` lists the original's bugs that are fixed here. Works without Django's settings.
 """
 
 from __future__ import annotations
@@ -43,26 +43,26 @@ _TEXT: Final = int(Tag.TEXT)
 
 
 class Client(Conversation):
-    """A client with the methods of Scalien Keyspace's.
+    """A client with the same methods as Scalien Keyspace's.
 
     Arguments:
-        nodes: addresses of nodes, ``["host:port", ...]`` (the first that answers serves, if they are single nodes), or the
-            path of one folder: then the store is in this process.
+        nodes: a list of node addresses, ``["host:port", ...]``, or the path of a folder to open in this process. Among single
+            nodes, the client uses the first that answers.
         database: number of the database.
-        decode: keys and values come back as ``str``; False: as ``bytes``. Both may be given, always.
+        decode: whether keys and values are returned as ``str`` instead of ``bytes``. Arguments may always be either.
         raise_errors: raise an error of ``django_keyspace.exceptions`` where the original's methods return None.
-        **options: how the folder's store is opened: ``durability``, ``max_bytes``, ``map_bytes``, ``databases``,
-            ``value_bytes_max``. Without any, it is as something else in this process has opened it, and otherwise with
-            ``durability="commit"``. The last two also for nodes: what to check arguments against before they are sent.
-            For nodes also ``secret`` and ``tls``, as in an alias's OPTIONS.
+        **options: for a folder: ``durability``, ``max_bytes``, ``map_bytes``, ``databases`` and ``value_bytes_max``. Without
+            any, a store that is already open in this process keeps its options, and another gets ``durability="commit"``. For
+            nodes: ``secret`` and ``tls``, as in an alias's OPTIONS, and ``databases`` and ``value_bytes_max``, against which
+            arguments are checked before they are sent.
     Raises:
-        ConfigurationError: an argument is not right.
+        ConfigurationError: an argument is invalid.
 
     Attributes:
         result: the :class:`Result` of the last call; None before the first.
 
-    Nothing is opened before the first call. Methods return None on failure, and :attr:`result` says why. A client belongs to
-    one thread at a time; clients are cheap, and those of a process share its connections.
+    Nothing is opened before the first call. Methods return None on failure, and :attr:`result` says why. Use a client in only
+    one thread at a time. Clients are cheap, because those in one process share connections.
     """
 
     def __init__(
@@ -79,11 +79,11 @@ class Client(Conversation):
     # ------------------------------------------------------------------------------------------- timeouts and nodes
 
     def set_global_timeout(self, timeout: int) -> int | None:
-        """Set the time that one call may take in all, in milliseconds. The default is 120,000. Returns 0."""
+        """Set the total timeout of a call, in milliseconds. The default is 120,000. Returns 0."""
         return self._set_timeouts(global_ms=timeout)
 
     def get_global_timeout(self) -> int:
-        """Return the time that one call may take in all, in milliseconds."""
+        """Return the total timeout of a call, in milliseconds."""
         return self._master.global_timeout_ms
 
     def set_master_timeout(self, timeout: int) -> int | None:
@@ -108,7 +108,8 @@ class Client(Conversation):
         """Return the leader's index in the list of nodes. Connects if necessary.
 
         Returns:
-            A negative status if there is none: ``KEYSPACE_NOCONNECTION``, ``KEYSPACE_NOMASTER``. :attr:`result` stays.
+            A negative status if there is no leader: ``KEYSPACE_NOCONNECTION`` or ``KEYSPACE_NOMASTER``. Does not change
+            :attr:`result`.
         """
         try:
             return self._master.find()
@@ -119,7 +120,7 @@ class Client(Conversation):
         """Ask a node now, and return whether it answers.
 
         Arguments:
-            node: its place in the list of nodes, from 0.
+            node: its index in the list of nodes, from 0.
         Returns:
             ``KEYSPACE_SUCCESS``, ``KEYSPACE_NOCONNECTION``, or ``KEYSPACE_API_ERROR`` if there is no such node.
         """
@@ -138,7 +139,7 @@ class Client(Conversation):
         """Set a key's value. Returns 0."""
         batch = self._batch
         if batch is not None and (batch.kind == WRITE or not batch.kind):
-            # The hot path of batches: plain text of a legal size, which only waits for its submit.
+            # Fast path for batches: plain text of a valid size is queued without further checks.
             if type(key) is str and type(value) is str and key.isascii() and value.isascii():
                 if 0 < len(key) <= KEY_BYTES_MAX and len(value) <= self._limit_bytes:
                     batch.kind = WRITE
@@ -153,10 +154,10 @@ class Client(Conversation):
 
     @command(WRITE, text)
     def test_and_set(self, key: Text, test: Text, value: Text) -> Call:
-        """Set a key's value if it is ``test`` now, atomically.
+        """Atomically set a key's value if its current value is ``test``.
 
         Returns:
-            The new value. None with ``KEYSPACE_FAILED`` if the key has another value, or none: nothing was changed then.
+            The new value, or None with ``KEYSPACE_FAILED`` if the key is missing or has another value.
         """
         condition = ("value", to_key("key", key), None, to_bytes("test", test))
         return "cas", self._database, condition, to_value("value", value, self._limit_bytes), None
@@ -174,7 +175,7 @@ class Client(Conversation):
             key: its value is decimal text, or empty, which counts as 0.
             num: an integer within 64 bits, negative ones included.
         Returns:
-            The new number. None if the key is missing, is no number, or the sum leaves 64 bits: nothing was changed then.
+            The new number, or None if the key is missing, is not a number, or the sum exceeds 64 bits.
         """
         return self._checked("incr", self._database, to_key("key", key), num, None, None, FLAGS)
 
@@ -200,7 +201,7 @@ class Client(Conversation):
         Writing, deleting or renaming the key does not stop it; :meth:`remove_expiry` does, and another call replaces it.
 
         Arguments:
-            exptime: seconds; 0 and less: at once.
+            exptime: seconds. Zero or less deletes the key at once.
         """
         if type(exptime) not in (int, float) or not abs(exptime) <= DEADLINE_MS_MAX // 1000:
             raise InvalidArgument(f"An expiry must be a number of seconds, not {exptime!r:.80}. Nothing was changed.")
@@ -221,7 +222,7 @@ class Client(Conversation):
     @command(SAFE, text)
     def get(self, key: Text) -> Call:
         """Return the value under a key; None if it is missing."""
-        if type(key) is str and key.isascii() and 0 < len(key) <= KEY_BYTES_MAX:  # the hot path
+        if type(key) is str and key.isascii() and 0 < len(key) <= KEY_BYTES_MAX:  # Fast path: needs no further check
             return "get", self._database, key.encode()
         return "get", self._database, to_key("key", key)
 
@@ -236,12 +237,11 @@ class Client(Conversation):
         """Return the keys with a prefix, in byte order.
 
         Arguments:
-            prefix: how keys begin; all, if it is empty.
-            start_key: begin at this key, or behind it if it is not there. A whole key; beyond the prefix's range it
-                means that range's end.
-            count: how many at most; 0: all.
+            prefix: the start of the keys; empty for all keys.
+            start_key: the whole key to start at, or after if it is missing. It is clamped to the range of the prefix.
+            count: the maximum number of keys; 0 for all.
             skip: leave out the first one.
-            forward: False: backwards, from ``start_key`` or the last key down.
+            forward: False lists in descending order, from ``start_key`` or the last key.
         Returns:
             A list, perhaps empty; None on failure.
         """

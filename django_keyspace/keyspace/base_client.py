@@ -105,7 +105,7 @@ class BaseClient:
     Arguments:
         nodes, database, decode, raise_errors, options: see ``keyspace.Client``.
     Raises:
-        ConfigurationError: an argument is not right.
+        ConfigurationError: an argument is invalid.
 
     Attributes:
         result: the :class:`Result` of the last call; None before the first.
@@ -162,7 +162,7 @@ class BaseClient:
         self.result = Result(_SUCCESS, self._connectivity, self._timeout, (row,), read)
 
     def _answered(self, kind: str) -> None:
-        """The statuses after an answer. Only a dirty read can have one while no node leads."""
+        """Update the statuses after a reply. Only a dirty read can succeed without a leader."""
         self._timeout = Status.SUCCESS
         has_leader = kind != DIRTY or self._master.has_leader
         self._connectivity = Status.SUCCESS if has_leader else Status.NOMASTER
@@ -241,12 +241,12 @@ class BaseClient:
     def begin(self) -> int:
         """Begin a batch: commands are kept until :meth:`submit` sends them together, and return None meanwhile.
 
-        While a batch is open, ``result.command_status()`` says whether the last command was taken (``KEYSPACE_SUCCESS``) or
-        refused (``KEYSPACE_API_ERROR``). A refused one leaves the batch as it was. The first command decides whether
-        it is a batch of writes, of safe reads or of dirty ones.
+        While a batch is open, ``result.command_status()`` says whether the last command was queued (``KEYSPACE_SUCCESS``) or
+        refused (``KEYSPACE_API_ERROR``). A refused command leaves the batch unchanged. The first command decides whether the
+        batch holds writes, safe reads or dirty reads.
 
         Returns:
-            0, or ``KEYSPACE_API_ERROR`` inside a batch, which goes on.
+            0, or ``KEYSPACE_API_ERROR`` if a batch is already open. That batch stays open.
         """
         if self._batch is not None:
             return self._misused("A batch is already open. Submit or cancel it first.")

@@ -1,7 +1,7 @@
 """Splits a batch of Keyspace commands into operations of bounded size.
 
-A batch is not atomic. A piece that was answered is done, one whose answer was lost may be, and what comes after that is not
-sent. No command is sent twice.
+A batch is not atomic. If a piece's reply is lost, that piece may or may not have been applied, and later pieces are not sent.
+No command is applied twice.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ def submit(
     """Carry out a batch.
 
     Arguments:
-        execute: does an operation.
+        execute: executes one operation.
         calls: the commands as operations: all of them ``get``, or all of them writes. For a ``set`` its pair of key and
             value is enough.
-        database: that of the pairs.
-        reads: which of both.
+        database: the database of the pairs.
+        reads: True if the calls are reads.
     Returns:
-        The answer of each command, or its error; and the error because of which the rest was not answered, if any.
+        The result or error of each command, and the error that stopped the batch, if any.
     """
     answers: list[Any] = []
     try:
@@ -120,7 +120,7 @@ def _may_help_to_split(piece: Sequence[Call], error: KeyspaceError) -> bool:
         raise UnknownOutcome(
             f"The reply to {len(piece)} commands was too large. They may have been applied. Use smaller batches."
         ) from error
-    # The node does not take the piece as a whole, or cannot answer it in one frame.
+    # The node refused the piece as a whole, or its reply does not fit into one frame.
     return isinstance(error, InvalidArgument)
 
 

@@ -1,7 +1,8 @@
 """Converts the arguments, results and errors of Keyspace commands.
 
-The original knows byte strings only. A ``str`` is kept as text and ``bytes`` as bytes, so that caches and Kyoto's clients
-read the same values; what these have written is read as its text. Source: the original's Python API documentation.
+The original has only byte strings. Here a ``str`` is stored as text and ``bytes`` as bytes, so that caches and Kyoto clients
+read the same values. Numbers that those have written are read as text. The commands follow the original's Python API
+documentation.
 """
 
 from __future__ import annotations
@@ -148,7 +149,7 @@ OUTCOMES: Final[dict[str, Callable[[Call, Any, int], bytes]]] = {
 
 
 def key_of(call: Call) -> bytes:
-    """Return the key that a command is about: a rename's old one, a prune's prefix, nothing for clear_expiries."""
+    """Return a command's key: the old key of a rename, the prefix of a prune, and empty for clear_expiries."""
     if call[0] == "cas":
         key: bytes = call[2][1]
         return key

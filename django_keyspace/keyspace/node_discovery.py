@@ -36,12 +36,12 @@ class Master:
         nodes: addresses of nodes, ``host:port`` each, or one folder.
         options: how to open a folder's store; nodes take none.
     Raises:
-        ConfigurationError: one of both is not right.
+        ConfigurationError: an argument is invalid.
 
     Attributes:
         limits: what arguments are checked against before they are sent.
-        global_timeout_ms: the time of one call in all.
-        master_timeout_ms: how long of it may be spent without a node that serves.
+        global_timeout_ms: the total timeout of a call.
+        master_timeout_ms: how much of that time may be spent looking for a node.
         distributes_dirty: whether dirty reads go to all nodes in turn.
     """
 
@@ -105,7 +105,7 @@ class Master:
         place, node = self._connect()
         if node.cluster is None:
             return place
-        # A node may believe in a leader that is gone: the one that answers a safe read leads.
+        # A node may still name a leader that is gone. Only the node that answers a safe read is the leader.
         leader = self.execute("at", "safe", 0, None, ("exists", 0, b"master"))[3]
         for endpoint, index in zip(self._endpoints, range(len(self._endpoints)), strict=True):
             with contextlib.suppress(TransportError):
@@ -152,7 +152,7 @@ class Master:
                 if node.cluster is not None:
                     self._chosen = None
             if self._chosen is not None:
-                # Single nodes hold data of their own each: this client stays with the one that it has found.
+                # Each single node has its own data, so the client stays with the one that it found first.
                 endpoints = (endpoints[self._chosen],)
         return remote_engine(
             _location(endpoints),

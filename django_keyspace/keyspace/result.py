@@ -18,17 +18,17 @@ class Result:
 
     Arguments:
         statuses: of the call as a whole.
-        connectivity: code to show where ``statuses`` has none.
-        timeout: the same.
-        rows: what there is to go through.
-        read: makes a row of one of ``rows``.
+        connectivity: the status to report if ``statuses`` has none.
+        timeout: likewise, the timeout status.
+        rows: the items to iterate over.
+        read: converts an item of ``rows`` to status, key and value.
         error: what went wrong, if something did.
         of_batch: whether each row has a status of its own.
 
     Attributes:
         error: the exception, or None. (The original has only the codes.)
 
-    A result stands on its first row. It is made anew by each call, and keeps its rows until :meth:`close`.
+    A new result is positioned at its first row. Each call creates a new result, which keeps its rows until :meth:`close`.
     """
 
     __slots__ = ("_at", "_connectivity", "_of_batch", "_read", "_rows", "_statuses", "_timeout", "error")
@@ -85,9 +85,9 @@ class Result:
         return None if row is None else row[2]
 
     def key_values(self) -> dict[Text, Text | None]:
-        """Return keys and values of all rows whose command succeeded, in order; of a key that comes twice, the later value.
+        """Return the keys and values of all successful rows, in order. A repeated key has its last value.
 
-        The result stands at its end then.
+        Afterwards the result is positioned at its end.
         """
         read = self._read
         self._at = len(self._rows)

@@ -1,26 +1,26 @@
-"""THE table of operations: every operation of the store once, with its arguments and what it does to deadlines.
+"""The table of the store's operations, with their arguments and their effect on deadlines.
 
 An operation in flight is a plain tuple ``(name, *arguments)``: cheap to make, the same inside one process, on the wire
 (``[id, name, arguments...]``) and in a node's log. This module says which names exist, what their arguments are and which
 values are legal. What an operation *does* is in ``store/apply.py`` (writes) and ``store/queries.py`` (reads), keyed by the
-same names; a test holds the tables against each other.
+same names; a test compares the tables.
 
 Vocabulary of the arguments:
 
 ``database``
     number of the sub-store, 0 to N-1. The models of an alias that uses database n live in a sub-store of their own, number
-    :data:`MODELS_BASE` + n, which no cache and no client of an ancestor's API can name.
+    :data:`MODELS_BASE` + n, which no cache and no Keyspace or Kyoto client can name.
 ``key``
     1 to 1,024 bytes. A ``prefix`` and a ``start_key`` may also be empty.
 ``value``
     ``(tag, flags, payload)``: the type tag and the flags of ``store/record.py`` and the encoded bytes.
 ``expire``
-    what becomes of the record's deadline: ``None`` never expires, ``"keep"`` leaves it as it is, an ``int`` >= 0 is a
+    the record's new deadline: ``None`` never expires, ``"keep"`` leaves it as it is, an ``int`` >= 0 is a
     timeout in milliseconds from the write's log time (0: expired at once), ``("at", n)`` an absolute deadline in
     milliseconds since the epoch.
     Operations that keep a record's deadline also take ``("set", expire)``: then an existing record gets that deadline, too.
 ``expiry``
-    a deadline that hangs on a key's name: a timeout in milliseconds (0: expires at once) or ``("at", n)``.
+    a deadline on the key itself, for present and future values: a timeout in milliseconds (0: expires at once) or ``("at", n)``.
 ``condition``
     ``("absent", key)``, ``("present", key)``, ``("revision", key, n)`` or ``("value", key, tag, payload)`` where the tag
     may be ``None``: only the bytes count. A condition of an atomic block may also be ``("range", low, high, digest)``: the
@@ -30,8 +30,8 @@ Vocabulary of the arguments:
 Two columns say what an operation does to deadlines. ``record_deadline`` is about the deadline in the record: ``keep`` leaves
 it, ``set`` replaces it by the ``expire`` argument, ``none`` means that the operation has nothing to do with one. A
 ``keep`` operation that creates a record uses its ``expire`` argument for it, and ``("set", expire)`` makes it a ``set``.
-``overlay`` is about the deadlines that hang on names (``store/retention/expiry_by_name.py``): ``keep`` leaves them,
-``set`` makes one, ``drop`` takes them away. Of a record that has both, the earlier deadline counts.
+``overlay`` is about the expiries on keys (``store/retention/expiry_by_name.py``): ``keep`` leaves them,
+``set`` sets one, ``drop`` removes them. If a record has both, the earlier deadline applies.
 """
 
 from __future__ import annotations
@@ -84,16 +84,16 @@ class Operation:
     """One row of the table.
 
     Attributes:
-        name: the word on the wire and in the log.
+        name: its name on the wire and in the log.
         parameters: names of the arguments and the check of each, in order.
         writes: False for an operation that only reads.
         record_deadline: see the module's docstring.
-        summary: one sentence: what it does and what it answers.
+        summary: one sentence: what it does and what it returns.
         grows: True for an operation that may need new space: a full store refuses it.
         overlay: see the module's docstring.
-        runs: True for an operation that is neither in ``apply.py`` nor in ``queries.py``: it is carried out beside the store
+        runs: True for an operation that is neither in ``apply.py`` nor in ``queries.py``: it runs outside the store
             (``store/scripting/``), and what it writes is proposed as one ``atomic``.
-        since: the version of the log's entries from which they may hold it (``node/state/entries.py``). A leader refuses it until
+        since: the first version of log entries that may contain it (``node/state/entries.py``). A leader refuses it until
             all members read that version.
     """
 
@@ -213,7 +213,7 @@ _OPERATIONS: Sequence[Operation] = (
         "match_regex",
         [_DATABASE, _PREFIX, ("pattern", arguments.check_word), ("start_key", arguments.check_prefix), _ROWS],
         "One slice of the keys in which an RE2 expression is found after the prefix: (keys, last key looked at or None at "
-        "the end). The next slice begins behind start_key.",
+        "the end). The slice starts after start_key.",
     ),
     _read(
         "match_similar",
@@ -224,10 +224,10 @@ _OPERATIONS: Sequence[Operation] = (
             ("distance", arguments.check_distance),
             ("start_key", arguments.check_prefix),
         ],
-        "One slice of the keys that are, after the prefix, at most so many edits of characters from a word: a list of "
+        "One slice of the keys that are, after the prefix, within an edit distance of the origin: a list of "
         "(key, distance), and the last key looked at or None at the end.",
     ),
-    _read("status", [], "Figures of the store, as a dict of words and numbers."),
+    _read("status", [], "The store's statistics, as a dict."),
     _read(
         "at",
         [
@@ -236,8 +236,8 @@ _OPERATIONS: Sequence[Operation] = (
             ("max_staleness_ms", arguments.check_staleness),
             ("call", None),
         ],
-        "Do a read, or a batch of reads, with the promise that its level gives. (result, index, age_ms, node): what the "
-        "answer is as of, and who gave it.",
+        "Run a read, or a batch of reads, at a consistency level. (result, index, age_ms, node): the result, the state that "
+        "it was read from, and the node that served it.",
     ),
     _read("members", [], "The nodes of the cluster, as a dict: cluster, leader, nodes."),
     _write(
@@ -311,21 +311,21 @@ _OPERATIONS: Sequence[Operation] = (
         "set_expiry",
         [_DATABASE, _KEY, ("expiry", arguments.check_expiry)],
         "none",
-        "Hang a deadline on a key's name, whether or not there is a record; it replaces the one before. True.",
+        "Set an expiry on the key itself, whether or not it has a record, replacing any earlier one. True.",
         overlay="set",
     ),
     _write(
         "remove_expiry",
         [_DATABASE, _KEY],
         "none",
-        "Take the deadline off a key's name; the record's own one counts again. 1 if there was one, else 0.",
+        "Remove the key's expiry; the record's own deadline applies again. 1 if there was one, else 0.",
         overlay="drop",
     ),
     _write(
         "clear_expiries",
         [_DATABASE],
         "none",
-        "Take the deadlines off all names of the database. Their number.",
+        "Remove the expiries of all keys in the database. Their number.",
         overlay="drop",
     ),
     _write(
@@ -353,27 +353,27 @@ _OPERATIONS: Sequence[Operation] = (
         "once",
         [
             ("session", arguments.check_session),
-            ("sequence", arguments.check_place),
-            ("lowest", arguments.check_place),
+            ("sequence", arguments.check_sequence_number),
+            ("lowest", arguments.check_sequence_number),
             ("again", arguments.check_bool),
             ("call", None),
             ("answer", arguments.check_answer),
         ],
         "none",
-        "Do a write that its client may send again, and keep its result, or give the kept one. The write's own result. "
-        "again: it was sent before. answer: only the node itself gives it: the call is what a script wrote.",
+        "Apply a write at most once, and keep its result for retries. The write's own result. "
+        "again: this is a retry. answer: the result of the script whose writes the call holds; only a node may set it.",
     ),
     _write(
         "expire_sessions",
         [("sessions", arguments.check_sessions)],
         "none",
-        "Delete those of the sessions that have ended, with what is kept of their writes. Their number.",
+        "Delete the listed sessions that have expired, with their kept results. Their number.",
     ),
     _write(
         "sweep",
         [("records", arguments.check_count)],
         "none",
-        "Delete up to so many expired records. (deleted, True if more are due).",
+        "Delete at most that many expired records. (deleted, True if more are due).",
     ),
     _write(
         "evict",
@@ -408,15 +408,15 @@ WRITES: Final = frozenset(name for name, operation in OPERATIONS.items() if oper
 """Names of the operations that write."""
 
 RUNS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.runs)
-"""Names of the operations that are carried out beside the store."""
+"""Names of the operations that run outside the store."""
 
 CHANGES: Final = WRITES | RUNS
-"""Names of the operations that may change something: whoever does not know their outcome must not repeat them."""
+"""Names of the operations that may change something: a client must not repeat one whose outcome is unknown."""
 
 CONTROLS: Final[dict[str, Operation]] = {
     control.name: control
     for control in (
-        _read("node_status", [], "What a node knows of itself and its cluster, as a dict."),
+        _read("node_status", [], "The status of a node and its cluster, as a dict."),
         _read("node_store", [], "Where the store of a node is, for processes of its host, as a dict."),
         _read("node_digest", [], "The last entry that a node has applied, and a digest of all that it holds there."),
         _read("copy_begin", [], "Begin a copy of all that a node has stored. Its number and what it is of, as a dict."),
@@ -428,7 +428,7 @@ CONTROLS: Final[dict[str, Operation]] = {
         _read(
             "node_report",
             [("subject", arguments.check_subject), ("window_ms", arguments.check_window)],
-            "What a node saw of its clients, slow calls or keys, as a list of dicts; watched for so long, if it has to watch.",
+            "A node's report on its clients, slow calls or keys, as a list of dicts. Calls are counted for window_ms.",
         ),
         _read(
             "node_uses",
@@ -453,11 +453,11 @@ CONTROLS: Final[dict[str, Operation]] = {
         _read(
             "transfer_leadership",
             [("member", arguments.check_optional_member)],
-            "Have another voter lead: this one, or whoever has most of the log. None, once this node leads no more.",
+            "Transfer leadership to this voter, or to the one with the longest log. None, once this node has stepped down.",
         ),
     )
 }
-"""What operators ask of a node. It is no operation: no store knows it, no log has it, and it is never part of a batch."""
+"""Administrative requests to a node. They never reach a store or the log, and cannot be part of a batch."""
 
 _INTERNAL: Final = frozenset({"sweep", "evict", "expire_sessions"})
 """Operations that only the orderer of writes proposes; a client's request for one is refused."""
@@ -466,11 +466,11 @@ _INTERNAL: Final = frozenset({"sweep", "evict", "expire_sessions"})
 _ALONE: Final = frozenset({"once", "at", "members"})
 """Operations that are never part of another one."""
 _NOT_INSIDE: Final = _ALONE | {"status"}
-"""What no batch may hold. Status is what one store says of itself: kept as the result of a logged batch, stores would differ."""
+"""Operations that no batch may contain. ``status`` differs between nodes, so keeping its result would make stores diverge."""
 
 
 def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = False) -> None:
-    """Check an operation that comes from outside, before anything is done with it.
+    """Validate an untrusted operation before it is executed.
 
     Arguments:
         call: ``(name, *arguments)``.
@@ -482,19 +482,19 @@ def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = 
         InvalidArgument: an argument is missing, superfluous or not legal. (Or one of its subclasses.)
     """
     if not isinstance(call, list | tuple) or not call or not isinstance(call[0], str):
-        raise UnknownOperation(f"An operation is a list that begins with its name, not {call!r:.80}.")
+        raise UnknownOperation(f"An operation must be a list that starts with its name, not {call!r:.80}.")
     operation = OPERATIONS.get(call[0]) or (None if nesting else CONTROLS.get(call[0]))
     if operation is None or (operation.name in _INTERNAL and not internal):
-        raise UnknownOperation(f"There is no operation {call[0]!r:.80}. Is the other side a newer release?")
+        raise UnknownOperation(f"There is no operation {call[0]!r:.80}. The other side may run a newer release.")
     if nesting and (operation.runs or operation.name in _NOT_INSIDE):
-        raise InvalidArgument(f"The operation {operation.name} stands for itself, and cannot be part of a batch.")
+        raise InvalidArgument(f"The operation {operation.name} cannot be part of a batch.")
     # Not in blocks: these go into the log, which nodes of earlier releases apply too.
     if operation.name == "get" and len(call) == 4 and type(call[3]) is bytes and not nesting:
         arguments.check_prefix("held", call[3], limits)
         call = call[:3]
     if len(call) - 1 != len(operation.parameters):
         wanted = ", ".join(name for name, _ in operation.parameters) or "no arguments"
-        raise InvalidArgument(f"Operation {operation.name} takes {wanted}; {len(call) - 1} arguments came.")
+        raise InvalidArgument(f"Operation {operation.name} takes {wanted}, but got {len(call) - 1} arguments.")
     for (name, check), argument in zip(operation.parameters, call[1:], strict=True):
         if check is not None:
             check(name, argument, limits)
@@ -504,27 +504,29 @@ def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = 
             check_call(argument, limits)
             _CHECKS_OF_CALL[operation.name](argument)
     if operation.name == "once" and not internal and call[6] is not None:
-        raise InvalidArgument("Argument 'answer' is for the node itself. Nothing was changed.")
+        raise InvalidArgument("Argument 'answer' can be set only by the node itself. Nothing was changed.")
 
 
 def _check_once(call: Call) -> None:
     if call[0] not in CHANGES or call[0] == "once":
-        raise InvalidArgument(f"Operation {call[0]} is not done under a session: it can be done again freely.")
+        raise InvalidArgument(f"Operation {call[0]} cannot be sent in a session, because it is safe to repeat.")
 
 
 def _check_at(call: Call) -> None:
     for name in [inner[0] for inner in call[1]] if call[0] == "batch" else [call[0]]:
         if name in CHANGES or name in _ALONE or name in CONTROLS:
-            raise InvalidArgument(f"Operation {name} is no read of data, so that it has no level. Nothing was changed.")
+            raise InvalidArgument(
+                f"Operation {name} is not a read of data, so it has no consistency level. Nothing was changed."
+            )
 
 
 _CHECKS_OF_CALL: Final = {"once": _check_once, "at": _check_at}
-"""By the operation whose argument it is: what its call has to be."""
+"""The extra check of the inner call, by the name of the operation that wraps it."""
 
 
 def _check_calls(calls: Any, limits: Limits, nesting: int) -> None:
     arguments.check_sequence("calls", calls)
     if nesting >= NESTING_MAX:
-        raise InvalidArgument(f"Batches and atomic blocks may be nested {NESTING_MAX} deep, not deeper.")
+        raise InvalidArgument(f"Batches and atomic blocks can be nested at most {NESTING_MAX} deep.")
     for call in calls:
         check_call(call, limits, nesting=nesting + 1)

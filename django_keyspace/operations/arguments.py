@@ -1,6 +1,6 @@
-"""What the arguments of operations are, and the check of each: types, limits, and the errors for what is not legal.
+"""Validates the arguments of operations: their types and limits.
 
-``__init__.py`` has the vocabulary, and says which operation takes which of them.
+``__init__.py`` describes the arguments, and lists those of each operation.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Value = tuple[int, int, bytes]
 
 KEEP: Final = "keep"
 AFTER: Final = "after"
-"""A value of ``skip``: begin behind ``start_key``, whether or not that key is still there. The next page of a listing."""
+"""A value of ``skip``: start after ``start_key``, whether or not that key still exists. Used to continue a listing."""
 KEY_BYTES_MAX: Final = 1024
 VALUE_BYTES_MAX_DEFAULT: Final = 64 * 1024 * 1024
 DATABASES_DEFAULT: Final = 16
@@ -29,7 +29,7 @@ DEADLINE_MS_MAX: Final = 2**53
 INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1
 PAGE_ROWS_MAX: Final = 1000
-"""A listing answers at most so many rows per page; whoever wants more asks for the next page."""
+"""The maximum number of rows in one page of a listing."""
 BATCH_OPERATIONS_MAX: Final = 100_000
 RANGE_DIGEST_BYTES: Final = 16
 SCRIPT_LIBRARIES: Final = ("kyoto", "tokyo", "redis")
@@ -37,22 +37,22 @@ SCRIPT_TIME_MS_MAX: Final = 60_000
 SCRIPT_SOURCE_CHARACTERS_MAX: Final = 1_000_000
 SCRIPT_ARGUMENTS_BYTES_MAX: Final = 8 * 1024 * 1024
 SESSION_ID_BYTES: Final = 24
-"""A session's id: its birth by the log clock in milliseconds (8 bytes, big-endian), and 16 random bytes."""
+"""A session id consists of its start time on the log clock in milliseconds (8 bytes, big-endian) and 16 random bytes."""
 SESSION_WINDOW: Final = 1_024
-"""A session has at most so many sequences whose answers its client still waits for."""
+"""The maximum number of unanswered writes in one session."""
 LEVELS: Final[tuple[str, ...]] = ("safe", "lease", "session", "dirty")
-"""What a read promises, from the strictest to the loosest. See docs/consistency.md."""
+"""The consistency levels of reads, from the strictest to the loosest. See docs/consistency.md."""
 MEMBER_CHANGES: Final = ("promote", "remove")
-"""What operators may have done to a member. Members are added by joining."""
+"""The membership changes that an operator can request. New members join by themselves."""
 MEMBER_CHARACTERS_MAX: Final = 200
 REPORTS: Final = ("clients", "slow_calls", "keys", "history")
 """The subjects that a node reports on."""
 WINDOW_MS_MAX: Final = 60_000
-"""For how long a node may be asked to watch."""
+"""The longest time for which a node counts calls for a report."""
 KEY_SCORES_MAX: Final = 2**14
-"""Of so many keys, one node tells another at a time how often they were used."""
+"""The maximum number of access scores that one node sends to another at a time."""
 NESTING_MAX: Final = 2
-"""A batch may hold an atomic block and the other way round, but no more than that."""
+"""A batch may contain an atomic block, or the other way round, but they nest no deeper."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +88,7 @@ def check_key(name: str, key: Any, limits: Limits | None = None) -> None:
 
 
 def key_too_long(key_bytes: int) -> KeyTooLong:
-    """The error for a key of ``key_bytes`` bytes."""
+    """Return the error for a key of ``key_bytes`` bytes."""
     return KeyTooLong(
         f"The key has {key_bytes:,} bytes and the limit is {KEY_BYTES_MAX:,}, prefix and version included. "
         "Nothing was changed. Shorten the key, or hash its tail."
@@ -96,10 +96,10 @@ def key_too_long(key_bytes: int) -> KeyTooLong:
 
 
 def value_too_large(payload_bytes: int, limit_bytes: int) -> ValueTooLarge:
-    """The error for a payload of ``payload_bytes`` bytes."""
+    """Return the error for a payload of ``payload_bytes`` bytes."""
     return ValueTooLarge(
         f"The value takes {payload_bytes:,} bytes and the limit is {limit_bytes:,}. Nothing was changed. "
-        "Store less, compress it, or raise the option value_bytes_max."
+        "Store less, or raise the option value_bytes_max (on a node: --value-bytes-max)."
     )
 
 
@@ -139,7 +139,7 @@ def check_database(name: str, database: Any, limits: Limits) -> None:
     ):
         raise InvalidArgument(
             f"There is no database {database!r}: this store has {limits.databases}, numbered from 0. Nothing was changed. "
-            "Use another number, or raise the option databases."
+            "Use another number, or raise the option databases (on a node: --databases)."
         )
 
 
@@ -179,7 +179,7 @@ def check_expire(name: str, expire: Any, limits: Limits) -> None:
 
 
 def check_kept_expire(name: str, expire: Any, limits: Limits) -> None:
-    """The ``expire`` of an operation that keeps a record's deadline unless it is told to set it."""
+    """Check the ``expire`` of an operation that keeps a record's deadline by default."""
     if isinstance(expire, list | tuple) and len(expire) == 2 and expire[0] == "set":
         if expire[1] == KEEP:
             raise _fail(name, expire, "('set', a deadline)")
@@ -227,7 +227,7 @@ def check_rows(name: str, rows: Any, limits: Limits) -> None:
 
 
 def check_word(name: str, word: Any, limits: Limits) -> None:
-    """A regular expression, or a word that keys are compared with."""
+    """Check a regular expression, or the origin of a similarity search."""
     if type(word) is not bytes:
         raise InvalidArgument(f"Argument {name!r} must be bytes, not {type(word).__name__}. Nothing was searched.")
     if len(word) > KEY_BYTES_MAX:
@@ -237,7 +237,7 @@ def check_word(name: str, word: Any, limits: Limits) -> None:
 
 
 def check_distance(name: str, distance: Any, limits: Limits) -> None:
-    """A number of edits."""
+    """Check an edit distance."""
     check_integer(name, distance, 0, KEY_BYTES_MAX)
 
 
@@ -264,7 +264,7 @@ def check_change(name: str, change: Any, limits: Limits) -> None:
 
 
 def check_member(name: str, member: Any, limits: Limits) -> None:
-    """A node's name, or its id in the cluster."""
+    """Check a node's name or member id."""
     if type(member) is not str or not 0 < len(member) <= MEMBER_CHARACTERS_MAX:
         raise _fail(name, member, f"a node's name, of 1 to {MEMBER_CHARACTERS_MAX} characters")
 
@@ -287,7 +287,7 @@ def check_window(name: str, window_ms: Any, limits: Limits) -> None:
 
 
 def check_scores(name: str, scores: Any, limits: Limits) -> None:
-    """Check how often keys were used on another node, a byte for each."""
+    """Check the access scores from another node, one byte per key."""
     if type(scores) is not bytes or len(scores) > KEY_SCORES_MAX:
         raise _fail(name, type(scores).__name__, f"at most {KEY_SCORES_MAX:,} bytes")
 
@@ -320,7 +320,7 @@ def check_condition(name: str, condition: Any, limits: Limits) -> None:
 
 
 def check_conditions(name: str, conditions: Any, limits: Limits) -> None:
-    """Conditions of an atomic block: each is preceded by its database."""
+    """Check the conditions of an atomic block, each paired with its database."""
     check_sequence(name, conditions)
     for item in conditions:
         if not isinstance(item, list | tuple) or len(item) != 2:
@@ -351,20 +351,20 @@ def check_addresses(name: str, addresses: Any, limits: Limits) -> None:
 
 
 def check_session(name: str, session: Any, limits: Limits) -> None:
-    """The id of a client's session."""
+    """Check a session id."""
     if type(session) is not bytes or len(session) != SESSION_ID_BYTES:
         raise _fail(name, session, f"{SESSION_ID_BYTES} bytes")
 
 
 def check_sessions(name: str, sessions: Any, limits: Limits) -> None:
-    """Ids of sessions."""
+    """Check a list of session ids."""
     check_sequence(name, sessions)
     for session in sessions:
         check_session(name, session, limits)
 
 
-def check_place(name: str, number: Any, limits: Limits) -> None:
-    """A place in a session's order."""
+def check_sequence_number(name: str, number: Any, limits: Limits) -> None:
+    """Check the sequence number of a write in its session."""
     check_integer(name, number, 1, INT64_MAX)
 
 
@@ -375,12 +375,12 @@ def check_answer(name: str, answer: Any, limits: Limits) -> None:
 
 
 def check_sources(name: str, sources: Any, limits: Limits) -> None:
-    """The Lua that comes with a call: (name, text) of each source."""
+    """Check the Lua sources of a call, each a pair of name and text."""
     check_sequence(name, sources)
     characters = 0
     for source in sources:
         if not isinstance(source, list | tuple) or len(source) != 2 or not all(type(part) is str for part in source):
-            raise _fail(name, source, "a list of (name, text of Lua)")
+            raise _fail(name, source, "a list of (name, Lua source)")
         if not 0 < len(source[0]) <= 100 or not source[0].isprintable():
             raise _fail(name, source[0], "sources with names of 1 to 100 printable characters")
         characters += len(source[1])

@@ -1,9 +1,8 @@
-"""Ordinary calls, told apart quickly: those of which ``operations.check_call`` would find nothing to say.
+"""Fast path: recognizes the most common calls as valid, without ``operations.check_call``.
 
-A node checks every call that comes to it. Nearly all of them are a few operations with a few types of arguments; for
-these, one expression does what takes a function call per argument otherwise, and lists are looked at as a whole. The
-answer is only ever "surely legal" or "look closer": what is legal, and every error, is ``check_call``'s alone. A test holds
-the two against each other.
+A node validates every call. Nearly all calls use a few operations with simple arguments. For these, one expression replaces a
+function call per argument, and lists are checked as a whole. The result is either "certainly valid" or "unknown": only
+``check_call`` defines validity and raises errors. A test compares the two.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ def passes_fast_check(call: Any, limits: Limits) -> bool:
         call: ``(name, *arguments)`` as it came over the wire: a tuple, with tuples in it.
         limits: sizes to check against.
     Returns:
-        False if it needs ``check_call``; it may be legal all the same.
+        False if the call needs ``check_call``. It may still be valid.
     """
     name = call[0]
     if type(name) is not str:
@@ -44,7 +43,7 @@ def passes_fast_check(call: Any, limits: Limits) -> bool:
 
 
 def _is_of_key(call: Any, limits: Limits) -> bool:
-    """A call with a database and a key."""
+    """Check a call with a database and a key."""
     return (
         len(call) == 3
         and type(call[1]) is int
@@ -61,7 +60,7 @@ def _is_get(call: Any, limits: Limits) -> bool:
 
 
 def _is_of_keys(call: Any, limits: Limits) -> bool:
-    """A call with a database and keys."""
+    """Check a call with a database and a list of keys."""
     return len(call) == 3 and type(call[1]) is int and 0 <= call[1] < limits.databases and _are_keys(call[2])
 
 

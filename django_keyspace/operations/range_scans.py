@@ -1,13 +1,13 @@
-"""Walks over a range of keys, whatever its size.
+"""Iterates over a range of keys of any size.
 
-The operations ``list`` and ``count`` answer a part of a range at a time. A walk yields the next operation until the range ends.
-The caller carries it out in its own way, and hands the answer back::
+The operations ``list`` and ``count`` return one part of a range at a time. A scan yields the next operation until the range
+ends. The caller executes it and passes the result back::
 
     scan = RangeScan(database, b"news:")
     for call in scan:
         keys = scan.take(execute(*call))
 
-Nothing is held between two parts: keys that are added or deleted meanwhile may or may not be seen.
+No snapshot is held between parts: keys that are added or deleted meanwhile may or may not be seen.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ class RangeScan:
         start: the key to start at, inclusive; empty for the first key, or for the last one of a backward scan.
         skip: leave out the first key; ``"after"``: only if it is ``start``.
         forward: False lists downwards.
-        limit: at most so many rows; None for all.
+        limit: the maximum number of rows; None for all.
         with_values: rows are ``(key, record)`` instead of keys.
-        page_rows: at most so many rows in a page.
+        page_rows: the maximum number of rows in a page.
 
     Attributes:
-        more: whether the range goes on after the last page.
+        more: whether the range continues after the last page.
     """
 
     __slots__ = ("_database", "_forward", "_left", "_page_rows", "_prefix", "_skip", "_start", "_with_values", "more")

@@ -22,7 +22,7 @@ class Steppable:
     """Base class that runs steps."""
 
     _thrown: ClassVar[Thrown] = (KeyspaceError,)
-    """What is raised at the ``yield``. Anything else ends the steps from outside."""
+    """The exceptions that are raised at the ``yield``. Any other propagates without entering the steps."""
 
     def _execute(self, call: Call) -> Any:
         raise NotImplementedError

@@ -1,4 +1,4 @@
-"""Read the addresses of nodes: in ``LOCATION``, in a node's flags and in clients' arguments."""
+"""Parses the addresses of nodes in ``LOCATION``, in a node's flags and in clients' arguments."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def is_remote(location: str) -> bool:
 
 
 def tidy_url(location: str) -> str:
-    """Return a URL of nodes as programs write it: its scheme in lower case, no spaces around it or between addresses."""
+    """Normalize a node URL: lowercase its scheme, and remove spaces around it and between addresses."""
     scheme, mark, rest = location.strip().partition("://")
     return f"{scheme.lower()}{mark}{_COMMA.sub(',', rest)}"
 
@@ -98,9 +98,9 @@ def parse_address(text: str, *, least_port: int = 1) -> Endpoint:
 
 
 def parse_addresses(text: str) -> tuple[Endpoint, ...] | None:
-    """Return the nodes of a list as other caches have it, ``host:port,host:port``; None if the text is no such list.
+    """Parse ``host:port,host:port``, as other cache backends accept it. Returns None for any other text.
 
-    Each address needs a port or has to be an IP address. Otherwise the text may as well be the name of a folder.
+    Each address must have a port or be an IP address. Otherwise the text could be the name of a folder.
     """
     found = []
     for part in _SEPARATOR.split(text.strip()):
@@ -121,13 +121,12 @@ def _is_ip(text: str) -> bool:
 
 
 def parse_location(location: str) -> Location:
-    """The nodes and the database of ``keyspace://host:port,host:port/db``, the same with ``keyspaces://`` for TLS, or
-    ``keyspace+unix:///path/node.sock?database=db``.
+    """Parse ``keyspace://host:port,host:port/db``, ``keyspaces://...`` or ``keyspace+unix:///node.sock?database=db``.
 
     Arguments:
         location: the URL. Port 7080 and database 0 may be left out.
     Returns:
-        What it says.
+        The nodes, the database, and whether TLS is used.
     Raises:
         ConfigurationError: it is not such a URL.
     """
@@ -139,7 +138,7 @@ def parse_location(location: str) -> Location:
     if parts.scheme == "keyspace+unix":
         return _parse_unix(location, parts.netloc, parts.path, parts.query)
     if parts.scheme not in SCHEMES:
-        raise _bad_location(location, f"the scheme is none of {', '.join(SCHEMES)}")
+        raise _bad_location(location, f"the scheme must be one of {', '.join(SCHEMES)}")
     if parts.query or parts.fragment:
         raise _bad_location(location, "nothing may follow the database; options belong in OPTIONS")
     try:
@@ -156,14 +155,15 @@ def _parse_unix(location: str, netloc: str, path: str, query: str) -> Location:
     options = parse_qs(query, keep_blank_values=True)
     (database,) = options.pop("database", ["0"])[-1:]
     if netloc or not path.startswith("/") or options:
-        raise _bad_location(location, "it has to be keyspace+unix:///path/of/node.sock?database=0")
+        raise _bad_location(location, "it must have the form keyspace+unix:///path/of/node.sock?database=0")
     return Location((Endpoint(path=unquote(path)),), _parse_database(location, database))
 
 
 def _parse_database(location: str, text: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) < 6):
         raise _bad_location(
-            location, f"the database {shown(text, 40)} is not a number such as 0 to {DATABASES_DEFAULT - 1}"
+            location,
+            f"the database {shown(text, 40)} is not a number; by default they are 0 to {DATABASES_DEFAULT - 1}",
         )
     return int(text)
 
@@ -175,7 +175,7 @@ def _bad_location(location: str, why: str) -> ConfigurationError:
 
 
 def check_endpoints(endpoints: Iterable[Endpoint]) -> tuple[Endpoint, ...]:
-    """The endpoints as a tuple; :class:`ConfigurationError` if there is none."""
+    """Return the endpoints as a tuple. Raises :class:`ConfigurationError` if there are none."""
     found = tuple(endpoints)
     if not found:
         raise ConfigurationError("A location needs the address of at least one node.")
@@ -183,7 +183,7 @@ def check_endpoints(endpoints: Iterable[Endpoint]) -> tuple[Endpoint, ...]:
 
 
 def parse_listen(text: str) -> tuple[str, int]:
-    """Return the host and port that a node's flag names. A port alone is one of 127.0.0.1.
+    """Return the host and port of a node's listen flag. A bare port means that port on 127.0.0.1.
 
     Raises:
         ConfigurationError: the text is none of these.

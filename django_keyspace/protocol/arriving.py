@@ -1,8 +1,8 @@
-"""Takes long frames apart while they arrive, so that the last piece of a large value costs no more than the first.
+"""Parses large frames as they arrive, so that the last piece of a large value costs no more than the first.
 
-Whoever puts a frame of 50 MB together and decodes it then copies it twice in one step, and an event loop stands still for as long
-as it takes to lose the lead of a cluster. So each large value is gathered where it will stay. An extension type, which the
-protocol has none of, keeps its place in the message.
+Assembling a 50 MB frame and then decoding it copies the data twice in one step. That blocks the event loop long enough for a
+node to lose its leadership. So each large value is collected directly in its final buffer. In the message it is replaced by a
+placeholder: a msgpack extension type, which the protocol does not otherwise use.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ from typing import Any, Final, NoReturn
 import msgpack
 
 LONG_BYTES: Final = 1024 * 1024
-"""Bytes of a value, or of a frame, from which on each copy of it would be felt."""
+"""The size from which copying a value or a frame causes a noticeable delay."""
 _BIN_32: Final = 0xC6
 _PLACE: Final = b"\xd4\0\0"
-"""Stands for a large value: an extension type of one byte."""
+"""The placeholder for a large value: a one-byte extension type."""
 _WALKED_MAX: Final = 10_000
-"""After so many parts, nobody looks for large values any more: many small ones take longer to walk over than to copy."""
+"""Stop looking for large values after this many parts: skipping many small parts is slower than copying them."""
 _ROOM_PER_BYTE: Final = 16
-"""So much room is taken for each byte that has come: what the other side announces costs nothing."""
+"""Allocate at most this many bytes per byte received, so that announcing a large size reserves no memory."""
 _ARRAY_ITEMS_MAX: Final = 2**20
 _MAP_ITEMS_MAX: Final = 4096
 _TEXT_BYTES_MAX: Final = 2**20
 
 
 def _refuse_extension(code: int, data: bytes) -> NoReturn:
-    # The limit on the length of extension types lets empty ones through: this does not.
+    # max_ext_len=0 still lets empty extension types through.
     raise ValueError(f"extension type {code}")
 
 
@@ -45,7 +45,7 @@ UNPACK_OPTIONS: Final[dict[str, Any]] = {
 
 
 SMALL_NUMBERS: Final = bytes(range(0x80))
-"""First bytes of parts that take no memory of their own."""
+"""The first bytes of small integers, which need no memory when decoded."""
 _FIXED_BYTES: Final = {0xCA: 5, 0xCB: 9, 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9, 0xD0: 2, 0xD1: 3, 0xD2: 5, 0xD3: 9} | {
     0xDC: 3,
     0xDD: 5,
@@ -53,9 +53,9 @@ _FIXED_BYTES: Final = {0xCA: 5, 0xCB: 9, 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9, 0xD
     0xDF: 5,
 }
 _PART_BYTES: Final = bytes(_FIXED_BYTES.get(head, head - 0x9F if 0xA0 <= head <= 0xBF else 1) for head in range(256))
-"""By its first byte: bytes of a part without the parts in it, of those that say no length."""
+"""By first byte: the size of a part without a length field, not counting nested parts."""
 _LENGTH_BYTES: Final = bytes({0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}.get(head, 0) for head in range(256))
-"""By its first byte: bytes of the length that a part says, 0 if it says none."""
+"""By first byte: the size of a part's length field, or 0 if it has none."""
 
 
 def skip_parts(body: bytes | bytearray, at: int, number: int) -> int:
@@ -76,7 +76,7 @@ class ArrivingBody:
     """A long msgpack message that has partly arrived.
 
     Attributes:
-        small: all but the large values.
+        small: the message without its large values.
     """
 
     __slots__ = ("_has_room", "_left", "_next", "_size", "_values", "_walked", "small")
@@ -84,10 +84,10 @@ class ArrivingBody:
     def __init__(self) -> None:
         self.small = bytearray()
         self._next = 0
-        """Where the next part begins among them; beyond their end if the last one is not complete."""
+        """The offset of the next part in ``small``. It is past the end while the last part is incomplete."""
         self._values: list[BytesIO] = []
         self._left = 0
-        """What the last large value lacks."""
+        """The number of bytes that the last large value still lacks."""
         self._has_room = False
         self._size = self._walked = 0
 
@@ -109,16 +109,16 @@ class ArrivingBody:
                 rest = self._take_small(rest)
 
     def _make_room(self) -> None:
-        """Take all the room for a large value at once when a part of it has come: growing step by step would copy it again."""
+        """Allocate a large value's whole buffer once enough of it has arrived. Growing it gradually would copy it again."""
         value, left = self._values[-1], self._left
         if value.tell() * _ROOM_PER_BYTE >= left > 0 and not self._has_room:
             self._has_room = True
-            # The system makes the pages of these zeros when they are used.
+            # The system allocates these zero pages only when they are written.
             self._values[-1] = whole = BytesIO(bytes(value.tell() + left))
             whole.write(value.getbuffer())
 
     def _take_small(self, data: memoryview) -> memoryview:
-        """Take what comes before the next large value. Returns: the rest."""
+        """Consume the data up to the next large value, and return the rest."""
         small, at = self.small, self._next
         small += data
         while at < len(small) and self._walked < _WALKED_MAX:
@@ -140,12 +140,12 @@ class ArrivingBody:
         return data[len(data) :]
 
     def decode(self, options: Mapping[str, Any]) -> Any:
-        """The message, when all of it has come.
+        """Decode the message once all of it has arrived.
 
         Arguments:
-            options: of ``msgpack.unpackb``; no extension type is let through.
+            options: for ``msgpack.unpackb``. Extension types are always refused.
         Raises:
-            ValueError, msgpack.UnpackException: it is none.
+            ValueError, msgpack.UnpackException: the message is invalid.
         """
         values = iter(self._values)
 

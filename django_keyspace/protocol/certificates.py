@@ -1,4 +1,4 @@
-"""Certificates: one policy for all versions of Python, and how long the certificates of a file are valid."""
+"""Sets one certificate policy for all Python versions, and reads the validity periods of certificates."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def validity_of(path: str) -> list[Validity]:
 
 
 def _validity(der: bytes) -> Validity:
-    """The field ``validity`` of a certificate: RFC 5280, section 4.1."""
+    """Return the field ``validity`` of a certificate: RFC 5280, section 4.1."""
     _, at, _ = _element(der, 0)  # Certificate
     _, at, _ = _element(der, at)  # TBSCertificate
     tag, _, end = _element(der, at)
@@ -65,7 +65,7 @@ def _time(der: bytes, at: int) -> tuple[float, int]:
 
 
 def _element(der: bytes, at: int) -> tuple[int, int, int]:
-    """The tag of a DER element, and where its content begins and ends."""
+    """Return the tag of a DER element, and the start and end of its content."""
     size, begin = der[at + 1], at + 2
     if size & 0x80:
         count = size & 0x7F

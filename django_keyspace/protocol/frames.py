@@ -1,7 +1,7 @@
 """The wire format between clients and nodes. Sans-IO: no socket, no clock, no thread.
 
-A frame is a length of four bytes (big-endian, of what follows) and a msgpack body. The length is checked against a
-limit before anything is kept or decoded. The bodies:
+A frame is a four-byte big-endian length followed by a msgpack body of that length. The length is checked against a limit
+before anything is buffered or decoded. The bodies are:
 
 =================================  =================================================================================
 ``("keyspace", version, fields)``  The first frame in either direction: :class:`ClientHello`, :class:`NodeHello`.
@@ -9,20 +9,19 @@ limit before anything is kept or decoded. The bodies:
 ``(id, operation, *arguments)``    A request. The client chooses the id, 1 or more, unique among those in flight.
 ``(id, "ok", result)``             The answer to the request with that id. Answers may come in any order.
 ``(id, "ok", result, index)``      The same for a write to a cluster, if the client's hello asks for it.
-``(id, code, sentence)``           The request failed; the code is a word of ``exceptions.ERRORS_BY_CODE``.
-``(id, "not-leader", (sentence,    The same from a node that does not lead, with the address of the one that does, or None.
+``(id, code, message)``            The request failed; the code is a key of ``exceptions.ERRORS_BY_CODE``.
+``(id, "not-leader", (message,     The error of a node that is not the leader, with the leader's address or None.
 address))``
-``(0, code, sentence)``            About the connection, and its last frame. After ``no-connection`` (the node is going
-                                   away) requests that were not answered before it were not done and will not be.
+``(0, code, message)``             An error that ends the connection. After ``no-connection`` (the node is shutting
+                                   down), unanswered requests have not been applied and never will be.
 =================================  =================================================================================
 
-Versions: the client's hello names the newest version that it speaks, the node answers with the one to use: the lower of
-both. Unknown fields of a hello are ignored, so a later version can add some; what changes the order of frames needs a
-version of its own.
+Versions: the client's hello names the newest version that it supports, and the node replies with the lower of that and its
+own. Unknown fields of a hello are ignored, so later releases can add fields. Changing the order of frames needs a new
+version.
 
-Only plain msgpack is legal: nil, booleans, integers, floats, bytes, UTF-8 text, arrays and maps with keys of text or
-bytes. Arrays are decoded as tuples. Whatever is malformed raises :class:`ProtocolError`; nothing of msgpack's own gets
-out.
+Only plain msgpack is valid: nil, booleans, integers, floats, bytes, UTF-8 text, arrays, and maps with text or bytes as keys.
+Arrays are decoded as tuples. Malformed input raises :class:`ProtocolError`, never an exception of msgpack.
 """
 
 from __future__ import annotations
@@ -53,34 +52,34 @@ CONNECTION_ID: Final = 0
 REQUEST_ID_MAX: Final = 2**63 - 1
 
 HELLO_BYTES_MAX: Final = 16 * 1024
-"""Limit of a frame from someone who has not said hello yet."""
+"""The frame limit until the handshake is complete."""
 FRAME_OVERHEAD_BYTES: Final = 16 * 1024 * 1024
 """A frame may be this much larger than the largest value: keys, and batches of small values."""
 FRAME_BYTES_CEILING: Final = 2**32 - 1
 
 _DESCRIPTION_MAX: Final = 200
-"""Characters kept of what a client says of itself."""
+"""The maximum length of a client's description of itself."""
 _SMALL_BODY_BYTES: Final = 64 * 1024
 _PACKER_KEPT_BYTES: Final = 1024 * 1024
 PARTS_MAX: Final = 2**21
-"""Numbers, texts, lists and so on in one frame. The largest legal call, a batch of 100,000 operations, has half as many. Each
-takes up to 80 bytes of memory and as little as one byte of the frame."""
+"""The maximum number of msgpack objects in a frame. The largest valid call, a batch of 100,000 operations, has half as many.
+An object can take one byte in the frame and 80 bytes when decoded."""
 _PARTS_USUAL: Final = 10_000
 
 Body = bytes | ArrivingBody
-"""The body of a frame. A large one was taken apart while it came."""
+"""The body of a frame. A large one is parsed as it arrives."""
 
 _pack_length: Final = struct.Struct(">I").pack
 _length_at: Final = struct.Struct(">I").unpack_from
 
 
 def frame_bytes_max_for(value_bytes_max: int) -> int:
-    """The limit of a frame for a store whose values may have ``value_bytes_max`` bytes."""
+    """Return the frame limit for a store whose values have at most ``value_bytes_max`` bytes."""
     return min(value_bytes_max + FRAME_OVERHEAD_BYTES, FRAME_BYTES_CEILING)
 
 
 class Encoder:
-    """Makes frames. Keeps its buffer between frames, so one encoder belongs to one thread at a time.
+    """Encodes frames. It reuses its buffer, so only one thread may use an encoder at a time.
 
     Arguments:
         frame_bytes_max: limit of a frame's body in bytes.
@@ -93,7 +92,7 @@ class Encoder:
         self._pack = msgpack.Packer(use_bin_type=True).pack
 
     def encode(self, message: Any) -> bytes:
-        """The frame of a message.
+        """Return the frame for a message.
 
         Arguments:
             message: a list or tuple of what the module's docstring allows.
@@ -106,10 +105,12 @@ class Encoder:
         try:
             body: bytes = self._pack(message)
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
-            raise InvalidArgument(f"This cannot be sent to or from a node: {error}. Nothing was changed.") from None
+            raise InvalidArgument(
+                f"The message to or from the node cannot be encoded: {error}. Nothing was changed."
+            ) from None
         size = len(body)
         if size > _PACKER_KEPT_BYTES:
-            # A packer never gives back what its buffer has grown to.
+            # A packer never shrinks its buffer.
             self._pack = msgpack.Packer(use_bin_type=True).pack
             if size > self.frame_bytes_max:
                 raise _frame_too_large_to_send(size, self.frame_bytes_max)
@@ -121,19 +122,19 @@ class Encoder:
 def _frame_too_large_to_send(size: int, limit: int) -> ValueTooLarge:
     return ValueTooLarge(
         f"The call or its answer takes {size:,} bytes in one frame and the limit is {limit:,}. Nothing was changed. "
-        "Split it into several calls, or raise the node's limit for values."
+        "Split it into several calls, or raise the node's --value-bytes-max."
     )
 
 
 def _check_parts(body: bytes | bytearray) -> None:
-    """Raise :class:`ProtocolError` if a large body has more than ``PARTS_MAX`` parts. It need not be legal otherwise."""
+    """Raise :class:`ProtocolError` if a large body has more than ``PARTS_MAX`` parts. The body may be malformed."""
     end = len(body)
     if end <= PARTS_MAX:
         return
     at = skip_parts(body, 0, _PARTS_USUAL)
     if at >= end:
         return
-    # Small parts: nearly always it is enough to see how many bytes there are that a costly one could begin with.
+    # Fast path for many small parts: the number of bytes that could start a costly part is an upper bound.
     if at <= 16 * _PARTS_USUAL and len(bytes(body).translate(None, SMALL_NUMBERS)) <= PARTS_MAX:
         return
     if skip_parts(body, at, PARTS_MAX - _PARTS_USUAL) < end:
@@ -141,13 +142,13 @@ def _check_parts(body: bytes | bytearray) -> None:
 
 
 class Decoder:
-    """Turns the bodies of frames into messages. After an error it is not to be used again."""
+    """Decodes the bodies of frames. Do not reuse it after an error."""
 
     __slots__ = ("_expected_bytes", "_feed", "_tell", "_unpack")
 
     def __init__(self) -> None:
-        # Setting these options costs more than decoding a small body: hence one unpacker for all small ones. It gets
-        # whole bodies only, and its hook does nothing but raise.
+        # Setting these options costs more than decoding a small body, so all small bodies share one unpacker. It only gets
+        # whole bodies, and its hook only raises.
         unpacker = msgpack.Unpacker(
             max_buffer_size=2 * _SMALL_BODY_BYTES, read_size=4096, max_bin_len=_SMALL_BODY_BYTES, **UNPACK_OPTIONS
         )
@@ -157,12 +158,12 @@ class Decoder:
         self._expected_bytes = 0
 
     def decode(self, body: Body) -> Any:
-        """The message in a frame's body.
+        """Return the message in a frame's body.
 
         Arguments:
             body: the bytes after the length.
         Returns:
-            The message; a tuple if the other side keeps to the protocol.
+            The message, which is a tuple if the other side follows the protocol.
         Raises:
             ProtocolError: the body is not exactly one legal message.
         """
@@ -187,14 +188,14 @@ class Decoder:
 class FrameReader:
     """Cuts a stream into frames. The stream may arrive in pieces of any size.
 
-    Keeps no more than one incomplete frame, and of that no more than has arrived.
+    Buffers at most one incomplete frame, and only the bytes that have arrived.
 
     Arguments:
         frame_bytes_max: limit of a frame's body in bytes. May be changed between two feeds.
 
     Attributes:
-        one_by_one: answer no more than one frame at a time, and do not look at what follows it: for a handshake, whose frames
-            decide how large the next one may be. Feed nothing to get the next one.
+        one_by_one: return at most one frame per call, and leave the rest unparsed. A handshake needs this, because its frames
+            set the limit for the next one. Feed empty bytes to get the next frame.
     """
 
     __slots__ = ("_arriving", "_pending", "_wanted_bytes", "frame_bytes_max", "one_by_one")
@@ -205,11 +206,11 @@ class FrameReader:
         self._pending = bytearray()
         self._arriving: ArrivingBody | None = None
         self._wanted_bytes = HEADER_BYTES
-        """Pending bytes at which there is something to do: a length can be read, or a frame is whole."""
+        """The number of buffered bytes that completes the next length or frame."""
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes of the incomplete frame that wait here."""
+        """The number of buffered bytes of the incomplete frame."""
         return len(self._pending) if self._arriving is None else HEADER_BYTES + len(self._arriving)
 
     def feed(self, data: bytes) -> list[Body]:
@@ -227,7 +228,7 @@ class FrameReader:
         pending = self._pending
         end = len(data)
         if not pending and end > HEADER_BYTES:
-            # One whole frame at a time is what nearly always comes.
+            # Fast path: the data is nearly always exactly one frame.
             (size,) = _length_at(data)
             if size == end - HEADER_BYTES <= self.frame_bytes_max:
                 return [data[HEADER_BYTES:]]
@@ -269,7 +270,7 @@ class FrameReader:
         return bodies
 
     def _feed_arriving(self, body: ArrivingBody, data: bytes) -> list[Body]:
-        """Take the next piece of a large frame, and what comes behind its last one."""
+        """Consume the next piece of a large frame, and any data after its end."""
         missing = self._wanted_bytes - HEADER_BYTES - len(body)
         body.feed(memoryview(data)[:missing])
         if len(data) < missing:
@@ -295,10 +296,10 @@ class ClientHello:
 
     Attributes:
         version: newest version of the protocol that the client speaks.
-        cluster: id of the cluster that it expects, None for whichever.
+        cluster: id of the cluster that it expects; None accepts any.
         release: the client's release of this package: for logs only.
         nonce: the client's part of the handshake, None if it has no secret.
-        wants_index: whether a cluster's answers to writes have a fourth part: what the node has applied by then.
+        wants_index: whether a cluster's replies to writes have a fourth item, the node's applied index.
         process: host and process id of the client, for operators only.
         site: the client's settings module, for operators only.
     """
@@ -326,7 +327,7 @@ class ClientHello:
 
     @classmethod
     def parse(cls, message: Any) -> ClientHello:
-        """The hello in a decoded message; :class:`ProtocolError` if it is none, or too old."""
+        """Parse a decoded message. Raises :class:`ProtocolError` if it is not a hello, or if its version is too old."""
         version, fields = hello_parts(message)
         if version < PROTOCOL_VERSION_OLDEST:
             raise ProtocolError(
@@ -349,7 +350,7 @@ class ClientHello:
 
 @dataclass(frozen=True, slots=True)
 class NodeHello:
-    """The first frame of a node: who it is and what it takes.
+    """The first frame of a node: its identity and its limits.
 
     Attributes:
         version: version of the protocol that this connection uses.
@@ -360,10 +361,10 @@ class NodeHello:
         frame_bytes_max: largest body of a frame, in both directions.
         release: the node's release of this package: for logs only.
         nonce: the node's part of the handshake, None if it wants no secret.
-        proof: that it knows the secret.
+        proof: shows that the node knows the secret.
         more_proofs: the same for the other secrets that it accepts, while its secret is being changed.
-        log_ms: its log clock now, in milliseconds: the birth of sessions that begin on this connection. None: the node
-            keeps no sessions.
+        log_ms: its log clock in milliseconds, which is the start time of sessions on this connection. None if the node keeps
+            no sessions.
     """
 
     version: int
@@ -397,11 +398,11 @@ class NodeHello:
 
     @classmethod
     def parse(cls, message: Any) -> NodeHello:
-        """The hello in a decoded message.
+        """Parse a decoded message.
 
         Raises:
-            ProtocolError: it is no hello, or of a version that this client does not speak.
-            KeyspaceError: the node refused the connection; the class is what the node's code says.
+            ProtocolError: the message is not a hello, or this client does not support its version.
+            KeyspaceError: the node refused the connection. The node's error code selects the class.
         """
         refusal = connection_error(message)
         if refusal is not None:
@@ -428,7 +429,7 @@ class NodeHello:
 
 
 def connection_error(message: Any) -> KeyspaceError | None:
-    """The error in a frame about the connection as a whole; None if the message is something else."""
+    """Return the error in a frame that ends the connection, and None for any other message."""
     if isinstance(message, tuple) and len(message) == 3 and type(message[0]) is int and message[0] == CONNECTION_ID:
         _, code, sentence = message
         if isinstance(code, str) and isinstance(sentence, str):
@@ -437,7 +438,7 @@ def connection_error(message: Any) -> KeyspaceError | None:
 
 
 def hello_parts(message: Any) -> tuple[int, Mapping[Any, Any]]:
-    """Version and fields of a hello. Raises :class:`ProtocolError` if it is none."""
+    """Return the version and the fields of a hello. Raises :class:`ProtocolError` for any other message."""
     if not isinstance(message, tuple) or len(message) != 3 or message[0] != PROTOCOL_NAME:
         raise ProtocolError("The first frame is not a hello. Is the other side a keyspace node or client?")
     _, version, fields = message
@@ -450,7 +451,7 @@ _REQUIRED: Final = object()
 
 
 def hello_field(fields: Mapping[Any, Any], name: str, wanted: type, default: Any = _REQUIRED) -> Any:
-    """A field of a hello. Raises :class:`ProtocolError` if it is missing without a default, or of another type."""
+    """Return a field of a hello. Raises :class:`ProtocolError` if it has the wrong type, or is required and missing."""
     value = fields.get(name, default)
     if type(value) is not wanted and not (default is None and value is None):
         raise ProtocolError(f"The hello's field {name!r} is missing or not of the type {wanted.__name__}.")
@@ -460,5 +461,5 @@ def hello_field(fields: Mapping[Any, Any], name: str, wanted: type, default: Any
 def _positive(fields: Mapping[Any, Any], name: str) -> int:
     value: int = hello_field(fields, name, int)
     if value < 1:
-        raise ProtocolError(f"The hello's field {name!r} is {value}.")
+        raise ProtocolError(f"The hello's field {name!r} must be positive, not {value}.")
     return value

@@ -8,7 +8,7 @@ from typing import Any, Final
 from django_keyspace import __version__
 
 _TREE_TYPE: Final = 0x31
-"""The ancestor's number for a B+ tree in a file."""
+"""Kyoto Cabinet's type number for a B+ tree in a file."""
 _FORMAT: Final = 1
 
 

@@ -1,7 +1,7 @@
 """Packs large values without copying them several times, and cuts frames with a large entry into pieces.
 
-A value of 50 MB that msgpack packs for each peer at once holds the event loop up for long enough to lose the lead. So only what
-stands around large values is packed. A frame is cut into pieces when the connection takes them; a log entry is joined once.
+Packing a 50 MB value for every peer blocks the event loop long enough for a node to lose its leadership. So only the data
+around large values is packed. A frame is sliced as the connection accepts data; a log entry is joined once.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from django_keyspace.protocol.arriving import LONG_BYTES
 from django_keyspace.protocol.frames import HEADER_BYTES
 
 _FIELDS_MAX: Final = 16
-"""Lists of more items are packed as they are: looking at each item would take longer than copying."""
+"""Longer lists are packed directly, because inspecting each item is slower than copying it."""
 _BIN_32: Final = struct.Struct(">BI")
 _LENGTH: Final = struct.Struct(">I")
 
 
 class LongFrame:
-    """A frame, as ``Encoder.encode`` would make it, of which slices can be taken.
+    """A frame with the same bytes as from ``Encoder.encode``, which can be sliced without being joined first.
 
     Arguments:
         parts: its bytes, in parts.
@@ -49,7 +49,7 @@ class LongFrame:
 
 
 def long_frame(frame: tuple[Any, ...]) -> LongFrame | None:
-    """The frame of a message whose only entry is large; None for any other message."""
+    """Return the frame for a message with a single large entry, and None for any other message."""
     for field in frame:
         if type(field) is tuple and len(field) == 1 and type(field[0]) is tuple:
             data = field[0][-1]
@@ -59,7 +59,7 @@ def long_frame(frame: tuple[Any, ...]) -> LongFrame | None:
 
 
 def packed_parts(value: Any) -> list[bytes]:
-    """The msgpack of nested tuples and lists, in parts: large bytes are parts of their own. Errors as of msgpack."""
+    """Pack nested tuples and lists into a list of parts, without copying large values. Raises msgpack's errors."""
     if type(value) is bytes and len(value) >= LONG_BYTES:
         return [_BIN_32.pack(0xC6, len(value)), value]
     if type(value) not in (tuple, list) or len(value) > _FIELDS_MAX:

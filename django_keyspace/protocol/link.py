@@ -26,22 +26,22 @@ from django_keyspace.protocol.process_name import process_name, site_name
 from django_keyspace.protocol.shared_secret import PROOF, client_proof, new_nonce, node_proof, shared_secret
 
 _TLS_ALERT: Final = b"\x15\x03"
-"""How the answer of a TLS server begins to somebody who speaks something else."""
+"""The start of a TLS server's reply to a client that does not use TLS."""
 
 
 Answer = tuple[Any, ...]
-"""Id, status, result, and perhaps an index: what a node sent."""
+"""A node's reply: id, status, result, and optionally an index."""
 Meet = Callable[[Endpoint, NodeHello], None]
 
 
 class Link:
-    """The client's side of one connection: makes the frames to send, and understands those that come.
+    """The client's side of one connection: encodes requests and decodes replies.
 
     Arguments:
         endpoint: the node, for messages.
-        meet: looks at the node's hello, and raises if it is not the right one; None: any node is.
-        secret: what both sides must know, or None.
-        wants_index: whether a cluster is to tell the index of writes.
+        meet: checks the node's hello, and raises if it is the wrong node. None accepts any node.
+        secret: the shared secret, or None.
+        wants_index: whether a cluster should report the log index of writes.
     """
 
     __slots__ = (
@@ -69,10 +69,10 @@ class Link:
     ) -> None:
         self.endpoint = endpoint
         self._secret = secret
-        """What is known: one secret, or two while it is being changed; of these, from the node's hello on, the one to use."""
+        """The secret, or two secrets during a rotation. After the node's hello, the one that both sides share."""
         self._nonce = new_nonce() if secret is not None else None
         self.node: NodeHello | None = None
-        """What the node said of itself; None until it has."""
+        """The node's hello; None until it has arrived."""
         self.ended_by: KeyspaceError | None = None
         """The node's reason for ending this connection, once it has given one."""
         self.last_id = 0
@@ -95,14 +95,14 @@ class Link:
         return self._encode(hello.message())
 
     def proof(self) -> bytes | None:
-        """The frame to send once :attr:`node` is known, before the first request; None if the node wants none."""
+        """Return the frame to send after the node's hello and before the first request; None without a secret."""
         node = self.node
         if self._secret is None or self._nonce is None or node is None or node.nonce is None:
             return None
         return self._encode([PROOF, client_proof(self._secret, self._nonce, node.nonce, node.node, node.cluster)])
 
     def request(self, name: str, arguments: Sequence[Any]) -> bytes:
-        """The frame of the next request, whose id is :attr:`last_id` from now on.
+        """Return the frame for the next request, whose id becomes :attr:`last_id`.
 
         Raises:
             InvalidArgument: an argument cannot be sent. (ValueTooLarge: the frame would be above the node's limit.)
@@ -113,15 +113,15 @@ class Link:
         return frame
 
     def receive(self, data: bytes) -> list[Answer]:
-        """Understand what came.
+        """Decode received bytes.
 
         Arguments:
             data: bytes as they came.
         Returns:
-            Answers: id, status, and result or sentence. The node's hello, and its goodbye, are kept in :attr:`node` and
-            :attr:`ended_by` and are not among them.
+            The replies: id, status, and result or error message. The node's hello is stored in :attr:`node` instead, and its
+            closing error in :attr:`ended_by`.
         Raises:
-            ProtocolError: the other side does not keep to the protocol.
+            ProtocolError: the other side violated the protocol.
             KeyspaceError: the node refused the connection.
         """
         answers = []
@@ -141,7 +141,7 @@ class Link:
         return answers
 
     def understand(self, message: Any) -> Answer | None:
-        """The answer in a decoded message; None if it is the node's last word on this connection.
+        """Return the reply in a decoded message, or None if the message ends the connection.
 
         Raises:
             ProtocolError: it is neither.
@@ -152,7 +152,7 @@ class Link:
         if request_id == CONNECTION_ID:
             self.ended_by = connection_error(message)
             if self.ended_by is None:
-                raise self._not_ours("a goodbye without a reason")
+                raise self._not_ours("a closing frame without a reason")
             return None
         if type(request_id) is not int or type(status) is not str:
             raise self._not_ours("an answer without an id or a status")
@@ -177,23 +177,23 @@ class Link:
             return
         if node.nonce is None:
             raise AuthenticationFailed(
-                f"Node {node.node} at {self.endpoint} has no secret and this client has one, so it may be anybody's. Nothing was "
-                "sent. Start the node with --secret-file, or take the option secret (or KEYSPACE_SECRET) away."
+                f"Node {node.node} at {self.endpoint} has no secret, but this client has one, so it cannot verify the "
+                "node. Nothing was sent. Start the node with --secret-file, or remove the option secret (or "
+                "KEYSPACE_SECRET)."
             )
         facts = self._nonce, node.nonce, node.node, node.cluster
         sentence = (
-            f"The secret of node {node.node} at {self.endpoint} is another one than this client's. Nothing was sent."
+            f"The secret of node {node.node} at {self.endpoint} differs from this client's. Nothing was sent. Check "
+            "the option secret (or KEYSPACE_SECRET)."
         )
         proofs = (node.proof, *node.more_proofs)
         self._secret = shared_secret(self._secret, proofs, lambda one: node_proof(one, *facts), sentence)
 
     def named(self, error: ProtocolError) -> ProtocolError:
-        """A protocol error with the address of the node, which the codec does not know."""
+        """Return the protocol error with the node's address added, which the decoder does not know."""
         if str(self.endpoint) in str(error):
             return error
         return ProtocolError(f"{self.endpoint} does not speak this protocol: {error}")
 
     def _not_ours(self, what: str) -> ProtocolError:
-        return ProtocolError(
-            f"{self.endpoint} sent {what}. Is it a keyspace node, and of a release that fits this one?"
-        )
+        return ProtocolError(f"{self.endpoint} sent {what}. Check that it is a keyspace node of a compatible release.")

@@ -8,12 +8,12 @@ from functools import lru_cache
 
 
 def process_name() -> str:
-    """Host and id of this process."""
+    """Return the host name and the id of this process."""
     return f"{_host()}:{os.getpid()}"
 
 
 def site_name() -> str:
-    """The settings module of this process's site; empty if the environment does not name one."""
+    """Return the settings module named in the environment, or an empty string."""
     return os.environ.get("DJANGO_SETTINGS_MODULE", "")
 
 

@@ -47,10 +47,10 @@ class Security:
     tls: Tls | None = None
 
     def context(self) -> ssl.SSLContext | None:
-        """The TLS side of a connection that is made now, None without TLS. Files that were replaced are read again.
+        """Return the TLS context for a new connection, or None without TLS. Replaced certificate files are reloaded.
 
         Raises:
-            ConfigurationError: a file cannot be used, and none could before.
+            ConfigurationError: a file cannot be loaded, and there is no earlier context to fall back to.
         """
         return None if self.tls is None else _context(self.tls)
 
@@ -61,7 +61,7 @@ NO_SECURITY: Final = Security()
 def make_security(
     *, uses_tls: bool, secret: Any = None, tls: Any = None, environment: Mapping[str, str] = os.environ
 ) -> Security:
-    """Check what a site has configured.
+    """Validate a site's secret and TLS options.
 
     Arguments:
         uses_tls: whether the location is a ``keyspaces://`` one.
@@ -75,7 +75,7 @@ def make_security(
         raise ConfigurationError(f"Option secret must be str or bytes, not {type(secret).__name__}.")
     found = check_secret(secret) if secret else find_secret(None, environment)
     if tls is not None and not uses_tls:
-        raise ConfigurationError("Option tls is for nodes with TLS: write keyspaces:// in LOCATION.")
+        raise ConfigurationError("Option tls is set, but LOCATION does not use TLS: write keyspaces:// in LOCATION.")
     return Security(found, _make_tls(tls) if uses_tls else None)
 
 
@@ -94,7 +94,9 @@ def _make_tls(options: Any) -> Tls:
     verify_hostname = values.get("verify_hostname", True)
     files = [name for name in ("ca", "cert", "key") if not isinstance(values.get(name), str | None)]
     if files or not isinstance(verify_hostname, bool):
-        raise ConfigurationError("Option tls: ca, cert and key are paths of files, verify_hostname is True or False.")
+        raise ConfigurationError(
+            "Option tls: ca, cert and key must be paths of files, and verify_hostname must be True or False."
+        )
     tls = Tls(**values)
     if bool(tls.cert) != bool(tls.key):
         raise ConfigurationError("Option tls: cert and key must be given together.")
@@ -107,7 +109,7 @@ _contexts: dict[Tls, tuple[tuple[_Stamp, ...], ssl.SSLContext]] = {}
 
 
 def _context(tls: Tls) -> ssl.SSLContext:
-    """The context of the files as they are. Renewed files that cannot be used leave the last good one in force."""
+    """Return the context for the current files. If changed files cannot be loaded, the last good context stays in use."""
     # Before reading: a file that is replaced meanwhile is read again for the next connection.
     stamps = tuple(_stamp(path) for path in (tls.ca, tls.cert, tls.key))
     known = _contexts.get(tls)
@@ -159,11 +161,11 @@ def is_loopback(host: str) -> bool:
 
 
 def tls_failed(endpoint: object, error: ssl.SSLError) -> KeyspaceError:
-    """The error for a TLS connection that did not come about."""
+    """Return the error for a failed TLS handshake."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return AuthenticationFailed(
-            f"The certificate of the node at {endpoint} is not accepted: {error.verify_message}. Nothing was sent. See "
-            "the option tls: ca names the authorities that this client trusts."
+            f"The certificate of the node at {endpoint} is not accepted: {error.verify_message}. Nothing was sent. "
+            "Check the certificate, and ca in the option tls, which names the trusted authorities."
         )
     return ProtocolError(
         f"The TLS handshake with the node at {endpoint} failed: {error.reason or error}. Check that the node has "

@@ -1,15 +1,14 @@
-"""How client and node show each other that they know the same secret, without saying it.
+"""Mutual authentication with a shared secret, which is never transmitted.
 
-Both choose a nonce and put it into their hello. Each then proves that it knows the secret by an HMAC over both nonces and
-what the node says of itself: the node in its hello, the client in the frame after that and before its first request. The
-words "node" and "client" in what is signed keep one proof from being sent back as the other. Nonces are never used twice,
-so an overheard proof is of no use. What follows the handshake is neither signed nor encrypted by this: that is what TLS is
-for.
+Client and node each put a random nonce into their hello. Each then proves that it knows the secret with an HMAC over both
+nonces and the node's identity. The node sends its proof in its hello; the client sends its own before its first request. The
+signed data includes the sender's role, so a proof cannot be reflected. Nonces are never reused, so a proof cannot be
+replayed. Traffic after the handshake is neither signed nor encrypted: use TLS for that.
 
-Nodes do the same among themselves, with words of their own (:func:`peer_proof`).
+Nodes authenticate each other in the same way, with different roles (:func:`peer_proof`).
 
-While a secret is being changed, a side may accept two (:func:`secrets_of`). A node then sends a proof for each, and the other
-side answers with the one that both know.
+During a rotation, a side may accept two secrets (:func:`secrets_of`). A node then sends a proof for each, and the other side
+uses the secret that both know.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ NONCE_BYTES: Final = 32
 SECRET_BYTES_MIN: Final = 16
 SECRET_BYTES_MAX: Final = 1024
 PROOF: Final = "proof"
-"""The first word of the client's frame with its proof."""
+"""The first item of the frame with the client's proof."""
 SECRET_VARIABLE: Final = "KEYSPACE_SECRET"
 SECRET_FILE_VARIABLE: Final = "KEYSPACE_SECRET_FILE"
 _OTHERS_MAY_READ: Final = stat.S_IROTH | stat.S_IWOTH
 _ANYBODY_MAY_WRITE: Final = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
-_EXPOSED: Final = "Every user of this host may read {path} or write to it: chmod 600 {path}."
+_EXPOSED: Final = "Every user of this host can read or write {path}. Run: chmod 600 {path}."
 _WRAPPED_AT: Final = (64, 72, 76)
-"""Where programs that write base64 break lines."""
+"""The line lengths at which base64 encoders wrap their output."""
 _CONTEXT: Final = b"django-keyspace handshake 1"
 
 
@@ -44,10 +43,10 @@ def new_nonce() -> bytes:
 
 
 def check_secret(secret: str | bytes) -> bytes:
-    """The secret as bytes, without the line break that a file ends with.
+    """Validate a secret and return it as bytes, without surrounding whitespace.
 
     Raises:
-        ConfigurationError: it is too short to be one, or too long.
+        ConfigurationError: the secret is too short or too long.
     """
     found = plain_secret(secret.encode() if isinstance(secret, str) else bytes(secret))
     if not SECRET_BYTES_MIN <= len(found) <= SECRET_BYTES_MAX:
@@ -59,13 +58,13 @@ def check_secret(secret: str | bytes) -> bytes:
 
 
 def find_secret(path: str | None, environment: Mapping[str, str]) -> bytes | None:
-    """The secret that this process was given, or None if it was given none.
+    """Return the secret from the flag or the environment, or None if there is none.
 
     Arguments:
         path: the file of a node's ``--secret-file``.
         environment: with ``KEYSPACE_SECRET`` or ``KEYSPACE_SECRET_FILE``.
     Raises:
-        ConfigurationError: two different ones are given, or it cannot be read, or is no secret.
+        ConfigurationError: the sources disagree, a file cannot be read, or the secret is invalid.
     """
     given: dict[str, bytes] = {}
     if path:
@@ -75,7 +74,7 @@ def find_secret(path: str | None, environment: Mapping[str, str]) -> bytes | Non
     if environment.get(SECRET_VARIABLE):
         given[SECRET_VARIABLE] = check_secret(environment[SECRET_VARIABLE])
     if len(set(given.values())) > 1:
-        raise ConfigurationError(f"The secret is given by {' and by '.join(given)}, and they differ. Give it once.")
+        raise ConfigurationError(f"The secrets in {' and '.join(given)} differ. Set only one of them.")
     return next(iter(given.values()), None)
 
 
@@ -85,7 +84,7 @@ def secret_file(path: str | None, environment: Mapping[str, str]) -> str | None:
 
 
 def read_secret(path: str) -> bytes:
-    """The secret in a file. Raises :class:`ConfigurationError`."""
+    """Return the secret in a file. Raises :class:`ConfigurationError`."""
     try:
         with open(path, "rb") as file:
             is_exposed = _is_exposed(file.fileno())
@@ -126,7 +125,7 @@ def _is_exposed(descriptor: int) -> bool:
 def secrets_of(secret: bytes) -> tuple[bytes, ...]:
     """Return the secrets of a text with two lines: both are accepted, and the first is the one to use.
 
-    Anything else is one secret, also a key that a program has wrapped: its second line is shorter than the first.
+    Any other text is a single secret. That includes a wrapped base64 key, whose second line is shorter than the first.
     """
     lines = [line.strip() for line in secret.split(b"\n")]
     if len(lines) != 2 or min(map(len, lines)) < SECRET_BYTES_MIN:
@@ -136,7 +135,7 @@ def secrets_of(secret: bytes) -> tuple[bytes, ...]:
 
 
 def shared_secret(secret: bytes, proofs: Sequence[object], make: Callable[[bytes], bytes], sentence: str) -> bytes:
-    """Return the secret that the other side has shown to know.
+    """Return the secret for which the other side has sent a valid proof.
 
     Arguments:
         secret: what this side knows, perhaps two secrets.
@@ -169,16 +168,16 @@ def peer_proof(
     """Return the proof that two nodes exchange when one connects to the other.
 
     Arguments:
-        secret: what both know.
-        role: whose proof it is: ``dialler`` or ``acceptor``. Neither is the word of a client or of a node to a client.
-        nonces: that of the node that connects, then that of the node that it connects to.
+        secret: the shared secret.
+        role: the sender, ``dialler`` or ``acceptor``. These differ from the roles in a client's handshake.
+        nonces: the dialler's nonce, then the acceptor's.
         nodes: their ids, in the same order.
-        cluster: the cluster of the node whose proof it is.
+        cluster: the sender's cluster.
     """
     return _proof(secret, f"peer {role} {nodes[0]}".encode(), *nonces, nodes[1], cluster)
 
 
 def _proof(secret: bytes, role: bytes, client_nonce: bytes, node_nonce: bytes, node: str, cluster: str | None) -> bytes:
     parts = (_CONTEXT, role, client_nonce, node_nonce, node.encode(), (cluster or "").encode())
-    # Each part behind its length: no two different lists of parts are the same bytes.
+    # The length prefixes make the encoding unambiguous.
     return hmac.digest(secret, b"".join(len(part).to_bytes(4, "big") + part for part in parts), "sha256")

@@ -24,7 +24,7 @@ __all__ = ["NodeDidNotStart", "RunningCluster", "RunningNode", "isolated_caches"
 
 
 def __getattr__(name: str) -> object:
-    # It needs Django, and a node's helper is also for programs without.
+    # Imported lazily: it needs Django, and the node helpers also work without Django.
     if name == "isolated_caches":
         from django_keyspace.testing.isolation import isolated_caches
 

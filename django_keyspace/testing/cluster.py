@@ -1,4 +1,4 @@
-"""A cluster of real node processes for as long as a test runs."""
+"""Runs a cluster of real node processes during a test."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _ATTEMPTS: Final = 5
 
 
 class RunningCluster:
-    """Node processes that this process has started. :func:`running_cluster` makes it.
+    """A cluster of child processes. Create it with :func:`running_cluster`.
 
     Attributes:
         nodes: the processes, by name.
@@ -62,7 +62,7 @@ class RunningCluster:
         return f"{scheme}://{','.join(self.addresses.values())}/0"
 
     def start(self) -> None:
-        """Start the nodes that do not run, all at once, and return when they serve. Raises :class:`NodeDidNotStart`."""
+        """Start all stopped nodes in parallel, and wait until they are ready. Raises :class:`NodeDidNotStart`."""
         launched = [node for node in self.nodes.values() if node.launch()]
         with ThreadPoolExecutor(len(self.nodes)) as pool:
             waits = [pool.submit(node.await_ready) for node in launched]
@@ -75,7 +75,7 @@ class RunningCluster:
                 raise failed
 
     def join(self, name: str) -> RunningNode:
-        """Start another node, which joins as a learner, and return when it serves."""
+        """Start another node, which joins as a learner, and wait until it is ready."""
         members = ",".join(self.addresses.values())
         if name not in self.addresses:
             self.addresses[name] = self._find_addresses([name])[0]
@@ -84,7 +84,7 @@ class RunningCluster:
         return node
 
     def rejoin(self, name: str) -> RunningNode:
-        """Start a node whose folder is gone once more, as a learner that takes its own place."""
+        """Restart a node whose folder was deleted, as a learner that replaces its former self."""
         self.nodes[name].close()
         others = ",".join(address for other, address in self.addresses.items() if other != name)
         node = self.nodes[name] = self._node(name, [f"--join={others}"])
@@ -96,7 +96,7 @@ class RunningCluster:
         return ask_node(self.nodes[name], *call, timeout_s=timeout_s)
 
     def leader(self, *, other_than: str = "", timeout_s: float = WAIT_TIMEOUT_S) -> RunningNode:
-        """The node that leads and answers safe reads. Waits until there is one. Raises :class:`NoLeader`."""
+        """Wait for a leader that answers safe reads, and return it. Raises :class:`NoLeader`."""
 
         def look() -> RunningNode | None:
             for name, node in self.nodes.items():
@@ -114,7 +114,7 @@ class RunningCluster:
         return found
 
     def followers(self) -> list[RunningNode]:
-        """The nodes that run and do not lead."""
+        """Return the running nodes other than the leader."""
         leader = self.leader()
         return [node for node in self.nodes.values() if node is not leader and node.is_running()]
 
@@ -127,7 +127,7 @@ class RunningCluster:
 
 
 def ask_node(node: RunningNode, name: str, *arguments: Any, timeout_s: float = ASK_TIMEOUT_S) -> Any:
-    """Do an operation at a node, over a connection of its own to its Unix socket.
+    """Execute an operation on a node, over a new connection to its Unix socket.
 
     Arguments:
         node: a node that runs.
@@ -135,7 +135,7 @@ def ask_node(node: RunningNode, name: str, *arguments: Any, timeout_s: float = A
         arguments: its arguments.
         timeout_s: how long that may take.
     Raises:
-        KeyspaceError: what the node answered, or that it did not.
+        KeyspaceError: the node returned an error, or did not answer.
     """
     endpoint = Endpoint(path=str(node.data / "node.sock"))
     security = make_security(uses_tls=False, secret=node.options.get("secret"), environment={})
@@ -154,18 +154,18 @@ def await_found(look: Callable[[], T | None], timeout_s: float = WAIT_TIMEOUT_S)
 def running_cluster(
     size: int = 3, *, data: str | os.PathLike[str] | None = None, secret: str | None = None, **options: Any
 ) -> Iterator[RunningCluster]:
-    """Run a cluster for as long as the block runs. No process is left behind, however the block ends.
+    """Run a cluster during a ``with`` block. The processes are stopped however the block ends.
 
     Arguments:
         size: the number of nodes; they are called n1, n2 and so on.
-        data: a folder for their data folders; without it, a temporary one that goes with them.
-        secret: what nodes and clients must know.
+        data: the parent of their data folders; by default a temporary one, which is removed afterwards.
+        secret: the shared secret of nodes and clients.
         **options: other flags of all nodes, such as ``election_timeout_ms=1000``, or ``log="etcd://127.0.0.1:2379/test"``.
     Returns:
-        A context manager that gives the :class:`RunningCluster`: all nodes serve, and one of them leads.
+        A context manager that yields the :class:`RunningCluster` once all nodes are ready and there is a leader.
     Raises:
-        NodeDidNotStart: one does not serve.
-        NoLeader: none leads.
+        NodeDidNotStart: a node did not become ready.
+        NoLeader: no leader was elected.
     """
     flags = option_flags(options)
     with contextlib.ExitStack() as stack:

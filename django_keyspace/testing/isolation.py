@@ -1,8 +1,7 @@
-"""Stores and nodes for one test process alone, whatever the settings say.
+"""Gives each test process its own stores and nodes, whatever the settings say.
 
-Tests that run side by side must not see each other's records, and never those of the site. So each alias of this package gets
-another ``LOCATION``: a folder becomes a temporary one, the address of a node that of a node which is started for it.
-Aliases that shared a place go on sharing one.
+Parallel tests must not see each other's records, or the site's. So each alias of this package gets another ``LOCATION``: a
+temporary folder in place of a folder, and a temporary node in place of a node. Aliases that shared a store still share one.
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ from django_keyspace.protocol.addresses import parse_location
 
 @contextlib.contextmanager
 def isolated_caches(folder: Path | str | None = None) -> Iterator[dict[str, dict[str, Any]]]:
-    """For as long as the block runs, every alias of this package has a place of its own.
+    """Point every alias of this package at a temporary store during a ``with`` block.
 
     Arguments:
-        folder: where to make the folders; without it, in a temporary one that goes with the block.
+        folder: the parent of the stores; by default a temporary folder, which is removed afterwards.
     Returns:
-        A context manager that gives the ``CACHES`` that hold meanwhile.
+        A context manager that yields the overridden ``CACHES``.
     Raises:
         ConfigurationError: an alias has wrong settings.
         NodeDidNotStart: a node is needed and does not start.
@@ -62,7 +61,7 @@ def isolated_caches(folder: Path | str | None = None) -> Iterator[dict[str, dict
 
 
 def clear_caches() -> None:
-    """Empty every alias of this package: its records, kept ones included, and its models."""
+    """Empty every alias of this package, including its non-evictable records and its models."""
     for alias, entry in settings.CACHES.items():
         if is_keyspace_entry(entry):
             cache: Any = caches[alias]
@@ -71,7 +70,7 @@ def clear_caches() -> None:
 
 
 class _Places:
-    """New places by the old ones."""
+    """Maps configured locations to temporary ones."""
 
     def __init__(self, root: Path, stack: contextlib.ExitStack) -> None:
         self._root = root
@@ -79,11 +78,11 @@ class _Places:
         self._moved: dict[Hashable, str] = {}
 
     def moved(self, entry: dict[str, Any]) -> dict[str, Any]:
-        """An entry of ``CACHES`` with another place, and otherwise the same."""
+        """Return a copy of an entry of ``CACHES`` with a temporary location."""
         config = make_config(entry.get("LOCATION"), native_options(entry))
         if not config.is_remote:
             return entry | {"LOCATION": self._place(config.location, self._new_folder)}
-        # Where it was reached by TLS or with a secret, that was about other machines.
+        # The temporary node has no secret and no TLS.
         options = {name: value for name, value in native_options(entry).items() if name not in ("secret", "tls")}
         options["database"] = config.database
         endpoints = parse_location(config.location).endpoints

@@ -19,7 +19,7 @@ from django_keyspace.testing.isolation import isolated_caches
 from django_keyspace.testing.rollback import rolling_back_objects
 
 _FOLDER_VARIABLE: Final = "KEYSPACE_TEST_FOLDER"
-"""How a worker learns of the folder that the runner removes in the end: a worker ends without cleaning up."""
+"""Tells workers the folder that the runner removes at the end, since workers exit without cleaning up."""
 
 
 def init_worker(*arguments: Any, **options: Any) -> None:
@@ -28,23 +28,23 @@ def init_worker(*arguments: Any, **options: Any) -> None:
     stack = contextlib.ExitStack()
     stack.enter_context(isolated_caches(Path(os.environ[_FOLDER_VARIABLE]) / f"worker-{os.getpid()}"))
     stack.enter_context(rolling_back_objects())
-    # A worker of multiprocessing runs no atexit handlers, but these.
+    # multiprocessing workers run finalizers, but no atexit handlers.
     Finalize(None, stack.close, exitpriority=100)
 
 
 class IsolatedParallelTestSuite(runner.ParallelTestSuite):
-    """Workers with places of their own."""
+    """A parallel test suite whose workers each have their own stores."""
 
     init_worker = init_worker
 
 
 class IsolatedCachesMixin:
-    """For a test runner: no test touches the stores and nodes that the settings name, nor another process's."""
+    """Keeps a test runner's tests away from the configured stores and nodes, and from those of other workers."""
 
     parallel_test_suite: type[runner.ParallelTestSuite] = IsolatedParallelTestSuite
 
     def setup_test_environment(self, **options: Any) -> None:
-        """Set up, with other places."""
+        """Set up the environment with temporary stores."""
         super().setup_test_environment(**options)  # type: ignore[misc]
         self._places = contextlib.ExitStack()
         folder = self._places.enter_context(
@@ -56,10 +56,10 @@ class IsolatedCachesMixin:
         self._places.enter_context(rolling_back_objects())
 
     def teardown_test_environment(self, **options: Any) -> None:
-        """Tear down, and remove them."""
+        """Remove the temporary stores, and tear down the environment."""
         self._places.close()
         super().teardown_test_environment(**options)  # type: ignore[misc]
 
 
 class KeyspaceTestRunner(IsolatedCachesMixin, runner.DiscoverRunner):
-    """Django's runner, isolated."""
+    """Django's test runner, with temporary stores."""

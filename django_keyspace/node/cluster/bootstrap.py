@@ -1,17 +1,17 @@
 """Founds a cluster with the nodes of ``--peer``, or joins an existing one.
 
-**Bootstrap** happens once. When every node that ``--peer`` names is reachable and in no cluster, and all of them were given the
-same names, the one with the smallest name draws the cluster's id and writes it down together with the member ids of all. From
-that moment the cluster exists: the others learn of it by asking, and write the same down. So:
+**Bootstrap** happens once. All nodes in ``--peer`` must be reachable, belong to no cluster, and have the same list of names.
+Then the node with the smallest name generates the cluster's id, and saves it with the ids of all members. From then on the
+cluster exists: the other nodes ask for that record and save it too. This is safe because:
 
-- nobody else may draw an id, since all have the same list, and a part of the nodes cannot, since it takes all;
-- a crash at any step leaves a node that has written it down or one that has not; who has not asks again, and is told;
-- a node whose folder was lost meanwhile has another incarnation. It is on no list, and is told how to join instead.
+- only one node can generate an id, since all have the same list and all must take part;
+- after a crash at any step, a node either has the record or asks for it again;
+- a node that has lost its folder has a new incarnation, which is on no list, so it is told to join instead.
 
-**Joining** asks any member. It names the leader, and the leader adds the node as a learner. What the node writes down is the
-cluster's id alone: its log begins empty and without members, and the leader finds it.
+**Joining** starts at any member, which names the leader. The leader adds the node as a learner. The node saves only the
+cluster's id: its log starts empty and without members, and the leader connects to it.
 
-Nothing here is promised to anybody before it is durable, and the consensus core starts after that.
+Nothing is announced to other nodes before it is durable. The consensus core starts afterwards.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ logger = logging.getLogger("django_keyspace.node")
 STATE: Final = "state"
 JOIN: Final = "join"
 REMOVE_FIRST: Final = "remove it first, and start this one again"
-"""What a member says to a new node that has the name of another one; the new node knows the command."""
+"""The advice for a new node whose name is taken. The new node recognizes it, and adds the command."""
 ASK_TIMEOUT_S: Final = 5.0
 JOIN_TIMEOUT_S: Final = 15.0
 ASK_AGAIN_S: Final = 0.2
@@ -60,12 +60,12 @@ class State:
 
     Attributes:
         node: its member id.
-        address: where it is.
+        address: its address.
         cluster: its cluster, None if it is in none.
-        first: the members with which its cluster began, as far as it knows; empty for one that joined later.
-        now: the members as it knows them.
-        names: the names that it was started with, its own among them; empty if it was started without.
-        is_moved: whether it was moved to its address without the cluster: see ``relocation.py``.
+        first: its cluster's initial members; empty if the node joined later.
+        now: the current members, as far as it knows.
+        names: its own name and those in its ``--peer``; empty without that flag.
+        is_moved: whether it has moved to an address that the cluster does not know yet: see ``relocation.py``.
     """
 
     node: str
@@ -77,7 +77,7 @@ class State:
     is_moved: bool = False
 
     def fields(self) -> dict[str, Any]:
-        """As plain values."""
+        """Return the state as plain values."""
         return {
             "node": self.node,
             "address": self.address,
@@ -90,7 +90,7 @@ class State:
 
     @classmethod
     def from_fields(cls, fields: Any) -> State:
-        """The reverse. Raises :class:`ProtocolError`."""
+        """Parse the result of :meth:`fields`. Raises :class:`ProtocolError`."""
         try:
             first, now = membership_from_bytes(fields["first"]), membership_from_bytes(fields["now"])
             names, is_moved = tuple(fields["names"]), fields.get("is_moved") is True
@@ -108,9 +108,9 @@ class Applicant:
     """The identity and credentials with which a node looks for its cluster.
 
     Attributes:
-        identity: who it is.
-        hello: what it says of itself; its purpose is to ask.
-        credentials: what it shows and wants to see.
+        identity: the node's identity.
+        hello: its hello, with the purpose :data:`ASK`.
+        credentials: its secret and TLS context.
         rejoin: makes the command that lets it join again, from the addresses of members.
         remove: makes the command that removes the member with its name, from the addresses of members.
     """
@@ -146,15 +146,15 @@ class _Request:
 
 
 async def ask(seeker: Applicant, address: str, frame: tuple[Any, ...], timeout_s: float = ASK_TIMEOUT_S) -> Any:
-    """Ask a node something.
+    """Send one request to a node, and return the reply.
 
     Arguments:
-        seeker: who asks.
-        address: whom.
-        frame: the question, and its arguments.
-        timeout_s: how long to wait for all of it.
+        seeker: this node.
+        address: the other node's address.
+        frame: the request's name and arguments.
+        timeout_s: the total timeout.
     Raises:
-        KeyspaceError: there is no answer, or the answer is this error.
+        KeyspaceError: the node did not answer, or returned an error.
     """
     question = _Request(frame)
     link = PeerLink(question, OutgoingHandshake(seeker.hello, seeker.credentials.secret), ANSWER_BYTES_MAX)
@@ -187,18 +187,18 @@ class NotYet(Exception):
 def decide(
     seeker: Applicant, names: Sequence[str], answers: Mapping[str, State | KeyspaceError], draw: Callable[[], str]
 ) -> Identity:
-    """Return what a node that was started with ``--peer`` is to write down.
+    """Return the identity that a node started with ``--peer`` should save.
 
     Arguments:
         seeker: the node.
-        names: the names of all nodes that found the cluster, its own among them.
-        answers: by the name of each other one, what it said of itself or why it said nothing.
-        draw: makes the id of a new cluster.
+        names: the names of all initial members, including this node.
+        answers: the state of each other node, or the error of asking it, by name.
+        draw: generates the id of a new cluster.
     Returns:
         Its identity as a member of the cluster.
     Raises:
-        NotYet: ask again.
-        ConfigurationError, PeerRefused: it can never be.
+        NotYet: the caller should ask again.
+        ConfigurationError, PeerRefused: the node can never become a member this way.
     """
     identity = seeker.identity
     states = {name: answer for name, answer in answers.items() if isinstance(answer, State)}
@@ -244,7 +244,7 @@ def _is_no_member(seeker: Applicant, state: State) -> PeerRefused:
 def _require_all(
     names: Sequence[str], answers: Mapping[str, State | KeyspaceError], states: Mapping[str, State]
 ) -> None:
-    """All nodes are there, and were told the same."""
+    """Check that all nodes have answered, and were started with the same members."""
     missing = [f"{name} ({answer})" for name, answer in answers.items() if isinstance(answer, KeyspaceError)]
     if missing:
         raise NotYet(f"Waiting to reach {'; '.join(missing)}")
@@ -264,8 +264,8 @@ class Bootstrap:
     Arguments:
         seeker: the node.
         others: the addresses of the other nodes, by name.
-        store: writes down, durably, who the node is.
-        tell: takes the reason for which it waits.
+        store: saves the node's identity durably.
+        tell: receives the reason why the node is waiting.
     """
 
     def __init__(
@@ -288,7 +288,7 @@ class Bootstrap:
         identity = self._seeker.identity
         if frame == (STATE,):
             take(State(identity.member_id, self._seeker.hello.address, names=self._names).fields())
-            # It is there: perhaps it was the last one.
+            # This node may be the last one that was missing.
             self._called.set()
         else:
             take(NoLeader(f"Node {identity.node} has not joined a cluster yet."))
@@ -297,9 +297,9 @@ class Bootstrap:
         """Ask until there is a cluster.
 
         Returns:
-            Who the node is now; it is written down.
+            The node's new identity, which has been saved.
         Raises:
-            ConfigurationError, PeerRefused: it can never be.
+            ConfigurationError, PeerRefused: the node can never become a member this way.
         """
         while True:
             self._called.clear()
@@ -320,7 +320,7 @@ class Bootstrap:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ASK_AGAIN_S):
                     await self._called.wait()
-            # Two nodes that wake each other up must not turn into a storm.
+            # Limit the rate, since two nodes can keep waking each other.
             await asyncio.sleep(ASK_AGAIN_S / 10)
 
     async def _ask(self, address: str) -> State | KeyspaceError:
@@ -351,11 +351,11 @@ async def join(seeker: Applicant, addresses: Sequence[str], store: Callable[[Ide
     Arguments:
         seeker: the node.
         addresses: members of the cluster.
-        store: writes down, durably, who the node is.
+        store: saves the node's identity durably.
     Returns:
-        Who the node is now; it is written down.
+        The node's new identity, which has been saved.
     Raises:
-        PeerRefused, ConfigurationError: the cluster does not take it.
+        PeerRefused, ConfigurationError: the cluster refuses the node.
     """
     log = RateLimitedLog(logger, 10.0)
     turn, hint = 0, ""

@@ -14,10 +14,10 @@ DIAL_TIMEOUT_S: Final = 5.0
 
 
 async def connect(link: PeerLink, address: str, tls: ssl.SSLContext | None) -> None:
-    """Open a connection to a node, and let a link have it.
+    """Open a connection to a node, and attach a link to it.
 
     Raises:
-        KeyspaceError: nobody is there.
+        KeyspaceError: the connection failed.
     """
     host, port = parse_listen(address)
     try:

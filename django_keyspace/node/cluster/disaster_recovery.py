@@ -1,13 +1,12 @@
 """Makes a new cluster from one surviving node, after a majority is lost for good.
 
-Everything is made in another folder, and the old one is only read, as a start of its node would read it: whoever finds the other
-nodes again can go back. The new folder becomes a node's by its last step, ``node.json``; a crash before leaves a folder that no
-node takes.
+The new cluster is built in another folder. The old folder is only read, as a normal start would read it, so an operator who
+finds the other nodes again can go back. ``node.json`` is written last, so a crash leaves a folder that no node accepts.
 
-**What the new cluster begins with** is all that the old log has here, also what this node does not know to be committed: writes
-that were acknowledged may be there, and one that was not may happen all the same, since nobody was told that it did not. The
-store is a snapshot at what was applied, and the log behind it is taken over, without its changes of members: there is one now,
-with an id that nobody had.
+**The new cluster starts with** this node's whole log, including entries that it does not know to be committed. Those may hold
+acknowledged writes. Applying an unacknowledged one is also correct, since no client was told that it failed. The store
+becomes a snapshot at the applied index, and the later entries are copied without their membership changes. The only member
+gets a new id.
 """
 
 from __future__ import annotations
@@ -59,7 +58,7 @@ class Findings:
     """The state found in a node's data folder.
 
     Attributes:
-        identity: whose it is.
+        identity: the identity of the folder's node.
         membership: the members, by its log.
         applied: the last entry that its store holds.
         commit: the last entry that it knows to be committed.
@@ -78,7 +77,7 @@ class Findings:
 
     @property
     def address(self) -> str | None:
-        """Return where the node was reached."""
+        """The node's address in its cluster."""
         return address_of(self.membership, self.identity.member_id)
 
     @property
@@ -99,12 +98,12 @@ class Recovery:
         path: the folder.
         segment_bytes: size of the new journal's files.
     Raises:
-        ConfigurationError: there is none, or its node runs.
+        ConfigurationError: the folder does not exist, or its node is running.
         NotSupported: its node was in no cluster.
-        KeyspaceError: what is in it cannot be used.
+        KeyspaceError: the folder's content cannot be used.
 
     Attributes:
-        findings: what it has.
+        findings: the state found in the folder.
     """
 
     def __init__(self, path: str, *, segment_bytes: int = SEGMENT_BYTES) -> None:
@@ -174,13 +173,13 @@ class Recovery:
 
         Arguments:
             path: the folder; it must not exist, or be empty.
-            address: where the node will be reached; empty: where it is started first.
-            name: its name; empty: as before.
+            address: the node's new address; empty to use the address of its first start.
+            name: its name; empty to keep the old one.
         Returns:
-            Who the node is now.
+            The node's new identity.
         Raises:
-            ConfigurationError: the folder has something in it.
-            NoSpace, DiskFailed: the disk. The new folder is of no use; the old one is as it was.
+            ConfigurationError: the folder is not empty.
+            NoSpace, DiskFailed: a write failed. The new folder is unusable, and the old one is unchanged.
         """
         target = Path(path).absolute()
         if target.exists() and (not target.is_dir() or any(target.iterdir())):
@@ -194,7 +193,7 @@ class Recovery:
         identity = identity.in_cluster(new_cluster_id(), members).begun()
         self._copy_store(disk, identity)
         self._copy_log(disk, members)
-        write_identity(disk, identity)  # from here on it is a node's
+        write_identity(disk, identity)  # last: this makes it a node's folder
         disk.sync_folder()
         return identity
 
@@ -217,7 +216,7 @@ class Recovery:
             batch: list[Entry] = []
             size_bytes = 0
             for entry in self._tail():
-                # Who was a member does not matter any more; the place of the entry does.
+                # The old membership no longer matters, but the entry must keep its index.
                 batch.append(Entry(entry.index, entry.term, NOOP, b"") if entry.kind == CHANGE else entry)
                 size_bytes += entry.size_bytes
                 if size_bytes >= CHUNK_BYTES:

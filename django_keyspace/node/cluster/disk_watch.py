@@ -11,7 +11,7 @@ from django_keyspace.node.io.interfaces import Writer
 logger = logging.getLogger("django_keyspace.node")
 
 LOOKS: Final = 10
-"""One write under way for so many looks in a row is worth a line: the process itself may have been stopped between two."""
+"""A write is logged once this many consecutive checks have seen it, since the process may have been paused between two."""
 
 
 class DiskWatch:
@@ -29,7 +29,7 @@ class DiskWatch:
         self._looks = 0
 
     def look(self) -> None:
-        """Look, and say what is new."""
+        """Check the writer, and log if it has stalled or recovered."""
         since_s = self._writer.busy_since_s
         if since_s is not None and since_s == self._since_s:
             self._looks += 1

@@ -9,7 +9,7 @@ votes would be forgotten. Two records tell them apart:
 ==============  =======================================================================================================
 
 - A folder that is started on another address is a copy, or was moved: see ``relocation.py``.
-- A folder that does not know the last start that another member remembers is an older copy. It ends.
+- A folder that lacks the last start that another member remembers is an older copy. Its node exits.
 
 Folders of earlier releases have no ``place.json``. Their nodes start as they are, and get one.
 """
@@ -34,9 +34,9 @@ PLACE_FILE: Final = "place.json"
 MET_FILE: Final = "met.json"
 STARTS_KEPT: Final = 2_000
 DOUBLE_S: Final = 60.0
-"""How long a second place of a member is reported after it was last seen."""
+"""How long a duplicate of a member is reported after it was last seen."""
 SILENCE_S: Final = 4.0
-"""A link that died in silence is closed by then."""
+"""A silently broken link is closed within this time."""
 _START_BYTES: Final = 4
 
 
@@ -45,11 +45,11 @@ class StaleFolder(PeerRefused):
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class StartHistory:
     """The node's last address, and the starts that its folder has recorded.
 
     Attributes:
-        address: where other nodes reached it.
+        address: the address at which other nodes reached it.
         host: the name of its machine, for messages.
         starts: an id of each start, oldest first: a number that counts up, a dot and random digits.
         is_moved: whether the cluster has yet to learn of this address.
@@ -65,14 +65,14 @@ class Place:
         """The id of the last start, empty if there was none."""
         return self.starts[-1] if self.starts else ""
 
-    def started(self, address: str, host: str, digits: str, *, is_moved: bool = False) -> Place:
-        """Return the place after another start."""
+    def started(self, address: str, host: str, digits: str, *, is_moved: bool = False) -> StartHistory:
+        """Return the record after another start."""
         start = f"{_number(self.start) + 1}.{digits}"
-        return Place(address, host, (*self.starts, start)[-STARTS_KEPT:], is_moved)
+        return StartHistory(address, host, (*self.starts, start)[-STARTS_KEPT:], is_moved)
 
     def has_seen(self, start: str) -> bool:
         """Return False if the node has had a start that this folder does not know."""
-        # Nothing can be said of starts before the oldest that is kept.
+        # Starts before the oldest recorded one cannot be checked.
         return start in self.starts or 0 < _number(start) < _number(self.starts[0] if self.starts else "")
 
 
@@ -81,21 +81,21 @@ def _number(start: str) -> int:
     return int(number) if number.isascii() and number.isdigit() else 0
 
 
-def read_place(disk: Disk) -> Place | None:
-    """Return where a folder's node ran last; None for a folder that has never been told, or whose record is unreadable."""
+def read_place(disk: Disk) -> StartHistory | None:
+    """Return a folder's record of its starts, or None if it is missing or unreadable."""
     found = _read(disk, PLACE_FILE)
     try:
         if not found:
             return None
         starts = tuple(map(str, found["starts"]))
-        return Place(str(found["address"]), str(found["host"]), starts, found.get("is_moved") is True)
+        return StartHistory(str(found["address"]), str(found["host"]), starts, found.get("is_moved") is True)
     except (KeyError, TypeError):
         logger.warning("%s is invalid and will be rewritten", PLACE_FILE)
         return None
 
 
-def write_place(disk: Disk, place: Place) -> None:
-    """Write it durably. Raises :class:`NoSpace` or :class:`DiskFailed`."""
+def write_place(disk: Disk, place: StartHistory) -> None:
+    """Save the record durably. Raises :class:`NoSpace` or :class:`DiskFailed`."""
     replace_file(disk, PLACE_FILE, json.dumps(asdict(place)).encode() + b"\n")
 
 
@@ -117,14 +117,14 @@ class Fence:
 
     Arguments:
         disk: the node's disk; None keeps everything in memory.
-        place: where the node runs; None for a node that has no record, which is treated like one of an earlier release.
+        place: the record of this node's starts. Without one, the node is treated like one of an earlier release.
         save: runs the function that writes ``met.json``, which waits for the disk.
     """
 
     def __init__(
         self,
         disk: Disk | None = None,
-        place: Place | None = None,
+        place: StartHistory | None = None,
         save: Callable[[Callable[[], None]], object] = lambda write: write(),
     ) -> None:
         self._disk = disk
@@ -149,16 +149,16 @@ class Fence:
             address: where other nodes reach the node.
             save: see :class:`Fence`.
             is_moved: whether the cluster has yet to learn of this address.
-            digits: the random part of the start's id; empty draws it.
+            digits: the random part of the start's id; generated if empty.
         Raises:
-            DiskFailed: the disk.
+            DiskFailed: the record could not be written.
         """
-        before = read_place(disk) or Place(address)
+        before = read_place(disk) or StartHistory(address)
         place = before.started(address, socket.gethostname(), digits or new_digits(), is_moved=is_moved)
         try:
             write_place(disk, place)
         except NoSpace as error:
-            # A node has to start on a full disk, to serve reads and deletes: it goes on as the start before.
+            # A node must start on a full disk to serve reads and deletes, so it reuses its previous start.
             logger.warning("Could not record this start: %s", error)
             place = replace(before, address=address, is_moved=is_moved)
         return cls(disk, place, save)
@@ -212,13 +212,13 @@ class DuplicateMembers:
         self._seen: dict[str, tuple[str, float, float]] = {}
 
     def note(self, member: str, address: str, host: str, *, is_sure: bool = False) -> None:
-        """Remember the second place of a member.
+        """Record a second process with a member's identity.
 
         Arguments:
             member: its id.
             address, host: where the second process is.
-            is_sure: whether there are two for sure. Otherwise the first may have ended without a word, so that only a second
-                process that keeps calling is reported.
+            is_sure: whether both are certainly running. Otherwise the first may have died silently, so the second is reported
+                only if it keeps connecting.
         """
         now_s = monotonic()
         place, since_s, last_s = self._seen.get(member, ("", now_s, now_s))
@@ -228,7 +228,7 @@ class DuplicateMembers:
         self._seen[member] = place, float("-inf") if is_sure else since_s, now_s
 
     def recent(self) -> dict[str, str]:
-        """Return the second places that were seen within a minute, by the members' ids."""
+        """Return the duplicates that were seen within the last minute, by member id."""
         now_s = monotonic()
         return {
             member: place
@@ -238,3 +238,4 @@ class DuplicateMembers:
 
 
 Doubles = DuplicateMembers  # former name
+Place = StartHistory  # former name

@@ -1,16 +1,16 @@
-"""The greeting of two nodes on a new connection between them. Sans-IO.
+"""The handshake on a new connection between two nodes. Does no I/O.
 
 ==========================================  ==========================================================================
 dialler: ``("keyspace", version, fields)``  :class:`PeerHello`, with a nonce if it has the secret
 acceptor: the same                          with its own nonce, and the proof that it knows the secret
 dialler: ``("proof", bytes or None)``       that it knows the secret, too
 acceptor: ``("welcome",)``                  from now on frames may be sent in both directions
-either: ``(0, code, sentence)``             the other one is not taken, and why; then the connection is closed
+either: ``(0, code, message)``              the reason for refusing the other node; then the connection is closed
 ==========================================  ==========================================================================
 
-So neither says anything that depends on who the other one is before it has seen a proof. The version in a hello is that of the
-links between nodes, which has nothing to do with that of clients: the dialler names the newest that it speaks, the acceptor the
-one to use.
+So neither side reveals anything that depends on the other's identity before it has seen a proof. The version in a hello is
+that of the peer protocol, which is independent of the client protocol. The dialler names the newest version that it supports,
+and the acceptor the one to use.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PEER_VERSION: Final = 1
 PEER_VERSION_OLDEST: Final = 1
 ROLE: Final = "peer"
 LINK: Final = "link"
-"""The purpose of a connection that carries what the consensus of two nodes says."""
+"""The purpose of a connection that carries Raft messages."""
 ASK: Final = "ask"
 """The purpose of a connection of a node that is in no cluster yet: see ``bootstrap.py``."""
 WELCOME: Final = "welcome"
@@ -46,19 +46,19 @@ class PeerHello:
         purpose: :data:`LINK` or :data:`ASK`.
         address: where it can be reached.
         entry_version: the newest version of the log's entries that it reads.
-        store: what has to be equal on all nodes: the number of databases, the largest value in bytes, and ``max_bytes``.
-        lease: what reads by lease rest on: the largest difference of two clocks in millionths, and the election timeout in ms;
-            zeros without leases. Equal on all nodes: one that does not wait for a leader makes the leases of others untrue.
+        store: the number of databases, the largest value in bytes, and ``max_bytes``, which the nodes compare.
+        lease: the maximum clock drift in millionths and the election timeout in ms; zeros without leases. All nodes must
+            agree, because a node that does not wait for the leader would invalidate its lease.
         is_member: whether it is a member of its cluster, as far as it knows itself.
         release: its release of this package: for logs only.
         start: the id of its start: see ``fencing.py``. Empty from earlier releases.
-        expected: the id of the member that it calls; empty if it asks whoever answers.
-        last_start: the last start of that member, or of the one that has called, that it has seen; empty if it has seen none.
+        expected: the id of the member that it is calling; empty if any node will do.
+        last_start: the last start of the other side that it has seen; empty if it has seen none.
         host: the name of its machine: for messages only.
         moved_from: the address that its cluster knows it by, if the node was moved without the cluster; None if not.
-        version: of the links between nodes.
+        version: the version of the peer protocol.
         nonce: its part of the handshake, None if it has no secret.
-        proof: that it knows the secret.
+        proof: shows that it knows the secret.
         more_proofs: the same for the other secrets that it accepts.
     """
 
@@ -87,16 +87,16 @@ class PeerHello:
         return self.node.rpartition(".")[0]
 
     def message(self) -> tuple[Any, ...]:
-        """Return what to encode."""
+        """Return the message to encode."""
         fields = {name: getattr(self, name) for name in self.__slots__ if name != "version"}
         return (PROTOCOL_NAME, self.version, {"role": ROLE, **fields})
 
     @classmethod
     def parse(cls, message: Any) -> PeerHello:
-        """The hello in a decoded message.
+        """Parse a decoded message.
 
         Raises:
-            ProtocolError: it is none, or of a version that this release does not speak.
+            ProtocolError: the message is not a hello, or this release does not support its version.
             KeyspaceError: the other side refused the connection.
         """
         refusal = connection_error(message)
@@ -150,13 +150,13 @@ class OutgoingHandshake:
     """The handshake of the node that opened the connection.
 
     Arguments:
-        own: what this node says of itself.
-        secret: what both have to know, None if this node has none.
+        own: this node's hello.
+        secret: the shared secret, or None.
         admit: called with the hello of the other side once that has shown the secret; raises to end the connection.
 
     Attributes:
-        peer: what the other side said of itself, from its hello on.
-        done: whether it has said that this node is welcome.
+        peer: the other node's hello, once it has arrived.
+        done: whether the other node has accepted this one.
     """
 
     def __init__(
@@ -169,7 +169,7 @@ class OutgoingHandshake:
         self.done = False
 
     def first(self) -> list[Any]:
-        """Return what to say before anything has come."""
+        """Return the messages that open the handshake."""
         return [self._own.message()]
 
     def take(self, message: Any) -> list[Any]:
@@ -218,15 +218,14 @@ class IncomingHandshake:
     """The handshake of the node that accepted the connection.
 
     Arguments:
-        own: what this node says of itself.
-        secret: what both have to know, None if this node has none.
-        admit: told of the other side once it has shown that it knows the secret; raises what is to be said to it if it is
-            not to be taken.
+        own: this node's hello.
+        secret: the shared secret, or None.
+        admit: called with the other node's hello once it has proved the secret. Raises the error with which to refuse it.
         last_start: returns the last start of a member that this node has seen.
 
     Attributes:
-        peer: what the other side said of itself; not proven before `done`.
-        done: whether it was told that it is welcome.
+        peer: the other node's hello. It is not authenticated before `done`.
+        done: whether this node has accepted the other one.
     """
 
     def __init__(
@@ -245,7 +244,7 @@ class IncomingHandshake:
         self.done = False
 
     def first(self) -> list[Any]:
-        """Return what to say before anything has come: nothing."""
+        """Return no messages: the dialler speaks first."""
         return []
 
     def take(self, message: Any) -> list[Any]:

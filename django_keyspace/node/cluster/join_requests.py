@@ -21,10 +21,10 @@ class Changes(Protocol):
     """The membership operations that a join needs."""
 
     def membership(self) -> Membership:
-        """The members."""
+        """Return the current membership."""
 
     def change(self, change: Change, done: Callable[[KeyspaceError | None], None]) -> None:
-        """Change them, if this node leads."""
+        """Propose a membership change, if this node leads."""
 
     def require_leader(self) -> None:
         """Raise :class:`NotLeader` if another node leads."""
@@ -34,10 +34,10 @@ class JoinHandler:
     """Handles status and join requests from new nodes.
 
     Arguments:
-        identity: who this node is.
-        address: where it is.
+        identity: this node's identity.
+        address: its address.
         members: the runtime.
-        peers: the links; they know who is there.
+        peers: the links, which show the members that are connected.
         told: the addresses of ``--peer``, by the nodes' names.
     """
 
@@ -84,13 +84,13 @@ class JoinHandler:
                 move_member(self._members, peer.node, peer.address)
 
     def _take_in(self, peer: PeerHello, take: Answer) -> None:
-        """Add a node as a learner. One with the name of a member takes its place if it comes from that member's address."""
+        """Add a node as a learner. It replaces a member with the same name if it comes from that member's address."""
         members = self._members
         members.require_leader()
         self._peers.require_same_store(peer)
         membership = members.membership()
         if peer.node in membership.members:
-            take({"cluster": self._identity.cluster})  # it asks again: the answer was lost
+            take({"cluster": self._identity.cluster})  # a retry after a lost reply
             return
         if peer.node in membership.retired:
             raise NodeRemoved(
@@ -119,8 +119,8 @@ class JoinHandler:
     def _require_free(self, member: str, peer: PeerHello, membership: Membership) -> None:
         """Raise unless a new node may take the place of a member with its name.
 
-        Only a node at the member's own address may: it is the same machine with another disk. A node at another address may be a
-        second machine with the configuration of the first, which may just be restarting.
+        That requires the member's own address, which means the same machine with a new disk. A node at another address may be
+        a second machine with a copied configuration, while the member is merely restarting.
         """
         known, is_running = address_of(membership, member), member in self._peers.connected()
         running = ", and it is running" if is_running or member == self._identity.member_id else ""
@@ -133,12 +133,12 @@ class JoinHandler:
         if known is not None and known != peer.address:
             raise PeerRefused(f"{in_use}. If the member at {known} is permanently lost, {REMOVE_FIRST}.")
         if is_running:
-            # Perhaps nobody has noticed yet that its host went down: the new one asks again.
+            # The member's host may have gone down unnoticed. The new node will retry.
             raise ChangeRefused(f"{in_use}, or stop the member to replace it.")
 
 
 def move_member(members: Changes, member: str, address: str) -> None:
-    """As the leader, write down the new address of a member."""
+    """As the leader, record the new address of a member."""
 
     def done(error: KeyspaceError | None) -> None:
         if error is None:

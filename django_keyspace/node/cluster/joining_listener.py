@@ -27,11 +27,11 @@ class JoiningConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Somebody has come."""
+        """Keep the new connection's transport."""
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        """Look at the first message."""
+        """Dispatch on the first message: hand a node to the peers, and refuse a client."""
         transport = self._transport
         if transport is None:
             return

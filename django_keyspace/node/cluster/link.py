@@ -1,17 +1,17 @@
 """A connection between two nodes: greeting, frames, and a bounded queue.
 
-A frame's body is the msgpack of one tuple. One that is longer than :data:`PIECE_BYTES` travels in pieces, with a first byte that
-no tuple begins with, so that a heartbeat never waits for the end of a large append or of a snapshot:
+A frame's body is one tuple in msgpack. A frame longer than :data:`PIECE_BYTES` is sent in pieces, so that a heartbeat never
+waits for the end of a large append or a snapshot. The first byte tells them apart:
 
 ==============================  ======================================================================================
 tuple (0x80 and above)          a whole frame
 :data:`MORE` and bytes          a piece of a long frame; only one long frame is under way at a time
 :data:`LAST` and bytes          its last piece
-:data:`ALIVE`                   nothing: it says that the sender is there
+:data:`ALIVE`                   a keep-alive without data
 ==============================  ======================================================================================
 
-What waits is bounded, by kind: see :data:`SHARES`. What finds no room is dropped as a whole; the consensus core takes care of
-lost messages.
+The send queue is bounded for each kind of frame: see :data:`SHARES`. A frame that does not fit is dropped whole, since the
+consensus core recovers from lost messages.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ from django_keyspace.protocol.large_frames import LongFrame, long_frame
 
 PIECE_BYTES: Final = 128 * 1024
 PIECES_MAX: Final = 8
-"""So many pieces are sent in one turn of the loop."""
+"""The maximum number of pieces to send in one iteration of the loop."""
 MORE: Final = 0
 LAST: Final = 1
 ALIVE: Final = 2
 OUTPUT_BYTES_HIGH: Final = 256 * 1024
-"""So many bytes are given to the system ahead; the rest waits here, where what is urgent can overtake it."""
+"""The limit on unsent bytes in the kernel. The rest is queued here, where urgent frames can overtake it."""
 GREETING_TIMEOUT_S: Final = 5.0
 _NOT_SENT_BYTES: Final = 128 * 1024
 _RECEIVED_BYTES: Final = 512 * 1024
-"""So much may wait in the system to be read. More would keep heartbeats waiting if this process is slow."""
+"""The limit on unread bytes in the kernel. More would delay heartbeats when this process is slow."""
 
 URGENT: Final = 0
 """Heartbeats, votes and answers."""
@@ -64,31 +64,31 @@ class LinkOwner(Protocol):
     """Receives the events of a link."""
 
     def link_up(self, link: PeerLink) -> None:
-        """Both sides have greeted each other. Raises :class:`KeyspaceError` to close it."""
+        """Called after the handshake. Raises :class:`KeyspaceError` to close the link."""
 
     def link_frames(self, link: PeerLink, frames: list[Any]) -> None:
-        """Frames have come. Raises :class:`KeyspaceError` to close the link."""
+        """Called with received frames. Raises :class:`KeyspaceError` to close the link."""
 
     def link_down(self, link: PeerLink, error: Exception | None) -> None:
-        """The connection is gone; called once for each."""
+        """Called once when the connection has closed."""
 
 
 class PeerLink(asyncio.Protocol):
     """The protocol object of a connection between nodes.
 
     Arguments:
-        owner: told what happens.
-        greeting: which side this is, and what it says.
+        owner: receives the link's events.
+        greeting: this side's handshake.
         frame_bytes_max: limit of a frame, in one or many pieces.
         expected: the member that this node has called; None if this node was called.
 
     Attributes:
         is_up: whether frames may be sent.
         begun_s: ``time.monotonic()`` when this object was made.
-        heard_s: when something came last.
-        sent_s: when something was sent last.
-        dropped: frames that found no room.
-        refusal: what the other side said when it closed the connection.
+        heard_s: when data was last received.
+        sent_s: when data was last sent.
+        dropped: the number of frames that did not fit into the queue.
+        refusal: the error with which the other side closed the connection.
     """
 
     def __init__(
@@ -123,7 +123,7 @@ class PeerLink(asyncio.Protocol):
 
     @property
     def peer(self) -> PeerHello:
-        """Return who is at the other end. Only after the greeting."""
+        """The other node's hello. Available only after the handshake."""
         if self._greeting.peer is None:
             raise NoConnection("The other node has not identified itself.")
         return self._greeting.peer
@@ -141,16 +141,16 @@ class PeerLink(asyncio.Protocol):
     # What the event loop calls
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The connection stands."""
+        """Start the handshake."""
         self._begin_with(transport)
 
     def take_over(self, transport: asyncio.Transport, hello: Any, reader: FrameReader) -> None:
-        """Go on with a connection whose first message another protocol object has read.
+        """Take over a connection whose first message another protocol object has read.
 
         Arguments:
             transport: the connection; its protocol is this object from now on.
             hello: the message.
-            reader: what has read it; whatever came behind it is still in there.
+            reader: the reader that parsed it, which still holds any later data.
         """
         transport.set_protocol(self)
         self._begin_with(transport)
@@ -169,7 +169,7 @@ class PeerLink(asyncio.Protocol):
         self._say(self._greeting.first())
 
     def data_received(self, data: bytes) -> None:
-        """Bytes have come."""
+        """Process received bytes."""
         self.heard_s = monotonic()
         if self._transport is not None:
             try:
@@ -197,7 +197,7 @@ class PeerLink(asyncio.Protocol):
                 self._owner.link_frames(self, frames)
 
     def _take_piece(self, body: bytes, *, is_last: bool) -> ArrivingBody | None:
-        """Put a piece to those before it. Returns: the whole frame, if this was the last."""
+        """Add a piece to the current long frame. Returns the whole frame after its last piece."""
         pieces = self._pieces
         if len(pieces) + len(body) - 1 > self._frame_bytes_max:
             raise ProtocolError(f"A fragmented frame exceeds the limit of {self._frame_bytes_max:,} bytes.")
@@ -208,17 +208,17 @@ class PeerLink(asyncio.Protocol):
         return pieces
 
     def pause_writing(self) -> None:
-        """The other side takes no more for now."""
+        """Stop sending while the transport's buffer is full."""
         self._paused = True
 
     def resume_writing(self) -> None:
-        """It takes more."""
+        """Resume sending."""
         self._paused = False
         # Not at once: writing may pause again, within the transport's own call of this method.
         asyncio.get_running_loop().call_soon(self._send_waiting)
 
     def connection_lost(self, error: Exception | None) -> None:
-        """The connection is gone."""
+        """Report the closed connection to the owner."""
         self.is_up = False
         self._transport = None
         if self._timer is not None:
@@ -230,7 +230,7 @@ class PeerLink(asyncio.Protocol):
     # Sending
 
     def send(self, frame: Any, kind: int = URGENT) -> bool:
-        """Send a frame, or let it wait, or drop it.
+        """Send or queue a frame, or drop it if the queue is full.
 
         Arguments:
             frame: nested tuples of plain values.
@@ -258,7 +258,7 @@ class PeerLink(asyncio.Protocol):
         return True
 
     def keep_alive(self) -> None:
-        """Say that this node is there, if nothing else says so."""
+        """Send a keep-alive, unless other data is being sent."""
         if self._transport is not None and self.is_up and not self._paused:
             self._transport.write(_ALIVE_FRAME)
             self.sent_s = monotonic()
@@ -269,7 +269,7 @@ class PeerLink(asyncio.Protocol):
         while (transport := self._transport) is not None and not self._paused:
             kind = next((kind for kind, queue in enumerate(self._queues) if queue), None)
             if kind != URGENT and self._long is not None:
-                if pieces == PIECES_MAX:  # others have their turn of the loop, heartbeats above all
+                if pieces == PIECES_MAX:  # yield to the loop, above all for heartbeats
                     asyncio.get_running_loop().call_soon(self._send_waiting)
                     break
                 pieces += 1
@@ -321,7 +321,7 @@ class PeerLink(asyncio.Protocol):
         self.refuse(ProtocolError(f"No handshake within {GREETING_TIMEOUT_S:.0f} seconds."))
 
     def refuse(self, error: KeyspaceError) -> None:
-        """Say why, and close. What the other side said first is the reason that counts."""
+        """Send an error and close. If the other side has already sent a reason, that one is reported."""
         if self._transport is None:
             return
         self.refusal = self.refusal or error
@@ -329,7 +329,7 @@ class PeerLink(asyncio.Protocol):
         self.close()
 
     def close(self) -> None:
-        """Close when what was given to the system has been sent."""
+        """Close once the transport has sent its buffered data."""
         self.is_up = False
         if self._transport is not None:
             self._transport.close()
@@ -343,7 +343,7 @@ class PeerLink(asyncio.Protocol):
 
 
 def _send_little_ahead(transport: asyncio.Transport) -> None:
-    """Have the system take no more than it is about to send, and keep little of what has come: nothing can overtake that."""
+    """Keep the kernel's send and receive buffers small, since urgent frames cannot overtake data in them."""
     connection: Any = transport.get_extra_info("socket")
     # By its number on Linux, where Python has no name for it.
     option = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if hasattr(socket, "TCP_QUICKACK") else None)
@@ -357,7 +357,7 @@ def _send_little_ahead(transport: asyncio.Transport) -> None:
 
 
 def _explained(error: Exception | None) -> KeyspaceError | None:
-    """An error of the connection, in words of ours."""
+    """Translate a connection error into a :class:`KeyspaceError`."""
     if error is None or isinstance(error, KeyspaceError):
         return error
     if isinstance(error, ssl.SSLError):

@@ -43,12 +43,12 @@ logger = logging.getLogger("django_keyspace.node")
 
 FRAME_OVERHEAD_BYTES: Final = 16 * 1024 * 1024
 MEMBERS_MS: Final = 100
-"""How often the members are looked at, for links to new ones."""
+"""How often the membership is checked for new members to connect to."""
 REGISTER_S: Final = 0.3
 """How often a leader looks for members that were moved."""
 HAND_OVER_TIMEOUT_S: Final = 5.0
 HAND_OVER_ELECTIONS: Final = 4
-"""So many election timeouts on top: who may take over has to have run for one, and an attempt that fails takes two."""
+"""Extra election timeouts for a handover: a successor must have run for one, and a failed attempt takes two."""
 HAND_OVER_AGAIN_S: Final = 0.05
 
 
@@ -56,7 +56,7 @@ def is_clustered(config: NodeConfig, folder: DataFolder) -> bool:
     """Return whether a node is, or is to be, part of a cluster.
 
     Raises:
-        ConfigurationError: it is to be, and its folder holds the data of a node that ran alone.
+        ConfigurationError: the flags ask for a cluster, but the folder holds a standalone node's data.
     """
     if folder.identity.cluster:
         return True
@@ -106,7 +106,7 @@ class ClusterNode(ServedMember):
         self._reception: JoinHandler | None = None
 
     def renew(self, secret: bytes | None) -> None:
-        """Show and accept what the files say now: a secret, and the certificates of the node's TLS side."""
+        """Use the reloaded secret and certificates for new connections."""
         self._credentials = Credentials(secret, self._tls.dialling if self._tls is not None else None)
         if self._reception is not None:
             self.peers.renew(self._credentials)
@@ -117,12 +117,12 @@ class ClusterNode(ServedMember):
         self.waits_for = reason
 
     async def find_cluster(self, listening: socket.socket) -> None:
-        """See that the folder says of which cluster this node is; ask others until it does.
+        """Form or join a cluster, unless the folder already belongs to one.
 
         Arguments:
-            listening: where other nodes ask this one.
+            listening: the socket on which other nodes reach this one.
         Raises:
-            ConfigurationError, PeerRefused: it never will.
+            ConfigurationError, PeerRefused: the node can never become a member this way.
         """
         folder, config = self._folder, self.config
         config.require_reachable()
@@ -139,12 +139,12 @@ class ClusterNode(ServedMember):
             await founding.run()
 
     async def settle(self, listening: socket.socket) -> None:
-        """Find out whether this folder may take part at this address, and record the start. After :meth:`open`.
+        """Check that this folder may take part at this address, and record the start. Call it after :meth:`open`.
 
         Arguments:
-            listening: where other nodes ask this one.
+            listening: the socket on which other nodes reach this one.
         Raises:
-            ConfigurationError: the folder was copied or moved, and nobody has said which.
+            ConfigurationError: the folder was copied or moved, and only an operator can tell which.
             PeerRefused: the node was removed.
         """
         disk, address = self._folder.disk, self.config.address
@@ -154,9 +154,9 @@ class ClusterNode(ServedMember):
         is_moved, moved = place is not None and place.is_moved, dict[str, tuple[str, str]]()
         if known != address:
             if is_lone:
-                is_moved = True  # there is nobody whom a copy could disturb
+                is_moved = True  # there is no other member that a copy could disturb
             elif place is None:
-                return  # a folder of an earlier release goes on as it did: see _warn_about_flags
+                return  # a folder of an earlier release starts unchecked: see _warn_about_flags
             elif place.address != address:
                 found = await self._find_out(listening, membership)
                 is_moved, moved = found is not None, dict(found or {})
@@ -180,7 +180,7 @@ class ClusterNode(ServedMember):
             raise KnownElsewhere(moved_or_copied(config, others, str(error))) from None
 
     def _seeker(self) -> Applicant:
-        """This node as one that asks others."""
+        """Return this node's identity and credentials for discovery."""
         identity, config = self._folder.identity, self.config
         return Applicant(
             identity,
@@ -196,7 +196,7 @@ class ClusterNode(ServedMember):
     ) -> AsyncIterator[None]:
         """Answer other nodes that look for their cluster, and send clients away."""
         peers = Peers(hello, self._credentials, self._frame_bytes_max, self._random, answer)
-        # The socket itself goes on to listen when this server is closed: nobody is sent away in between.
+        # The socket keeps listening after this server closes, so no connection is refused in between.
         server = await self._loop.create_server(
             lambda: JoiningConnection(peers, self.config.node_id),
             sock=listening.dup(),
@@ -244,7 +244,7 @@ class ClusterNode(ServedMember):
         except BaseException:
             self.machine.close(clean=False)
             raise
-        # From here on the log may hold promises: it must not be begun again.
+        # From here on the log may hold acknowledged data, so it must never be bootstrapped again.
         folder.become(identity.begun())
         if folder.has_own_store:
             folder.disk.remove(STORE_FOLDER)  # it ran alone, and the member has a copy: see node/single_to_cluster.py
@@ -305,7 +305,7 @@ class ClusterNode(ServedMember):
         self._watch = self._loop.call_later(MEMBERS_MS / 1000, self._look_at_members)
 
     def _register_moved(self) -> None:
-        """As the leader, write down where members are that were moved without the cluster."""
+        """As the leader, record the new addresses of members that have moved."""
         if self.runtime.leads:
             for member, address in list(self.peers.relocated().items())[:1]:  # one change at a time
                 move_member(self, member, address)
@@ -317,7 +317,7 @@ class ClusterNode(ServedMember):
         self._give_up(StaleFolder(f"{error} To let the node join again as a fresh learner, {remedy}"))
 
     def _warn_about_flags(self) -> None:
-        """The members are what the log says, whatever the flags do."""
+        """Warn if the flags disagree with the membership in the log, which always wins."""
         config, members = self.config, self.membership()
         names = {name_of(node) for node in members.members}
         told = {config.node_id, *(name for name, _ in config.peers)}
@@ -372,7 +372,7 @@ class ClusterNode(ServedMember):
         return self.peers.accept()
 
     def facts(self) -> list[tuple[str, str]]:
-        """For the block that a node prints when it is ready."""
+        """Return the lines that the node prints when it is ready."""
         members = ", ".join(name_of(node) for node in self.membership().members)
         return [
             ("durability", "a write is on the disks of a majority"),
@@ -382,7 +382,7 @@ class ClusterNode(ServedMember):
         ]
 
     def not_ready(self) -> str | None:
-        """Why it cannot answer safe reads or take part, None if it can."""
+        """Return why the node cannot serve safe reads or take part, or None if it can."""
         if self.peers.removed is not None:
             return self.peers.removed
         if not self.runtime.raft.replayed:
@@ -392,9 +392,9 @@ class ClusterNode(ServedMember):
     # --- The end ------------------------------------------------------------------------------------------------------
 
     async def hand_over(self) -> None:
-        """Lead no more, so that the cluster does not have to find out that this node is gone.
+        """Transfer leadership before stopping, so that the cluster need not wait for an election timeout.
 
-        A node that has just started neither stands nor votes, so this may take some time, and several attempts.
+        A node that has just started neither campaigns nor votes, so this may take several attempts.
         """
         patience_s = HAND_OVER_TIMEOUT_S + HAND_OVER_ELECTIONS * self.settings.election_timeout_ms / 1000
         deadline_s = self._loop.time() + patience_s
@@ -412,7 +412,7 @@ class ClusterNode(ServedMember):
             await asyncio.sleep(HAND_OVER_AGAIN_S)
 
     async def _await_leader(self) -> None:
-        """Stay until somebody leads: the one who is to take over may need this node's vote, if others have just started."""
+        """Wait until there is a new leader. The successor may need this node's vote if other nodes have just started."""
         deadline_s = self._loop.time() + self.settings.election_timeout_ms / 1000
         while not self.runtime.is_over and self.runtime.raft.leader is None and self._loop.time() < deadline_s:
             await asyncio.sleep(HAND_OVER_AGAIN_S)
@@ -432,7 +432,7 @@ class ClusterNode(ServedMember):
             return NoLeader("No node took over in time.")
 
     async def stop(self) -> None:
-        """Close everything in good order. After the server has answered what was under way."""
+        """Shut down cleanly. Call it after the server has answered its pending requests."""
         if self._watch is not None:
             self._watch.cancel()
         self.beside.stop()
@@ -444,7 +444,7 @@ class ClusterNode(ServedMember):
         self.machine.close(clean=True)
 
     async def abandon(self) -> None:
-        """Close everything as it is: after a failure, nothing is written any more."""
+        """Close everything without further writes, after a failure."""
         if self._watch is not None:
             self._watch.cancel()
         self.beside.stop()

@@ -1,15 +1,14 @@
 """Connections to the other members of a cluster, and who is accepted as one.
 
-What comes in over a link is the runtime's; what is here is who the other side is, and that there is a link again soon after one
-broke.
-A node that has not learnt of any member yet (it joins) answers on the link that the leader has opened to it.
+This module identifies peers and reconnects broken links; received frames go to the runtime. A joining node knows no members
+yet, so it replies on the link that the leader has opened.
 
-Somebody is not taken who
+A node is refused if it
 - does not know the secret, or shows no certificate where nodes have TLS,
-- is of another cluster,
-- was removed: his id is never used again,
-- has the name of a member and another incarnation, and is no member himself: he has lost his data,
-- is a member that is connected from elsewhere: one of both is a copy. See ``fencing.py``.
+- belongs to another cluster,
+- was removed, since its id is never used again,
+- has a member's name but another incarnation, which means that it has lost its data,
+- is a member that is already connected from elsewhere, so that one of the two is a copy. See ``fencing.py``.
 """
 
 from __future__ import annotations
@@ -52,25 +51,25 @@ REDIAL_FIRST_S: Final = 0.05
 REDIAL_MAX_S: Final = 1.0
 REDIAL_REFUSED_S: Final = 5.0
 ALIVE_S: Final = 0.5
-"""A link on which nothing was sent for so long says that its node is there."""
+"""A link that has been idle for this long sends a keep-alive."""
 IDLE_S: Final = 3.0
-"""A link on which nothing came for so long is closed: a host that went down says no goodbye."""
+"""A link that has received nothing for this long is closed, because a crashed host does not close its connections."""
 
 
 class PeerRuntime(Protocol):
     """The driver's interface for peer links."""
 
     def receive(self, sender: str, frames: Sequence[tuple[Any, ...]]) -> None:
-        """Frames have come. Raises :class:`BadMessage`."""
+        """Process received frames. Raises :class:`BadMessage`."""
 
     def peer_lost(self, node: str, *, is_gone: bool = False) -> None:
-        """The link to a member broke; or (`is_gone`) nobody listens at its address: its process has ended."""
+        """Report a broken link. `is_gone` means that the member's address refuses connections, so its process has exited."""
 
 
 _APPEND: Final = code_of(AppendRequest)
 
 Answer = Callable[[Any], None]
-"""Takes the result, or the :class:`KeyspaceError`, of a question."""
+"""Receives the result of a request, or its :class:`KeyspaceError`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +77,7 @@ class Credentials:
     """The secret and TLS context with which a node authenticates to its peers.
 
     Attributes:
-        secret: what all of them know, None for none.
+        secret: the shared secret, or None.
         tls: for connections that this node opens; None without TLS.
     """
 
@@ -90,11 +89,11 @@ class Peers:
     """The links of a node: see :class:`~django_keyspace.node.io.interfaces.Links`.
 
     Arguments:
-        hello: what this node says of itself on its links.
-        credentials: what it shows and wants to see.
+        hello: this node's hello.
+        credentials: its secret and TLS context.
         frame_bytes_max: limit of a frame.
-        random: for the times between two attempts.
-        answer: answers what nodes ask that are in no cluster yet: a word, its arguments, and who takes the answer.
+        random: for the jitter between connection attempts.
+        answer: handles the requests of nodes that are in no cluster yet.
     """
 
     def __init__(
@@ -115,9 +114,9 @@ class Peers:
         self._addresses: dict[str, str] = {}
         self._dialled: dict[str, PeerLink] = {}
         self._accepted: dict[str, PeerLink] = {}
-        self._guests: set[PeerLink] = set()  # those that have not greeted yet, and those that ask
+        self._guests: set[PeerLink] = set()  # links that are in their handshake, or only send a request
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._wishes: dict[str, asyncio.Event] = {}  # dial now
+        self._wishes: dict[str, asyncio.Event] = {}  # set to dial a member at once
         self._ends: dict[PeerLink, asyncio.Event] = {}
         self._met_s: dict[str, float] = {}  # when a member's newest link came up
         self._look_at_s = monotonic()
@@ -126,7 +125,7 @@ class Peers:
         self.entry_versions: dict[str, int] = {}
         """The newest version of entries that each member reads, as far as it was met."""
         self.removed: str | None = None
-        """What a member said when it did not take this node because it was removed from the cluster."""
+        """The error with which a member refused this node because it was removed from the cluster."""
         self.fence = Fence()
         self._moved: Mapping[str, tuple[str, str]] = {}
         self.doubles = DuplicateMembers()
@@ -134,7 +133,7 @@ class Peers:
         """Called when another member remembers a later start of this one."""
 
     def renew(self, credentials: Credentials) -> None:
-        """Show and accept others than before, on connections from now on."""
+        """Use other credentials for new connections."""
         self._credentials = credentials
 
     # Sending: what the runtime calls
@@ -148,7 +147,7 @@ class Peers:
     # Beginning and end
 
     def enter(self, fence: Fence, moved_from: str | None, moved: Mapping[str, tuple[str, str]]) -> None:
-        """Say on all links which start of its folder this node is. Call it before :meth:`start`.
+        """Set the start that this node announces on all links. Call it before :meth:`start`.
 
         Arguments:
             fence: of this start.
@@ -160,14 +159,14 @@ class Peers:
         self._hello = replace(self._hello, start=fence.start, host=host, moved_from=moved_from)
 
     def start(self, runtime: PeerRuntime, membership: Membership) -> None:
-        """Begin to dial the members, and to give the runtime what comes."""
+        """Start connecting to the members, and pass received frames to the runtime."""
         self._runtime = runtime
         self.set_membership(membership)
         self._look_at_s = monotonic()
         self._watch = asyncio.get_running_loop().call_later(ALIVE_S, self._look_around)
 
     def set_membership(self, membership: Membership) -> None:
-        """The members are these from now on."""
+        """Update the membership, and the links to match it."""
         own = self._hello.node
         self._membership = membership
         self._addresses = addresses_of(membership)
@@ -209,7 +208,7 @@ class Peers:
 
     @property
     def was_moved(self) -> bool:
-        """Return whether this node was moved without the cluster, as the members of a cluster are that was moved as a whole."""
+        """Return whether this node has moved to an address that the membership does not have yet."""
         return self._hello.moved_from is not None
 
     def relocated(self) -> dict[str, str]:
@@ -219,7 +218,7 @@ class Peers:
             peer.node: peer.address
             for peer in (self._hello, *peers)
             if peer.node in self._membership.members
-            # If the cluster has learnt of an address meanwhile, that one holds.
+            # An address that the cluster has recorded meanwhile takes precedence.
             and peer.moved_from == self._addresses.get(peer.node, "") != peer.address
         }
 
@@ -237,14 +236,14 @@ class Peers:
     # Being called
 
     def accept(self) -> PeerLink:
-        """The protocol object for a connection on which a node has begun to greet; give it the connection."""
+        """Return the protocol object that should take over an incoming connection from a node."""
         greeting = IncomingHandshake(self._hello, self._credentials.secret, self._admit, self.fence.last_start)
         link = PeerLink(self, greeting, self._frame_bytes_max)
         self._guests.add(link)
         return link
 
     def _admit(self, peer: PeerHello) -> None:
-        """Raise what is to be said to somebody who is not taken."""
+        """Raise the error with which to refuse a peer, if there is one."""
         own, name = self._hello, peer.name
         if peer.node == own.node:
             raise PeerRefused(f"Node {own.name} connected to itself. Check the addresses of the members.")
@@ -271,7 +270,7 @@ class Peers:
     def _require_newest(self, peer: PeerHello) -> None:
         """Raise :class:`StaleFolder` if another member has seen a later start of this one."""
         if peer.expected not in ("", self._hello.node):
-            return  # it calls the member that had this name and address before, and knows that one's starts
+            return  # it is calling an earlier member with this name and address
         try:
             self.fence.require_newest(peer.last_start, self._hello.name, peer.name)
         except StaleFolder as error:
@@ -279,7 +278,7 @@ class Peers:
             raise
 
     def _require_one_place(self, peer: PeerHello) -> None:
-        """Refuse a second process of a member that is connected. A link that died in silence is closed soon."""
+        """Refuse a second process of a connected member. If the first link is dead, it will time out soon."""
         for link in (self._dialled.get(peer.node), self._accepted.get(peer.node)):
             if link is None or not link.is_up:
                 continue
@@ -293,7 +292,7 @@ class Peers:
                 )
 
     def lost_its_data(self, name: str, address: str) -> PeerRefused:
-        """Return what is said to a node that comes back under the name of a member with another incarnation."""
+        """Return the error for a node that has a member's name but another incarnation."""
         others = [text for node, text in self._addresses.items() if name_of(node) != name]
         return PeerRefused(
             f"Node {name} is a member of cluster {self._hello.cluster}, but this process lacks that member's data and "
@@ -311,7 +310,7 @@ class Peers:
     # What links tell
 
     def link_up(self, link: PeerLink) -> None:
-        """Both sides have greeted each other."""
+        """Register a link whose handshake is complete."""
         peer, wants_certificates = link.peer, self._credentials.tls is not None
         if wants_certificates and not link.shows_certificate:
             raise AuthenticationFailed(f"Node {peer.name} presented no certificate, but this cluster requires one.")
@@ -320,7 +319,7 @@ class Peers:
             self._dialled[link.expected] = link
             double = self._accepted.get(peer.node)
             if double is not None and double.peer.start != peer.start:
-                # The process at the member's address has the seat.
+                # The process at the member's recorded address takes precedence.
                 double.abort(NoConnection(f"Node {peer.name} runs at {peer.address}."))
         elif peer.purpose == LINK:
             self._guests.discard(link)
@@ -349,7 +348,7 @@ class Peers:
         self.require_same_store(peer)
 
     def require_same_store(self, peer: PeerHello) -> None:
-        """Raise :class:`PeerRefused` unless another node has what all have to have: what operations answer depends on it."""
+        """Raise :class:`PeerRefused` if a peer differs in settings on which the results of operations depend."""
         if peer.store[2:] != self._hello.store[2:]:
             self._log.say(
                 logging.WARNING,
@@ -359,7 +358,7 @@ class Peers:
         require_same_store(self._hello, peer)
 
     def link_frames(self, link: PeerLink, frames: list[Any]) -> None:
-        """Frames have come. Raises :class:`ProtocolError` if one is not of those that nodes send."""
+        """Dispatch received frames. Raises :class:`ProtocolError` for an invalid one."""
         peer = link.peer
         if not all(type(frame) is tuple and frame for frame in frames):
             raise ProtocolError("A peer frame must be a list that starts with a string.")
@@ -385,10 +384,10 @@ class Peers:
             self._answer(link.peer, frame, take)
 
     def link_down(self, link: PeerLink, error: Exception | None) -> None:
-        """A connection is gone."""
+        """Unregister a closed link."""
         self._guests.discard(link)
         if link.is_greeted and monotonic() - link.begun_s > IDLE_S:
-            self._log.forget(link.peer.node)  # it was fine for a while: what comes now is news
+            self._log.forget(link.peer.node)  # the link was stable, so log the next failure at once
         ended = self._ends.pop(link, None)
         if ended is not None:
             ended.set()
@@ -412,7 +411,7 @@ class Peers:
     # Calling
 
     async def _keep_dialling(self, node: str) -> None:
-        """Have a link to a member, for ever."""
+        """Keep a link to a member open, reconnecting indefinitely."""
         delay_s = REDIAL_FIRST_S
         wish = self._wishes[node]
         while True:
@@ -420,7 +419,7 @@ class Peers:
             try:
                 error = await self._dial(node, self._address_of(node))
             except Exception as fault:
-                # Whatever it is, the other node may be needed again in a moment.
+                # Keep trying after any error, since the cluster may need that node.
                 logger.exception("Unexpected error while connecting to node %s", name_of(node))
                 error = NoConnection(f"OutgoingHandshake failed: {fault!r:.100}")
             if monotonic() - began_s > IDLE_S:
@@ -438,7 +437,7 @@ class Peers:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await wish.wait()
-                # It has just called by itself, so it is there.
+                # The member has just connected to this node, so it is running.
                 delay_s = REDIAL_FIRST_S
 
     def _tell(self, node: str, error: KeyspaceError | None) -> None:
@@ -451,7 +450,7 @@ class Peers:
         self._log.say(level, (node, "dialled", type(error)), f"No link to node {name_of(node)} at {address}: {error}")
 
     async def _dial(self, node: str, address: str) -> KeyspaceError | None:
-        """One attempt. Returns when the link is gone, with the reason."""
+        """Connect once, and return the reason when the link has closed."""
         ended = asyncio.Event()
         hello = replace(self._hello, expected=node, last_start=self.fence.last_start(node))
         greeting = OutgoingHandshake(hello, self._credentials.secret, self._require_newest)
@@ -468,7 +467,7 @@ class Peers:
         return link.refusal
 
     def _look_around(self) -> None:
-        """Say on all links that this node is there, and close those on which nothing came for long."""
+        """Send keep-alives on idle links, and close links that have been silent for too long."""
         loop, now_s = asyncio.get_running_loop(), monotonic()
         was_away = now_s - self._look_at_s > 2 * ALIVE_S
         self._look_at_s = now_s
@@ -483,9 +482,9 @@ class Peers:
 
 
 def kind_of(frame: tuple[Any, ...]) -> int:
-    """In which order a frame of the runtime's leaves when not all can.
+    """Return the kind of a frame, which sets its priority in the send queue.
 
-    Heartbeats, votes and answers are small and first: without them the cluster has no leader. A lost append is sent again.
+    Heartbeats, votes and replies go first: they are small, and leadership depends on them. A lost append is sent again.
     """
     word = frame[0]
     if word == RAFT:

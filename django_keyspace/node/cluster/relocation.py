@@ -2,11 +2,11 @@
 
 The node asks the other members before it takes part in anything:
 
-- The cluster has its new address (``keyspace_members move``): it was moved, and goes on.
-- A majority of the voters was moved, and none of the others runs where the cluster knows it: the whole cluster was moved. They
-  find each other by ``--peer``, recognise each other by their ids, and go on. The leader then writes the new addresses down.
-- Another member runs at its old address, and knows this one elsewhere: only an operator can tell a move from a copy. The node
-  ends, and names the commands for both.
+- If the cluster has the new address (``keyspace_members move``), the node was moved, and continues.
+- If a majority of the voters has moved and no other runs at its recorded address, the whole cluster was moved. The nodes find
+  each other through ``--peer``, recognize each other by id, and continue. The leader then records the new addresses.
+- If another member runs at its recorded address and knows this one elsewhere, only an operator can tell a move from a copy.
+  The node exits, and prints the commands for both cases.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ logger = logging.getLogger("django_keyspace.node")
 
 ASK_AGAIN_S: Final = 0.3
 PATIENCE_S: Final = 2.0
-"""How long the leader may take to write down an address that its own ``--peer`` names."""
+"""How long the leader may take to record an address that its own ``--peer`` names."""
 
 Moved = Mapping[str, tuple[str, str]]
 """By their ids, members that were met elsewhere: their address in the membership, and where they are."""
@@ -46,7 +46,7 @@ def decide(member: str, address: str, membership: Membership, states: Sequence[S
         member: the id of the node.
         address: where it is.
         membership: the members, by its own log.
-        states: what other nodes say of themselves.
+        states: the states that other nodes have reported.
     Returns:
         None if the cluster knows the node at its address; otherwise the members that were moved with it.
     Raises:
@@ -82,13 +82,13 @@ def decide(member: str, address: str, membership: Membership, states: Sequence[S
 
 
 class Relocation:
-    """A member at a new address, until it is clear that it was moved.
+    """Holds back a member at a new address until it is clear that the member was moved.
 
     Arguments:
         seeker: the node.
         membership: the members, by its own log.
-        addresses: where else to look for the others: what it was told by ``--peer`` and ``--join``.
-        tell: takes the reason for which it waits.
+        addresses: further addresses to try, from ``--peer`` and ``--join``.
+        tell: receives the reason why the node is waiting.
     """
 
     def __init__(
@@ -114,7 +114,7 @@ class Relocation:
             take(NoLeader(f"Node {identity.node} is still waiting for its cluster."))
 
     async def run(self) -> Moved | None:
-        """Ask until it is clear. Returns and raises as :func:`decide`, but for :class:`NotYet`."""
+        """Ask the others until :func:`decide` no longer raises :class:`NotYet`, and return its result."""
         identity, address = self._seeker.identity, self._seeker.hello.address
         give_up_s = monotonic() + PATIENCE_S
         while True:

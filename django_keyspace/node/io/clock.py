@@ -1,7 +1,7 @@
 """The clocks of a node, behind an interface that a simulator replaces.
 
-Two kinds of time, never mixed: :meth:`NodeClock.monotonic_ms` for everything that has to pass (elections, heartbeats,
-leases), and :meth:`NodeClock.wall_ms` for nothing but the log clock, by which deadlines are compared.
+The two kinds of time are never mixed. :meth:`NodeClock.monotonic_ms` measures durations: elections, heartbeats and leases.
+:meth:`NodeClock.wall_ms` only steers the log clock, against which deadlines are compared.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final, Protocol
 from django_keyspace.store import clock as host
 
 CORRECTION: Final = 1_000
-"""The log clock is drawn towards the leader's wall clock by one part in so many: 3.6 seconds in an hour."""
+"""The log clock slews towards the leader's wall clock by one part in this many: 3.6 seconds per hour."""
 _SLICE_MS: Final = 10_000
 
 
@@ -23,7 +23,7 @@ class NodeClock(Protocol):
         """Milliseconds that never go back and also count while the machine sleeps."""
 
     def wall_ms(self) -> int:
-        """Milliseconds since the epoch, right or wrong."""
+        """Milliseconds since the epoch. This clock may be wrong, and may jump."""
 
 
 class HostClock:
@@ -34,12 +34,13 @@ class HostClock:
 
 
 class LogClock:
-    """The log clock of a member of a cluster: it runs with the monotonic clock, and is drawn slowly to the wall clock.
+    """A cluster member's log clock. It advances with the monotonic clock, and slews towards the wall clock.
 
-    So a wall clock that jumps neither ends a lock early nor keeps a page. It never goes back. Several threads may ask it.
+    So a jump of the wall clock neither expires a lock early nor prolongs a record. The clock never goes back, and is
+    thread-safe.
 
-    Only after all nodes were down, no monotonic clock tells how much time has passed: then the wall clock of the first
-    leader counts, and only forwards.
+    After all nodes were down, no monotonic clock knows how much time has passed. Only then does the log clock jump to the
+    first leader's wall clock, and only forwards.
 
     Arguments:
         clock: where the time comes from.
@@ -52,15 +53,15 @@ class LogClock:
         self._lock = Lock()
         self._begin_monotonic_ms = clock.monotonic_ms()
         self._begin_ms = self._last_ms = last_ms
-        self._is_running = False  # whether this node has heard of the cluster's clock since its start, or leads
+        self._is_running = False  # True once this node has heard a leader's clock or has become the leader
 
     @property
     def last_ms(self) -> int:
-        """Return what it said last; 0 if nobody knows the time yet."""
+        """The last reading; 0 while the time is unknown."""
         return self._last_ms
 
     def observe(self, log_ms: int) -> None:
-        """Take note of a log clock elsewhere: this one will not say less from now on."""
+        """Advance the clock to at least another node's reading."""
         with self._lock:
             self._observe(log_ms)
 
@@ -71,7 +72,7 @@ class LogClock:
             self._observe(log_ms)
 
     def lead(self, log_ms: int = 0) -> None:
-        """This node begins to lead, and has heard of ``log_ms``. If it knows of no running clock, the wall clock counts."""
+        """Start leading, from at least ``log_ms``. Uses the wall clock if no leader was heard since this node started."""
         with self._lock:
             if log_ms:
                 self._observe(log_ms)
@@ -80,12 +81,12 @@ class LogClock:
                 self._observe(self._clock.wall_ms())
 
     def now_ms(self) -> int:
-        """The log clock now."""
+        """Return the current log time."""
         with self._lock:
             return self._now_ms() if self._last_ms else self._clock.wall_ms()
 
     def _observe(self, log_ms: int) -> None:
-        if not self._last_ms or log_ms > self._now_ms():  # first: what has passed since then must not be forgotten
+        if not self._last_ms or log_ms > self._now_ms():  # read first, so that the elapsed time is not lost
             self._begin_ms = self._last_ms = log_ms
             self._begin_monotonic_ms = self._clock.monotonic_ms()
 
@@ -96,6 +97,6 @@ class LogClock:
         most_ms = passed_ms // CORRECTION
         log_ms = steady_ms + max(min(self._clock.wall_ms() - steady_ms, most_ms), -most_ms)
         self._last_ms = max(log_ms, self._last_ms)
-        if passed_ms >= _SLICE_MS:  # so that a correction never has more than a moment to be taken back
+        if passed_ms >= _SLICE_MS:  # rebase, so that only a few seconds' correction can be undone
             self._begin_ms, self._begin_monotonic_ms = self._last_ms, monotonic_ms
         return self._last_ms

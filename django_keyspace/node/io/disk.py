@@ -1,12 +1,11 @@
 """A node's files, behind an interface small enough for a simulator to stand in for it.
 
-The journal and the snapshots reach the disk through :class:`Disk` alone. Names are relative to the node's data folder and
-use slashes. What is written is certain to survive a power cut only after :meth:`DiskFile.sync`, and that a file exists, is
-gone or has a new name only after :meth:`Disk.sync_folder`.
+The journal and the snapshots access the disk only through :class:`Disk`. Names are relative to the node's data folder and use
+slashes. Written data survives a power cut only after :meth:`DiskFile.sync`. Creating, removing or renaming a file survives it
+only after :meth:`Disk.sync_folder`.
 
-Errors are ours: :class:`NoSpace` when the disk is full, after which the node goes on; :class:`DiskFailed` for everything
-else, after which it must not: what a failed write or sync has left behind is unknown until the file has been read again by a
-new process.
+A full disk raises :class:`NoSpace`, after which the node continues. Any other error raises :class:`DiskFailed`, after which
+the node must stop: the result of a failed write or sync is unknown until a new process reads the file.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from django_keyspace.store.files.file_ownership import create_file, make_folders
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 _ZEROS: Final = bytes(1 << 20)
 NEW_SUFFIX: Final = ".new"
-"""What ends so is being made. Whoever finds one at its start removes it."""
+"""The suffix of files that are still being written. A node removes them when it starts."""
 
 
 class DiskFile(Protocol):
@@ -35,23 +34,23 @@ class DiskFile(Protocol):
         """Its size in bytes."""
 
     def write_at(self, offset: int, data: bytes) -> None:
-        """Write ``data`` at ``offset``, beyond the end if need be. Not durable before :meth:`sync`."""
+        """Write ``data`` at ``offset``, extending the file if necessary. Not durable before :meth:`sync`."""
 
     def read_at(self, offset: int, size: int) -> bytes:
-        """Up to ``size`` bytes from ``offset``: fewer only at the end of the file."""
+        """Read up to ``size`` bytes at ``offset``. Returns fewer only at the end of the file."""
 
     def sync(self) -> None:
         """Return when everything written so far, and the file's size, would survive a power cut."""
 
     def close(self) -> None:
-        """Let go of it, without a sync."""
+        """Close the file without syncing it."""
 
 
 class Disk(Protocol):
     """A folder. Every method raises :class:`NoSpace` or :class:`DiskFailed`."""
 
     def create(self, name: str, size_bytes: int = 0) -> DiskFile:
-        """Make a file of ``size_bytes`` zeros whose room on the disk is taken already. It must not exist."""
+        """Create a file of ``size_bytes`` zeros, with its disk space allocated. The file must not exist."""
 
     def open(self, name: str) -> DiskFile:
         """Open an existing file for reading and writing."""
@@ -60,7 +59,7 @@ class Disk(Protocol):
         """Return whether there is such a file or folder."""
 
     def list(self, folder: str = "") -> list[str]:
-        """The names in a folder, sorted, without the folder's own; empty if there is no such folder."""
+        """Return the sorted names in a folder, or an empty list if the folder does not exist."""
 
     def rename(self, old: str, new: str) -> None:
         """Rename a file or folder; a file called ``new`` is replaced."""
@@ -75,19 +74,19 @@ class Disk(Protocol):
         """Return when the folder's list of names would survive a power cut."""
 
     def free_bytes(self) -> int:
-        """Bytes that this user may still write."""
+        """Return the number of bytes that this user can still write."""
 
 
 def replace_file(disk: Disk, name: str, data: bytes) -> None:
     """Write a small file durably, so that a crash leaves either the old content or the new.
 
     Arguments:
-        disk: where.
+        disk: the node's disk.
         name: the file.
         data: its whole content.
     Raises:
-        NoSpace: the old content stands, and nothing of the new one is left.
-        DiskFailed: nobody knows which content stands.
+        NoSpace: the old content is intact, and nothing of the new content remains.
+        DiskFailed: the file may have either content.
     """
     temporary = name + NEW_SUFFIX
     disk.remove(temporary)
@@ -109,7 +108,7 @@ def replace_file(disk: Disk, name: str, data: bytes) -> None:
 
 
 def read_file(disk: Disk, name: str) -> bytes:
-    """The whole content of a file."""
+    """Return the whole content of a file."""
     file = disk.open(name)
     try:
         return file.read_at(0, file.size)
@@ -122,7 +121,7 @@ def read_file(disk: Disk, name: str) -> bytes:
 
 @contextlib.contextmanager
 def _explained(what: str, path: str) -> Iterator[None]:
-    """Turn an error of the system into one of ours."""
+    """Translate an ``OSError`` into :class:`NoSpace` or :class:`DiskFailed`."""
     try:
         yield
     except OSError as error:
@@ -131,10 +130,8 @@ def _explained(what: str, path: str) -> Iterator[None]:
 
 def _explain(error: OSError, what: str, path: str) -> NoSpace | DiskFailed:
     if error.errno in _FULL:
-        return NoSpace(f"The disk has no room to {what} {path}. Make room there.")
-    return DiskFailed(
-        f"The disk would not {what} {path}: {error.strerror or error}. Look at the system's log and at the disk."
-    )
+        return NoSpace(f"Cannot {what} {path}: the disk is full. Free some space on it.")
+    return DiskFailed(f"Cannot {what} {path}: {error.strerror or error}. Check the disk and the system log.")
 
 
 class HostFile:
@@ -147,7 +144,7 @@ class HostFile:
     @property
     def size(self) -> int:
         """See :attr:`DiskFile.size`."""
-        with _explained("look at", self._path):
+        with _explained("inspect", self._path):
             return os.fstat(self._descriptor).st_size
 
     def write_at(self, offset: int, data: bytes) -> None:
@@ -156,7 +153,7 @@ class HostFile:
             written = os.pwrite(self._descriptor, data, offset)
             while written < len(data):  # a signal, or the last bytes before the disk is full
                 written += os.pwrite(self._descriptor, data[written:], offset + written)
-        except OSError as error:  # each entry comes here: a context manager would take five calls
+        except OSError as error:  # Fast path: a context manager would add five calls per entry
             raise _explain(error, "write", self._path) from error
 
     def read_at(self, offset: int, size: int) -> bytes:
@@ -195,13 +192,13 @@ class HostDisk:
         self.root = root
 
     def path(self, name: str) -> str:
-        """Return where a file is, for those who must open it by themselves (LMDB)."""
+        """Return a file's path, for code that opens files itself (LMDB)."""
         return os.path.join(self.root, name) if name else self.root
 
     def create(self, name: str, size_bytes: int = 0) -> DiskFile:
         """See :meth:`Disk.create`."""
         path = self.path(name)
-        with _explained("make", path):
+        with _explained("create", path):
             descriptor = create_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
             try:
                 _take_room(descriptor, size_bytes)
@@ -248,7 +245,7 @@ class HostDisk:
 
     def make_folder(self, name: str) -> None:
         """See :meth:`Disk.make_folder`."""
-        with _explained("make", self.path(name)):
+        with _explained("create", self.path(name)):
             make_folders(self.path(name))
 
     def sync_folder(self, folder: str = "") -> None:
@@ -259,12 +256,12 @@ class HostDisk:
 
     def free_bytes(self) -> int:
         """See :meth:`Disk.free_bytes`."""
-        with _explained("look at", self.root):
+        with _explained("inspect", self.root):
             return free_disk_bytes(self.root)
 
 
 def _take_room(descriptor: int, size_bytes: int) -> None:
-    """Make an empty file as large as that. Where the system cannot set room aside, zeros are written."""
+    """Allocate the space of an empty file. Writes zeros where the system cannot preallocate."""
     if not size_bytes:
         return
     if hasattr(os, "posix_fallocate"):
@@ -280,7 +277,7 @@ def _take_room(descriptor: int, size_bytes: int) -> None:
 
 
 def _sync_data(descriptor: int) -> None:
-    """The strongest sync that the system has for a file's data."""
+    """Sync a file's data with the strongest call that the system has."""
     if hasattr(os, "fdatasync"):
         os.fdatasync(descriptor)
         return

@@ -1,8 +1,7 @@
 """Interfaces to the event loop, the disk and the network, which the simulator implements, too.
 
-Together with ``disk.py`` and ``clock.py`` these are all the ways in which a node touches the world. Everything that is behind
-them in a real process (an event loop, threads, sockets) the simulator has as events of one heap, so that one integer decides
-what happens.
+Together with ``disk.py`` and ``clock.py``, these cover all of a node's input and output. The simulator replaces the event
+loop, threads and sockets with one queue of events, so that a single seed determines a whole run.
 """
 
 from __future__ import annotations
@@ -17,31 +16,31 @@ T = TypeVar("T")
 
 
 class Handle(Protocol):
-    """Something that will happen, and need not."""
+    """A scheduled callback that can be cancelled."""
 
     def cancel(self) -> None:
-        """Have it not happen."""
+        """Cancel the callback."""
 
 
 class Scheduler(Protocol):
-    """The turns of a node's loop, and the threads beside it."""
+    """Schedules callbacks on a node's event loop, and work on background threads."""
 
     def call_soon(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Call it in the next turn of the loop."""
+        """Call a function in the next iteration of the loop."""
 
     def call_later(self, delay_ms: int, function: Callable[..., None], *arguments: Any) -> Handle:
-        """Call it after so many milliseconds."""
+        """Call a function after a delay."""
 
     def call_threadsafe(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Call it on the loop's thread, soon; for other threads."""
+        """Like :meth:`call_soon`, but safe to call from other threads."""
 
     def in_thread(self, name: str, work: Callable[[], T], done: Callable[[T | Exception], None]) -> None:
-        """Do something on a thread of its own, and go on with its result on the loop's.
+        """Run a function on a background thread, then pass its result to a callback on the loop.
 
         Arguments:
-            name: which thread; what is given to one thread is done in order.
-            work: what to do there.
-            done: takes what it returned, or the exception that it raised.
+            name: selects the thread. Each thread runs its jobs in order.
+            work: the function to run.
+            done: receives the function's result, or its exception.
         """
 
 
@@ -51,27 +50,27 @@ class Writer(Protocol):
     busy_since_s: float | None
 
     def submit(self, batch: Batch, done: Callable[[KeyspaceError | None], None]) -> None:
-        """Have a batch written. ``done`` is called in the order of the calls, perhaps on another thread."""
+        """Queue a batch for writing. Callbacks run in submission order, possibly on another thread."""
 
     def call(self, work: Callable[[], None], done: Callable[[KeyspaceError | None], None]) -> None:
-        """Have something else done after all batches so far."""
+        """Queue a function to run after all earlier batches."""
 
     def stop(self) -> None:
-        """Return when everything so far is done."""
+        """Wait until all queued work is done."""
 
 
 class Links(Protocol):
-    """The ways to the other nodes."""
+    """The connections to the other nodes."""
 
     @property
     def entry_versions(self) -> Mapping[str, int]:
-        """By member, the newest version of entries that it has said to read; those that were met."""
+        """The newest entry version that each member supports, for the members that have connected."""
 
     def connected_ms(self, member: str) -> int:
-        """For how long at least the member's process has run, as its links show: they end with it. 0 if there is none."""
+        """Return a lower bound on the uptime of a member's process, from the age of its links; 0 if it has none."""
 
     def send(self, to: str, frame: tuple[Any, ...]) -> None:
-        """Send a frame to a member, without waiting. It may get lost, come twice, late, and out of order.
+        """Send a frame to a member, without waiting. It may be lost, duplicated, delayed or reordered.
 
         Arguments:
             to: the member's id.

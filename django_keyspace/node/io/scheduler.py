@@ -29,22 +29,22 @@ class LoopScheduler:
         self._threads: dict[str, tuple[SimpleQueue[Job | None], Thread]] = {}
 
     def call_soon(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Call it in the next turn of the loop."""
+        """Call a function in the next iteration of the loop."""
         self._loop.call_soon(function, *arguments)
 
     def call_later(self, delay_ms: int, function: Callable[..., None], *arguments: Any) -> Handle:
-        """Call it after so many milliseconds."""
+        """Call a function after a delay."""
         return self._loop.call_later(delay_ms / 1000, function, *arguments)
 
     def call_threadsafe(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Call it on the loop's thread, soon; for other threads. After the loop's end nothing is called any more."""
+        """Like :meth:`call_soon`, but safe to call from other threads. Does nothing once the loop is closed."""
         try:
             self._loop.call_soon_threadsafe(function, *arguments)
         except RuntimeError:
             logger.debug("The loop had ended before %r could be called", function)
 
     def in_thread(self, name: str, work: Callable[[], T], done: Callable[[T | Exception], None]) -> None:
-        """Do something on a thread of its own: one per name, in order."""
+        """Run a function on the background thread of that name, after its earlier jobs."""
         known = self._threads.get(name)
         if known is None:
             jobs: SimpleQueue[Job | None] = SimpleQueue()
@@ -54,7 +54,7 @@ class LoopScheduler:
         known[0].put((work, done))
 
     def stop(self) -> None:
-        """Return when all threads have done what they were given, and have ended."""
+        """Wait until all threads have finished their jobs and exited."""
         for jobs, _ in self._threads.values():
             jobs.put(None)
         for _, thread in self._threads.values():
@@ -69,5 +69,5 @@ class LoopScheduler:
             except Exception as error:
                 result = error
             self.call_threadsafe(done, result)
-            # What was done must not be kept alive while this thread waits for more.
+            # Do not keep the finished job alive while waiting for the next one.
             del job, work, done, result

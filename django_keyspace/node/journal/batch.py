@@ -1,4 +1,4 @@
-"""What a node's journal is asked to write in one step."""
+"""The unit of writing to a node's journal."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from django_keyspace.node.raft.storage import HardState
 
 
 class Batch(NamedTuple):
-    """What one step of the core wants to be durable.
+    """The changes that one step of the Raft core needs to make durable.
 
     Attributes:
-        hard_state: the new one, or None if it is as before.
-        entries: consecutive; those that the log has at their indexes, and behind, are replaced.
-        may_use_reserve: write it even if the disk is full, as long as the reserve lasts.
+        hard_state: the new hard state, or None if it is unchanged.
+        entries: consecutive entries. They replace the log from the first one's index on.
+        may_use_reserve: whether the batch may use the reserved space if the disk is full.
     """
 
     hard_state: HardState | None = None

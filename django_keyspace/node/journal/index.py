@@ -1,4 +1,4 @@
-"""An index of the log in memory: where each entry lies, in twenty bytes per entry."""
+"""An in-memory index of the log: the position of each entry on disk, in twenty bytes per entry."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from django_keyspace.node.raft.messages import CHANGE, Entry
 _OFFSET_BITS = 32
 
 
-class Place(NamedTuple):
-    """Where an entry's record lies: the segment's number, the record's offset in it, and bytes of its body."""
+class RecordPosition(NamedTuple):
+    """The position of an entry's record: its segment, its offset in that segment, and the size of its body."""
 
     segment: int
     offset: int
@@ -28,10 +28,10 @@ class Place(NamedTuple):
 
 
 class LogIndex:
-    """The log without its data.
+    """The terms and positions of the log's entries, without their data.
 
     Attributes:
-        base_index: entries up to here are forgotten; what they led to is in a snapshot.
+        base_index: entries up to this index have been compacted into a snapshot.
         base_term: its term.
         start: index of the first entry. One more than ``base_index``, except while a journal is being read.
         changes: the indexes of entries that change the membership, in order.
@@ -57,17 +57,17 @@ class LogIndex:
             return self.base_term
         at = index - self.start
         if not 0 <= at < len(self._terms):
-            require(False, f"Entry {index} was asked for; {self.start} to {self.last} are here.")
+            require(False, f"Entry {index} was requested, but the journal holds {self.start} to {self.last}.")
         return self._terms[at]
 
-    def place(self, index: int) -> Place:
-        """Return where an entry lies."""
+    def place(self, index: int) -> RecordPosition:
+        """Return the position of an entry."""
         at = index - self.start
         place = self._places[at]
-        return Place(place >> _OFFSET_BITS, place & (1 << _OFFSET_BITS) - 1, self._body_bytes[at])
+        return RecordPosition(place >> _OFFSET_BITS, place & (1 << _OFFSET_BITS) - 1, self._body_bytes[at])
 
-    def put(self, index: int, term: int, kind: int, place: Place) -> None:
-        """Note an entry. What was there, and behind, is gone."""
+    def put(self, index: int, term: int, kind: int, place: RecordPosition) -> None:
+        """Add an entry, replacing the log from its index on."""
         if index <= self.last:
             self._cut(index)
         self._terms.append(term)
@@ -77,7 +77,7 @@ class LogIndex:
             self.changes.append(index)
 
     def put_run(self, entries: Sequence[Entry], segment: int, offsets: Sequence[int]) -> None:
-        """The same for consecutive entries whose records lie in one file."""
+        """Like :meth:`put`, for consecutive entries in one segment."""
         first = entries[0].index
         if first <= self.last:
             self._cut(first)
@@ -109,4 +109,7 @@ class LogIndex:
         for column in (self._terms, self._places, self._body_bytes):
             del column[at:]
         del self.changes[bisect_left(self.changes, index) :]
-        self.start = min(self.start, index)  # only while a journal is read whose first files are gone
+        self.start = min(self.start, index)  # only while reading a journal whose first files were removed
+
+
+Place = RecordPosition  # former name

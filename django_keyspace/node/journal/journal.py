@@ -1,11 +1,11 @@
 """The durable log of a node: term and vote, the commit index, and the entries.
 
-:class:`Journal` is what the consensus core reads (:class:`~django_keyspace.node.raft.storage.LogStorage`), on the loop's thread,
-and what the disk thread writes. It shows what is durable: :meth:`Journal.append` makes a batch visible after its sync. All
-that it knows about its files' bytes is in ``records.py``, how they are read back in ``recovery.py``.
+The Raft core reads the :class:`Journal` on the loop's thread (as its :class:`~django_keyspace.node.raft.storage.LogStorage`),
+and the disk thread writes it. Readers see only durable data: :meth:`Journal.append` makes a batch visible after its sync. The
+file format is in ``records.py``, and recovery at startup in ``recovery.py``.
 
-Errors: :class:`NoSpace` means that nothing of the call was written and the journal goes on. After :class:`DiskFailed` it
-takes no further call: whether a failed write reached the disk can only be found out by a new process that reads it.
+After :class:`NoSpace`, nothing of the call was written and the journal remains usable. After :class:`DiskFailed` it refuses
+all calls: only a new process can find out whether the failed write reached the disk.
 """
 
 from __future__ import annotations
@@ -46,25 +46,25 @@ logger = logging.getLogger("django_keyspace.node")
 FOLDER: Final = "journal"
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
 RESERVE_BYTES: Final = 64 * 1024
-"""The end of each segment file is for votes, deletes and the like: they still find room there when the disk is full."""
+"""The end of each segment is reserved for votes, deletes and the like, so that they succeed on a full disk."""
 
 PART_BYTES: Final = 2 * 1024 * 1024
-"""A large batch is written and synced in parts of so many bytes, so that one can see whether the disk is slow or stuck."""
+"""A large batch is written and synced in parts of this size, so that a slow disk can be told from a stuck one."""
 
 Records = list[tuple[int, bytes | LongBody]]
 
 
 class Journal:
-    """The journal in a folder of a disk. Made by :meth:`open`.
+    """The journal in a folder of a disk. Create it with :meth:`open`.
 
     One thread may write (:meth:`append`, :meth:`compact`, :meth:`restore`, :meth:`note_snapshot`, :meth:`close`) while
-    another one reads, and says what to :meth:`forget`; reading never waits for a write or a sync.
+    another reads and calls :meth:`forget`. Reads never wait for a write or a sync.
 
     Attributes:
-        syncs, moves: how many batches were synced so far; and how many steps were done with large ones.
+        syncs, moves: the number of synced batches, and of progress steps within large batches.
         segment_bytes: size of the next file.
-        keep_free_bytes: entries begin a new file only if so many bytes stay free on the disk: the next snapshot needs them.
-        closed_well: whether the last process closed the journal; otherwise it was killed, or the machine went down.
+        keep_free_bytes: disk space reserved for the next snapshot. Entries cannot start a new file that would use it.
+        closed_well: whether the last process closed the journal, as opposed to being killed or losing power.
     """
 
     def __init__(self, disk: Disk, folder: str, segment_bytes: int, remedy: str) -> None:
@@ -73,7 +73,7 @@ class Journal:
         self.keep_free_bytes = 0
         self._reserve_bytes = min(RESERVE_BYTES, segment_bytes // 8)
         self._recovery = Recovery(self._segments, remedy)
-        self._garbage_until = 0  # bytes behind the end that a refused write has left
+        self._garbage_until = 0  # the end of the partial data that a refused write left
         self._stopped: str | None = None
         self._is_refusing = False
         self.syncs = self.moves = 0
@@ -88,16 +88,16 @@ class Journal:
         segment_bytes: int = SEGMENT_BYTES,
         remedy: str = REMEDY,
     ) -> Journal:
-        """Open a journal; read it, cut what a crash has left unfinished, and check the rest.
+        """Open a journal: read it, truncate a torn tail, and verify the rest.
 
         Arguments:
             disk: the node's disk.
             folder: the journal's folder on it.
-            bootstrap: for a node that has never run: what its log begins after. Without it the journal must exist.
+            bootstrap: the snapshot after which a new node's log starts. Without it, the journal must exist.
             segment_bytes: size of a file; a larger batch gets a larger one.
             remedy: the command that lets the node join again, for the message of :class:`DamagedJournal`.
         Raises:
-            DamagedJournal: something is missing that this node had promised to keep.
+            DamagedJournal: data that this node has acknowledged is missing.
             DiskFailed, NoSpace: the disk failed, or has no room for a new journal.
         """
         journal = cls(disk, folder, segment_bytes, remedy)
@@ -105,7 +105,7 @@ class Journal:
         found = journal._segments.found()
         if not found:
             if bootstrap is None:
-                raise journal._recovery.damaged("it is not there")
+                raise journal._recovery.damaged("the journal is missing")
             journal._begin(bootstrap)
         journal._recover()
         return journal
@@ -138,7 +138,7 @@ class Journal:
         self.closed_well = found.closed
         if found.tail.torn:
             logger.warning(
-                "The journal ended within a write that nobody was told of; it was cut at %s, byte %d.",
+                "The journal ended with an incomplete, unacknowledged write. It was truncated at %s, byte %d.",
                 self._segments.name(self._number),
                 self._end,
             )
@@ -146,27 +146,27 @@ class Journal:
         self._remove_forgotten()
 
     def require_reaches(self, applied_index: int) -> None:
-        """At a start, after an unfinished :meth:`restore` was done again: the log reaches to what the store has applied.
+        """Check at startup, after any unfinished :meth:`restore` was repeated, that the log covers the applied index.
 
         Raises:
-            DamagedJournal: it does not. Its end is missing, and with it perhaps a vote.
+            DamagedJournal: the end of the log is missing, and perhaps a vote with it.
         """
         last = self.last_index()
         if applied_index > last:
-            raise self._recovery.damaged(f"entry {applied_index} was applied, and the last one here is {last}")
+            raise self._recovery.damaged(f"entry {applied_index} was applied, but the journal ends at entry {last}")
 
     # ------------------------------------------------------------------------------------------------ reading
 
     def hard_state(self) -> HardState:
-        """Term, vote and commit index; the commit index may be newer than what is on the disk."""
+        """Return the term, the vote and the commit index. The commit index may be newer than the one on disk."""
         return HardState(self._term, self._vote, self._commit)
 
     def snapshot(self) -> SnapshotMeta:
-        """The newest snapshot of which the journal was told."""
+        """Return the newest snapshot that the journal has recorded."""
         return self._snapshot
 
     def changes(self) -> Sequence[Entry]:
-        """The entries behind the snapshot that change the membership."""
+        """Return the membership entries after the snapshot."""
         return [self.entries(index, index, 0)[0] for index in self._log.changes_behind(self._snapshot.index)]
 
     def first_index(self) -> int:
@@ -182,13 +182,13 @@ class Journal:
         return self._log.term(index)
 
     def entries(self, low: int, high: int, bytes_max: int) -> list[Entry]:
-        """The entries from ``low`` to ``high``, both included.
+        """Return the entries from ``low`` to ``high``, inclusive.
 
         Arguments:
             low, high: indexes that are kept.
-            bytes_max: a beginning of at most so many bytes (``Entry.size_bytes``) is returned, and at least one entry.
+            bytes_max: limit on the total ``Entry.size_bytes``. At least one entry is returned.
         Raises:
-            DamagedJournal: an entry was changed on the disk since it was written. The journal takes no further call.
+            DamagedJournal: an entry is corrupt on disk. The journal refuses further writes.
             DiskFailed: it cannot be read.
         """
         try:
@@ -200,20 +200,20 @@ class Journal:
     # ------------------------------------------------------------------------------------------------ writing
 
     def append(self, batches: Sequence[Batch]) -> None:
-        """Write batches, in order, with one sync for all of them; they are durable at return.
+        """Write batches in order, with one sync for all. They are durable when this returns.
 
-        A commit index that has moved needs no sync: if there is nothing else, it waits for the next write.
+        A new commit index alone needs no sync, and is saved with the next write.
 
         Raises:
-            NoSpace: nothing of them was written. What follows refused entries is refused too, until others stand in
-                their place: its writer may not know yet that there is a gap before it.
+            NoSpace: nothing was written. Entries that follow the refused ones are refused too until the gap is filled,
+                because their sender may not know of the gap yet.
             DiskFailed: what was written is unknown. The process must end.
         """
         self._require_running()
         if self._is_refusing:
             batches = [self._after_refusal(batch) for batch in batches]
         records: Records = []
-        runs: list[tuple[list[Entry], list[int]]] = []  # consecutive entries, and which record is whose
+        runs: list[tuple[list[Entry], list[int]]] = []  # consecutive entries, with the number of each one's record
         term, vote, commit, last = self._term, self._vote, self._commit, self.last_index()
         for batch in batches:
             state = batch.hard_state
@@ -247,31 +247,31 @@ class Journal:
         self._term, self._vote, self._commit = term, vote, commit
 
     def _after_refusal(self, batch: Batch) -> Batch:
-        """A batch that may have been made before its writer knew of a refusal. Raises :class:`NoSpace` for what follows a gap."""
+        """Adjust a batch that may predate a refusal. Raises :class:`NoSpace` if its entries would leave a gap."""
         if batch.entries and batch.entries[0].index > self.last_index() + 1:
-            raise NoSpace("The journal has refused the entries before these. Nothing was written.")
+            raise NoSpace("The journal had no room for the preceding entries. Nothing was written.")
         state = batch.hard_state
         if state is None:
             return batch
         last = batch.entries[-1].index if batch.entries else self.last_index()
-        commit = max(self._commit, min(state.commit, last))  # it may say that what was refused is committed
+        commit = max(self._commit, min(state.commit, last))  # its commit index may cover refused entries
         return batch._replace(hard_state=state._replace(commit=commit))
 
     def accept_again(self) -> None:
-        """After :class:`NoSpace`: whoever writes knows of it, and goes on from what is durable; a gap is an error again."""
+        """Confirm that the caller has seen a :class:`NoSpace` and resumes from the durable log. A gap is an error again."""
         self._is_refusing = False
 
     def has_room(self) -> bool:
-        """Return whether a new file would find room on the disk."""
+        """Return whether the disk has room for a new segment."""
         return self._segments.free_bytes() >= 2 * self.segment_bytes + self.keep_free_bytes
 
     @property
     def file_sizes(self) -> list[int]:
-        """Return what each of its files takes of the disk. From any thread."""
+        """The size of each segment file. Safe to read from any thread."""
         return list(self._sizes.copy().values())
 
     def tail_index(self, size_bytes: int) -> int:
-        """The index after which a log begins that takes about so many bytes of the disk: its newest files, one at least."""
+        """Return the index after which the log takes about ``size_bytes`` on disk. The newest segment always counts."""
         sizes, index = self._sizes.copy(), self.last_index()
         newest = max(sizes)
         for number in sorted(sizes, reverse=True):
@@ -282,15 +282,17 @@ class Journal:
         return index
 
     def _entry_records(self, entries: Sequence[Entry], term: int, commit: int, last: int) -> Records:
-        """The records of a batch's entries, after a check that they may follow what there is."""
+        """Check that a batch's entries can follow the log, and return their records."""
         first = expected = entries[0].index
         if not commit < first <= last + 1:
-            require(False, f"Entry {first} cannot be written: {commit} is committed, {last} the last.")
+            require(False, f"Entry {first} cannot be written: the log is committed to {commit} and ends at {last}.")
         records: Records = []
         pack, record_kind = ENTRY_HEAD.pack, Kind.ENTRY
         for index, entry_term, kind, data in entries:
             if index != expected or entry_term > term:
-                require(False, f"Entry {index} of term {entry_term} cannot stand at {expected} in term {term}.")
+                require(
+                    False, f"Entry {index} of term {entry_term} cannot be written at index {expected} in term {term}."
+                )
             head = pack(index, entry_term, kind)
             records.append(
                 (record_kind, head + data if len(data) <= SEARCHED_BYTES else LongBody(head, data, self._moved))
@@ -299,7 +301,7 @@ class Journal:
         return records
 
     def note_snapshot(self, meta: SnapshotMeta) -> None:
-        """Take note of a snapshot that is durable in a file of its own. Errors as for :meth:`append`."""
+        """Record a snapshot whose file is durable. Raises as :meth:`append` does."""
         self._require_running()
         base_index, _, last = self._log.bounds()
         require(
@@ -310,18 +312,18 @@ class Journal:
         self._snapshot = meta
 
     def forget(self, index: int) -> None:
-        """Have the log begin after ``index``. Called on the thread that reads, so that it never looks for what has gone.
+        """Drop the entries up to ``index``. Call this on the reading thread, so that no read races with it.
 
         Arguments:
             index: an index that a snapshot covers; with two snapshots kept, the older one.
         """
         require(
-            index <= min(self._commit, self._snapshot.index), f"Entry {index} is not in a snapshot: it has to be kept."
+            index <= min(self._commit, self._snapshot.index), f"Entry {index} is not in a snapshot: it must be kept."
         )
         self._log.forget(index)
 
     def compact(self) -> None:
-        """After :meth:`forget`: make it durable, and remove the files that are not needed any more.
+        """Make the last :meth:`forget` durable, and remove the segments that are no longer needed.
 
         Raises:
             NoSpace, DiskFailed: as for :meth:`append`.
@@ -334,9 +336,9 @@ class Journal:
         self._remove_forgotten()
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """After a snapshot was installed: go on from it.
+        """Continue from a snapshot that has been installed.
 
-        If the log has the snapshot's last entry, what follows it stays. Otherwise the log is empty, and begins there.
+        If the log contains the snapshot's last entry, later entries are kept. Otherwise the log restarts after the snapshot.
 
         Raises:
             NoSpace, DiskFailed: as for :meth:`append`.
@@ -358,16 +360,18 @@ class Journal:
         self._remove_forgotten()
 
     def close(self) -> None:
-        """Say that the journal was closed in good order, and close its files."""
+        """Record a clean shutdown, and close the files."""
         if self._stopped is None:
             try:
                 self._write([(Kind.CLOSED, b"")], self._commit, may_use_reserve=True)
             except NoSpace:
-                logger.warning("The journal was closed on a full disk; its next start reads it as after a crash.")
+                logger.warning(
+                    "The disk is too full to record a clean shutdown. The next start recovers as after a crash."
+                )
         self.abandon()
 
     def abandon(self) -> None:
-        """Close the files without a word, as if the process had been killed."""
+        """Close the files without writing anything, as if the process had been killed."""
         self._stopped = self._stopped or "The journal is closed"
         self._segments.close()
 
@@ -375,16 +379,16 @@ class Journal:
 
     def _require_running(self) -> None:
         if self._stopped is not None:
-            raise DiskFailed(f"{self._stopped}: it takes no further calls. Nothing was written. Start the node again.")
+            raise DiskFailed(f"{self._stopped}. Nothing was written. Restart the node.")
 
     def _require_successor(self, now: tuple[int, str, int], state: HardState) -> None:
         term, vote, commit = now
         if state.term < term:
-            require(False, f"The term falls from {term} to {state.term}.")
+            require(False, f"The term would decrease from {term} to {state.term}.")
         if state.term == term and vote not in ("", state.vote):
-            require(False, f"In term {term} the vote for {vote!r} is taken back.")
+            require(False, f"The vote for {vote!r} in term {term} would be withdrawn.")
         if state.commit < commit:
-            require(False, f"The commit index falls from {commit} to {state.commit}.")
+            require(False, f"The commit index would decrease from {commit} to {state.commit}.")
 
     def _stop(self, error: DiskFailed) -> None:
         self._stopped = f"The journal has failed ({error})"
@@ -393,7 +397,7 @@ class Journal:
         self.moves += 1
 
     def _write(self, records: Records, commit: int, *, may_use_reserve: bool) -> list[int]:
-        """Write records as one batch and sync it. Returns: the offset of each in the current file."""
+        """Write records as one batch and sync it. Returns the offset of each in the current file."""
         records.append((Kind.COMMIT, INDEX.pack(commit)))
         size_bytes = sum([record_size(len(body)) for _, body in records])
         if size_bytes > BATCH_BYTES_MAX:
@@ -421,7 +425,7 @@ class Journal:
                 begin += len(part)
                 self.moves += size_bytes > PART_BYTES
         except NoSpace:
-            # On some file systems also room that was set aside can be refused. What was written must not look like a batch.
+            # Some filesystems refuse even preallocated space. The partial write must not look like a batch.
             self._garbage_until = max(self._garbage_until, offset + size_bytes)
             raise
         self.syncs += 1
@@ -432,7 +436,7 @@ class Journal:
             self._write_durably(self._end, [bytes(until - self._end)], until - self._end)
 
     def _make_room(self, size_bytes: int, *, may_use_reserve: bool) -> None:
-        """See that the current file has room for so many bytes: if not, begin a new one."""
+        """Start a new segment unless the current one has room for ``size_bytes``."""
         left_bytes = self._size - self._end
         if size_bytes + self._reserve_bytes <= left_bytes:
             return
@@ -444,15 +448,15 @@ class Journal:
             if may_use_reserve and size_bytes <= left_bytes:
                 return
             raise NoSpace(
-                f"The journal has no room for {size_bytes:,} bytes: {error} Nothing was written. Make room on the disk; the "
-                "node goes on by itself."
+                f"The journal has no room for {size_bytes:,} bytes: {error} Nothing was written. The node resumes by "
+                "itself once the disk has room."
             ) from error
 
     def _keep_free(self, size_bytes: int) -> None:
         """Raise :class:`NoSpace` if a new file would take the room that the next snapshot needs."""
         keep_bytes = self.keep_free_bytes
         if keep_bytes and self._segments.free_bytes() < keep_bytes + max(size_bytes, self.segment_bytes):
-            raise NoSpace(f"{keep_bytes:,} bytes have to stay free for the next snapshot.")
+            raise NoSpace(f"{keep_bytes:,} bytes must stay free for the next snapshot.")
 
     def _begin_segment(self, size_bytes: int) -> None:
         number = self._number + 1

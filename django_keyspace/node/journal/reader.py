@@ -7,17 +7,17 @@ from threading import Lock
 from typing import Final
 
 from django_keyspace.exceptions import DamagedJournal
-from django_keyspace.node.journal.index import LogIndex, Place
+from django_keyspace.node.journal.index import LogIndex, RecordPosition
 from django_keyspace.node.journal.records import ENTRY_HEAD, BrokenRecord, Kind, record_at, record_size
 from django_keyspace.node.journal.segments import Segments
 from django_keyspace.node.raft.errors import require
 from django_keyspace.node.raft.messages import ENTRY_OVERHEAD_BYTES, Entry
 
 CACHE_BYTES: Final = 16 * 1024 * 1024
-"""The newest entries stay in memory up to so many bytes: they are about to be sent and applied."""
+"""The size of the cache of the newest entries, which are about to be sent and applied."""
 FEW_ENTRIES: Final = 4
 FEW_TIMES: Final = 8
-"""The few newest stay up to so many times as many bytes: reading a large one again and again would hold the loop up."""
+"""The last few entries may use this multiple of the cache size, because rereading a large entry would block the loop."""
 
 
 class StoredLog:
@@ -27,11 +27,11 @@ class StoredLog:
 
     Arguments:
         segments: the files.
-        index: what lies where.
+        index: the positions of the entries.
         cache_bytes_max: how much of the newest entries to keep in memory.
 
     Attributes:
-        index: the same; changed only by the methods of this class from now on.
+        index: the same index. From now on, only this class may change it.
     """
 
     def __init__(self, segments: Segments, index: LogIndex, cache_bytes_max: int = CACHE_BYTES) -> None:
@@ -44,16 +44,16 @@ class StoredLog:
 
     @property
     def first_index(self) -> int:
-        """The oldest index that is kept. It needs no lock: only the thread that reads moves it, and a restored snapshot."""
+        """The oldest index that is kept. Needs no lock: only the reading thread and a snapshot's installation change it."""
         return self.index.base_index + 1
 
     def bounds(self) -> tuple[int, int, int]:
-        """The base's index and term, and the last index."""
+        """Return the base's index and term, and the last index."""
         with self._lock:
             return self.index.base_index, self.index.base_term, self.index.last
 
     def changes_behind(self, index: int) -> list[int]:
-        """The indexes, behind that one, of entries that change the membership."""
+        """Return the indexes of the membership entries after ``index``."""
         with self._lock:
             return [change for change in self.index.changes if change > index]
 
@@ -68,7 +68,7 @@ class StoredLog:
         with self._lock:
             if not self.index.start <= low <= high <= self.index.last:
                 here = f"{self.index.start} to {self.index.last}"
-                require(False, f"Entries {low} to {high} were asked for; {here} are here.")
+                require(False, f"Entries {low} to {high} were requested, but the journal holds {here}.")
             at, room = low, bytes_max
             while at <= high:
                 entry = self._cache.get(at)
@@ -82,12 +82,12 @@ class StoredLog:
         return found
 
     def show(self, entries: Sequence[Entry], segment: int, offsets: Sequence[int]) -> None:
-        """Make consecutive entries visible that are durable now; they replace what was at their indexes, and behind.
+        """Publish consecutive entries that have become durable. They replace the log from the first one's index on.
 
         Arguments:
-            entries: one at least.
-            segment: the file in which they are.
-            offsets: where each is in it.
+            entries: at least one entry.
+            segment: the number of their file.
+            offsets: the offset of each in that file.
         """
         index, cache, first = self.index, self._cache, entries[0].index
         with self._lock:
@@ -100,7 +100,7 @@ class StoredLog:
                 self._uncache(next(iter(cache)))
 
     def forget(self, index: int) -> None:
-        """Entries up to ``index`` are not needed any more."""
+        """Drop the entries up to ``index``."""
         with self._lock:
             if index > self.index.base_index:
                 for gone in range(self.index.start, index + 1):
@@ -108,7 +108,7 @@ class StoredLog:
                 self.index.forget(index, self.index.term(index))
 
     def reset(self, index: int, term: int) -> None:
-        """No entry is needed any more: the log begins after (index, term)."""
+        """Drop all entries. The log restarts after (index, term)."""
         with self._lock:
             self._cache.clear()
             self._cache_bytes = 0
@@ -123,7 +123,7 @@ class StoredLog:
             self._cache_bytes -= entry.size_bytes
 
     def _read_run(self, low: int, high: int, room: int) -> list[Entry]:
-        """Read entries that lie in one file one after the other: at least one, about as many as there is room for."""
+        """Read consecutive entries from one file: at least one, and about ``room`` bytes at most."""
         first = place = self.index.place(low)
         at = low
         while True:
@@ -139,17 +139,17 @@ class StoredLog:
         data = self._segments.file(first.segment).read_at(first.offset, size)
         return [self._decode(data, index, first) for index in range(low, at + 1)]
 
-    def _decode(self, data: bytes, index: int, first: Place) -> Entry:
+    def _decode(self, data: bytes, index: int, first: RecordPosition) -> Entry:
         place = self.index.place(index)
         try:
             body = record_at(data, place.offset - first.offset, Kind.ENTRY).body
             at, term, kind = ENTRY_HEAD.unpack_from(body)
             if (at, term) != (index, self.index.term(index)):
-                raise BrokenRecord("another entry lies there", may_be_torn=False)
+                raise BrokenRecord("the record holds another entry", may_be_torn=False)
         except BrokenRecord as broken:
             raise DamagedJournal(
                 f"Entry {index} at byte {place.offset:,} of {self._segments.name(place.segment)} cannot be read: "
-                f"{broken.reason}. The disk has changed what was written. The node stops, and says at its next start how it "
-                "can join again."
+                f"{broken.reason}. The data on disk is corrupt, so the node stops. Restart it to see how it can "
+                "rejoin."
             ) from broken
         return Entry(at, term, kind, body[ENTRY_HEAD.size :])

@@ -6,15 +6,20 @@ A segment file is a run of records, each beginning at a multiple of 32 bytes::
     flags               u8      format                  u16     number of the batch         u64     segment  u32
     CRC-32 of the header u32    body                            padding up to the next multiple of 32
 
-A *batch* is what was written and synced together; its last record is marked. Records are 32 bytes apart so that a header never
-lies in two sectors: it is there as a whole, or not at all.
+A *batch* is a group of records that are written and synced together; its last record is marked. The alignment keeps each
+header within one sector, so a header is written either completely or not at all.
 
-**Torn or damaged.** The next batch is written only after the last one was synced. So a batch that is not whole may
-have been cut off by a crash only if nothing of a later batch exists; and then each piece that a record lacks is a sector that
-was never written, which reads as zeros in a file made of zeros. A header that is neither zeros nor valid, a record of which
-every sector was written and whose CRC is still wrong, a gap before a later batch: none of that comes from a crash. What was
-promised to others was changed or is missing. (That a written sector is not all zeros is seen to: bodies with long runs of
-zeros are masked, and padding is not zero.)
+**Torn or damaged.** A batch is written only after the previous one was synced. So a crash can have torn a batch only if no
+later batch exists. In that case every missing piece is an unwritten sector, which reads as zeros, because segments are
+created full of zeros. A crash cannot cause any of these, so they mean that acknowledged data is corrupt or missing:
+
+- a header that is neither zeros nor valid;
+
+- a wrong CRC in a record whose sectors were all written;
+
+- a gap before a later batch.
+
+A written sector is never all zeros: bodies with long runs of zeros are masked, and padding is not zero.
 """
 
 from __future__ import annotations
@@ -43,7 +48,7 @@ _BLOCK_BYTES: Final = 64 * 1024
 _ZERO_BLOCK: Final = bytes(_BLOCK_BYTES)
 _LONG_ZEROS: Final = bytes(ALIGNMENT)
 SEARCHED_BYTES: Final = 1024 * 1024
-"""So much of a large body is looked at in one step."""
+"""A large body is processed in pieces of this size."""
 _MASK: Final = bytes(byte ^ 0xA5 for byte in range(256))
 _PADDING: Final = b"\xff" * ALIGNMENT
 
@@ -54,24 +59,24 @@ ENTRY_HEAD = struct.Struct("<QQB")
 
 
 class Kind(IntEnum):
-    """What a record says."""
+    """The type of a record."""
 
     SEGMENT = 1
     """First in each file: :class:`SegmentHead`."""
     STATE = 2
     """Term and vote."""
     COMMIT = 3
-    """The commit index, as it was known some time before."""
+    """The commit index. It may lag behind the real one."""
     ENTRY = 4
-    """An entry. What the log had at its index, and after it, is gone."""
+    """An entry. It replaces the log from its index on."""
     BASE = 5
     """Entries up to this (index, term) are in a snapshot, and forgotten here."""
     SNAPSHOT = 6
     """The newest snapshot: index, term, membership."""
     RESET = 7
-    """The same, and the log is empty and begins after it."""
+    """Like SNAPSHOT, but also empties the log, which restarts after the snapshot."""
     CLOSED = 8
-    """The journal was closed in good order."""
+    """The journal was closed cleanly."""
 
 
 class Record(NamedTuple):
@@ -96,16 +101,16 @@ _SEGMENT_HEAD = struct.Struct("<QQQQQQH")
 
 
 class SegmentHead(NamedTuple):
-    """What a segment file says about the time before it: enough to forget every file before.
+    """The journal's state when a segment was created. It makes earlier segments unnecessary for recovery.
 
     Attributes:
         size_bytes: the file's size.
-        next_index: the index that an entry would have had then.
+        next_index: the index of the next entry at that time.
         base_index: entries up to here were forgotten.
         base_term: its term.
         commit: the commit index.
         term: the current term.
-        vote: who had this node's vote in it, or an empty text.
+        vote: the node that this one voted for in that term, or an empty string.
         snapshot: the newest snapshot: :data:`PAIR`, and the membership.
     """
 
@@ -120,17 +125,17 @@ class SegmentHead(NamedTuple):
 
     @staticmethod
     def size_for(vote: str, snapshot: bytes) -> int:
-        """Return how many bytes it takes with such a vote and snapshot."""
+        """Return the packed size of a head with this vote and snapshot."""
         return _SEGMENT_HEAD.size + len(vote.encode()) + len(snapshot)
 
     def pack(self) -> bytes:
-        """Its bytes."""
+        """Return the body of a SEGMENT record."""
         vote = self.vote.encode()
         return _SEGMENT_HEAD.pack(*self[:6], len(vote)) + vote + self.snapshot
 
     @classmethod
     def unpack(cls, body: bytes) -> SegmentHead:
-        """Read it back."""
+        """Parse the body of a SEGMENT record."""
         size_bytes, next_index, base_index, base_term, commit, term, vote_bytes = _SEGMENT_HEAD.unpack_from(body)
         begin, end = _SEGMENT_HEAD.size, _SEGMENT_HEAD.size + vote_bytes
         vote = body[begin:end].decode()
@@ -138,27 +143,27 @@ class SegmentHead(NamedTuple):
 
 
 def pack_state(term: int, vote: str) -> bytes:
-    """The body of a STATE record."""
+    """Return the body of a STATE record."""
     return _TERM.pack(term) + vote.encode()
 
 
 def unpack_state(body: bytes) -> tuple[int, str]:
-    """Read it back: (term, vote)."""
+    """Return the term and the vote in the body of a STATE record."""
     return _TERM.unpack_from(body)[0], body[_TERM.size :].decode()
 
 
 def padded(size: int) -> int:
-    """Bytes that a record of that many takes in the file."""
+    """Round a size up to the alignment of records."""
     return -(-size // ALIGNMENT) * ALIGNMENT
 
 
 class LongBody:
-    """The body of a large entry's record. Only short steps are done with it, so that other threads run in between.
+    """The body of a large entry's record. It is processed in short steps, so that other threads can run.
 
     Arguments:
-        head: its beginning, which ends with no zero.
+        head: the start of the body, whose last byte is not zero.
         data: the rest.
-        moved: called after each step, by which others see that the work goes on.
+        moved: called after each step, to report progress.
     """
 
     __slots__ = ("_data", "_head", "_moved")
@@ -172,7 +177,7 @@ class LongBody:
         return len(self._head) + len(self._data)
 
     def seal(self) -> tuple[list[Buffer], int, bool]:
-        """Its bytes as they stand in the file, in pieces; their CRC; and whether they are masked."""
+        """Return the pieces to write to the file, their CRC, and whether they are masked."""
         data, step = memoryview(self._data), SEARCHED_BYTES
         is_masked = self._has_long_zeros()
         pieces: list[Buffer] = [self._head, *(data[begin : begin + step] for begin in range(0, len(data), step))]
@@ -194,7 +199,7 @@ class LongBody:
 
 
 class Encoded(NamedTuple):
-    """The records of a batch, as they stand in a file.
+    """The encoded records of a batch.
 
     Attributes:
         parts: their bytes, in parts.
@@ -213,7 +218,7 @@ class Encoded(NamedTuple):
 
 
 def encode(records: Iterable[tuple[int, bytes | LongBody]], segment: int, batch: int, previous: int) -> Encoded:
-    """Make the records of one batch, each chained to the one before; the last one is marked.
+    """Encode the records of one batch. Each is chained to the previous one, and the last is marked.
 
     Arguments:
         records: kind and body of each.
@@ -254,8 +259,8 @@ def cut(parts: Iterable[Buffer], offset: int, part_bytes: int) -> Iterator[bytes
     Arguments:
         parts: the bytes.
         offset: where in the file they begin.
-        part_bytes: a multiple of a sector. Cuts are at multiples of it in the file: if a crash comes between two writes,
-            whole sectors are missing, by which a torn batch is known.
+        part_bytes: a multiple of the sector size. Cuts fall on multiples of it in the file, so a crash between two writes
+            leaves whole sectors missing, which identifies a torn batch.
     """
     waiting: list[Buffer] = []
     room = part_bytes - offset % part_bytes
@@ -272,16 +277,16 @@ def cut(parts: Iterable[Buffer], offset: int, part_bytes: int) -> Iterator[bytes
 
 
 def record_size(body_bytes: int) -> int:
-    """Return what a record with such a body takes in the file."""
+    """Return the size in the file of a record with a body of this size."""
     return padded(HEADER_BYTES + body_bytes)
 
 
 class BrokenRecord(Exception):
-    """Here is no whole record. Never leaves the journal.
+    """There is no intact record at this position. Never raised outside the journal.
 
     Attributes:
         reason: why, as part of a sentence.
-        may_be_torn: whether a crash while it was being written can have left it so.
+        may_be_torn: whether a crash during the write could explain it.
     """
 
     def __init__(self, reason: str, may_be_torn: bool) -> None:
@@ -291,7 +296,7 @@ class BrokenRecord(Exception):
 
 
 def header_at(data: bytes, at: int) -> tuple[int, ...] | None:
-    """The fields of a valid header; None if the 32 bytes there are none."""
+    """Return the fields of the header at an offset, or None if it is not valid."""
     if at + HEADER_BYTES > len(data):
         return None
     fields = _HEADER.unpack_from(data, at)
@@ -304,21 +309,21 @@ def record_at(data: bytes, at: int, wanted: int | None = None) -> Record:
     Arguments:
         data: bytes of a segment file, beginning at a multiple of a sector, or at a record when nothing may be torn.
         at: where the record begins.
-        wanted: the kind that it has to be of; None for any.
+        wanted: the required kind; None for any.
     Raises:
-        BrokenRecord: there is none, or not a whole one.
+        BrokenRecord: there is no intact record at that offset.
     """
     fields = header_at(data, at)
     if fields is None:
         header = data[at : at + HEADER_BYTES]
         if header == _ZERO_HEADER[: len(header)]:
-            raise BrokenRecord("nothing is written there", may_be_torn=True)
+            raise BrokenRecord("a record is missing", may_be_torn=True)
         raise BrokenRecord("the header of a record is damaged", may_be_torn=False)
     body_bytes, body_crc, previous, kind, flags, version, batch, segment, crc = fields
     if version != FORMAT:
-        raise BrokenRecord(f"a record has format {version}, and this release knows {FORMAT}", may_be_torn=False)
+        raise BrokenRecord(f"a record has format {version}, but this release supports {FORMAT}", may_be_torn=False)
     if wanted is not None and kind != wanted:
-        raise BrokenRecord("a record of another kind lies there", may_be_torn=False)
+        raise BrokenRecord("a record has an unexpected kind", may_be_torn=False)
     begin = at + HEADER_BYTES
     body = data[begin : begin + body_bytes]
     if len(body) < body_bytes:
@@ -334,7 +339,7 @@ def record_at(data: bytes, at: int, wanted: int | None = None) -> Record:
 
 
 def _lacks_a_sector(data: bytes, at: int, size: int) -> bool:
-    """Return whether one of the sectors that a record lies in was not written."""
+    """Return whether any sector of a record was not written."""
     end = min(at + size, len(data))
     while at < end:
         until = min(end, (at // SECTOR_BYTES + 1) * SECTOR_BYTES)
@@ -345,9 +350,9 @@ def _lacks_a_sector(data: bytes, at: int, size: int) -> bool:
 
 
 def first_used(data: bytes, at: int) -> int:
-    """Return where the first byte is, at or after ``at``, that is not zero; the end if there is none.
+    """Return the offset of the first nonzero byte at or after ``at``, or the length of the data if there is none.
 
-    In blocks, since most of a file is zeros, and comparing is some fifty times as fast as stripping.
+    Compares whole blocks, because most of a file is zeros and comparing is about fifty times faster than stripping.
     """
     for begin in range(at, len(data), _BLOCK_BYTES):
         block = data[begin : begin + _BLOCK_BYTES]
@@ -383,15 +388,15 @@ def later_batch(data: bytes, at: int, batch: int) -> int | None:
 
 @dataclass(slots=True)
 class Scan:
-    """What a segment file holds.
+    """The result of scanning a segment file.
 
     Attributes:
         batches: the whole batches, each a list of (offset, record).
         end: where the last whole batch ends.
         previous: CRC of its last record.
         batch: its number.
-        damage: why the rest cannot come from a crash; None if it can, or if there is no rest.
-        torn: there is a rest, and a crash can have left it.
+        damage: why a crash cannot explain the data after ``end``; None if it can, or if there is no such data.
+        torn: True if there is data after ``end`` that a crash can explain.
     """
 
     batches: list[list[tuple[int, Record]]]
@@ -406,10 +411,10 @@ def scan(data: bytes, segment: int, previous: int | None, batch: int | None) -> 
     """Read a segment file.
 
     Arguments:
-        data: all of it.
+        data: the whole file.
         segment: the file's number.
         previous: CRC of the last record of the file before; None if that file is not there.
-        batch: the number of the last batch of the file before; None the same.
+        batch: the number of the previous file's last batch; None if that file is not there.
     """
     found = Scan([], previous=previous or 0, batch=batch or 0)
     open_batch: list[tuple[int, Record]] = []
@@ -419,7 +424,7 @@ def scan(data: bytes, segment: int, previous: int | None, batch: int | None) -> 
         try:
             record = record_at(data, at)
             if record.segment != segment:
-                raise BrokenRecord(f"a record of segment {record.segment} lies here", may_be_torn=False)
+                raise BrokenRecord(f"a record belongs to segment {record.segment}", may_be_torn=False)
             if expected_previous is not None and record.previous != expected_previous:
                 raise BrokenRecord("a record does not follow the one before it", may_be_torn=False)
             if expected_batch is not None and record.batch != expected_batch:
@@ -441,7 +446,7 @@ def scan(data: bytes, segment: int, previous: int | None, batch: int | None) -> 
 
 
 def _judge(found: Scan, data: bytes, at: int, broken: BrokenRecord) -> None:
-    """Decide what a record that is not whole means: the end, a torn tail, or damage."""
+    """Classify a broken record as the end of the data, a torn tail, or damage."""
     if not broken.may_be_torn:
         found.damage = f"{broken.reason}, at byte {at:,}"
         return

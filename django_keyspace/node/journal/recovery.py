@@ -1,8 +1,8 @@
 """Reads the journal's files when a node starts.
 
-A tail that a crash can have left is cut: nobody was told of it. Everything else that is not whole is damage, and the node
-must not start with it: it would have forgotten a vote or an entry that it had acknowledged. See ``records.py`` for how the two
-are told apart within a file.
+A tail that a crash can explain is truncated, since it was never acknowledged. Any other incomplete data is damage, and the
+node must not start: it would have lost a vote or an entry that it had acknowledged. ``records.py`` explains how the two are
+told apart.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 
 from django_keyspace.exceptions import DamagedJournal
 from django_keyspace.node.io.disk import DiskFile
-from django_keyspace.node.journal.index import LogIndex, Place
+from django_keyspace.node.journal.index import LogIndex, RecordPosition
 from django_keyspace.node.journal.records import (
     ENTRY_HEAD,
     INDEX,
@@ -32,15 +32,15 @@ REMEDY: Final = "start it with an empty data folder, and with --join and the add
 
 @dataclass
 class Recovered:
-    """What was found.
+    """The journal's state as read from its files.
 
     Attributes:
         index: the log.
         term, vote, commit: the hard state.
-        snapshot: the newest snapshot, as it stands in the journal.
+        snapshot: the newest snapshot's description, packed.
         tail: the last file's scan.
         begins: for each file, the index that the next entry would have had when it was made.
-        closed: the journal was closed in good order.
+        closed: whether the journal was closed cleanly.
     """
 
     index: LogIndex
@@ -68,10 +68,10 @@ class Recovery:
         self._at = ""  # what is being read, for the message
 
     def run(self) -> Recovered:
-        """Read everything, cut a torn tail, and make durable what was found.
+        """Read all segments, truncate a torn tail, and make the result durable.
 
         Raises:
-            DamagedJournal: something is missing or was changed that this node had promised to keep.
+            DamagedJournal: data that this node has acknowledged is missing or corrupt.
             DiskFailed: a file cannot be read.
         """
         numbers = self._current_files()
@@ -94,44 +94,44 @@ class Recovery:
         return self._state
 
     def _current_files(self) -> list[int]:
-        """The files that follow each other up to the last. Others are left over from a removal that a crash undid."""
+        """Return the consecutive segments up to the newest. Others remain from a removal that a crash undid."""
         numbers = self._segments.found()
         first = next((at for at in range(len(numbers) - 1, 0, -1) if numbers[at - 1] != numbers[at] - 1), 0)
         return numbers[first:]
 
     def damaged(self, reason: str) -> DamagedJournal:
-        """The error for a reason."""
+        """Return the error for a damaged journal."""
         return DamagedJournal(
-            f"The journal of this node is damaged. {self._at}: {reason}. A vote or entries that this node has acknowledged may "
-            "be missing, so it must not take part as if it had them, and does not start. Nothing was changed. To let it join "
-            f"again as a fresh learner: {self._remedy}"
+            f"The journal of this node is damaged. {self._at}: {reason}. Votes or entries that it has acknowledged may "
+            "be missing, so the node cannot start. Nothing was changed. To let it join again as a fresh learner: "
+            f"{self._remedy}"
         )
 
     def _require_whole(self, found: Scan, size_bytes: int, *, is_last: bool) -> None:
         if found.damage is not None:
             raise self.damaged(found.damage)
         if not found.batches or found.batches[0][0][1].kind != Kind.SEGMENT:
-            raise self.damaged("the file does not begin as a segment does")
+            raise self.damaged("the file has no segment header")
         if found.torn and not is_last:
-            raise self.damaged(f"what follows byte {found.end:,} is not whole, though a later file was begun")
+            raise self.damaged(f"the data after byte {found.end:,} is incomplete, though a later file exists")
         expected_bytes = SegmentHead.unpack(found.batches[0][0][1].body).size_bytes
         if size_bytes < expected_bytes:
-            raise self.damaged(f"the file has {size_bytes:,} bytes of {expected_bytes:,}")
+            raise self.damaged(f"the file has {size_bytes:,} bytes instead of {expected_bytes:,}")
 
     def _replay(self, number: int, offset: int, record: Record) -> None:
-        """Do again what a record says was done."""
+        """Apply a record to the recovered state."""
         state, body, kind = self._state, record.body, record.kind
         if kind == Kind.ENTRY:
-            self._replay_entry(Place(number, offset, len(body)), body)
+            self._replay_entry(RecordPosition(number, offset, len(body)), body)
         elif kind == Kind.COMMIT:
             (commit,) = INDEX.unpack(body)
             if commit < state.commit:
-                raise self.damaged(f"the commit index falls from {state.commit} to {commit}")
+                raise self.damaged(f"the commit index decreases from {state.commit} to {commit}")
             state.commit = commit
         elif kind == Kind.STATE:
             term, vote = unpack_state(body)
             if term < state.term:
-                raise self.damaged(f"the term falls from {state.term} to {term}")
+                raise self.damaged(f"the term decreases from {state.term} to {term}")
             state.term, state.vote = term, vote
         elif kind == Kind.SEGMENT:
             self._replay_head(number, SegmentHead.unpack(body))
@@ -145,7 +145,7 @@ class Recovery:
         elif kind != Kind.CLOSED:
             raise self.damaged(f"there is a record of kind {kind}, which this release does not know")
 
-    def _replay_entry(self, place: Place, body: bytes) -> None:
+    def _replay_entry(self, place: RecordPosition, body: bytes) -> None:
         index, term, kind = ENTRY_HEAD.unpack_from(body)
         log = self._state.index
         if index > log.last + 1:
@@ -167,24 +167,24 @@ class Recovery:
     def _forget(self, index: int, term: int) -> None:
         log = self._state.index
         if log.start <= index <= log.last and log.term(index) != term:
-            raise self.damaged(f"entry {index} has term {log.term(index)}, and was forgotten with term {term}")
+            raise self.damaged(f"entry {index} has term {log.term(index)}, but was compacted with term {term}")
         log.forget(index, term)
 
     def _require_complete(self) -> None:
-        """What was forgotten, what is there and what was committed fit together."""
+        """Check that the base, the stored entries and the commit index are consistent."""
         state, log = self._state, self._state.index
         if log.base_index < log.start - 1:
             raise self.damaged(
-                f"entries {log.base_index + 1} to {log.start - 1} are missing: so are the files that held them"
+                f"entries {log.base_index + 1} to {log.start - 1} are missing, together with their files"
             )
         if state.commit > log.last:
-            raise self.damaged(f"entries up to {state.commit} were committed, and the last one here is {log.last}")
+            raise self.damaged(f"entries up to {state.commit} were committed, but the journal ends at entry {log.last}")
 
     def _settle_tail(self, file: DiskFile, data: bytes) -> None:
         """Overwrite a torn tail with zeros, and write the last batch once more.
 
-        The last process may have been killed, or have met an error, between the write and the sync of that batch: then it is
-        in the system's memory only, and no sync would write it. Its bytes are true, so it may count once it is durable.
+        The last process may have died between writing and syncing that batch. Then the batch exists only in the page cache,
+        where after a failed sync no later sync would write it. Its content is valid, so it counts once it is durable.
         """
         tail = self._state.tail
         used = used_bytes(data)

@@ -26,7 +26,7 @@ class Segments:
         self._files: dict[int, DiskFile] = {}
 
     def name(self, number: int) -> str:
-        """The name of a segment's file on the disk."""
+        """Return the file name of a segment."""
         return f"{self._folder}/{number:010d}.segment"
 
     def free_bytes(self) -> int:
@@ -34,11 +34,11 @@ class Segments:
         return self._disk.free_bytes()
 
     def found(self) -> list[int]:
-        """The numbers of the files that lie there, in order."""
+        """Return the numbers of the existing segments, in order."""
         return sorted(int(match[1]) for name in self._disk.list(self._folder) if (match := _NAME.fullmatch(name)))
 
     def prepare(self) -> None:
-        """Make the folder, and remove what was being made when the last process ended."""
+        """Create the folder, and remove files that the last process left unfinished."""
         self._disk.make_folder(self._folder)
         self._disk.sync_folder(os.path.dirname(self._folder))
         for name in self._disk.list(self._folder):
@@ -52,11 +52,11 @@ class Segments:
         return file
 
     def file(self, number: int) -> DiskFile:
-        """An open file."""
+        """Return a segment that is already open."""
         return self._files[number]
 
     def make(self, number: int, size_bytes: int, content: bytes) -> DiskFile:
-        """Make a file of zeros that begins with ``content``; it is durable at return.
+        """Create a segment that holds ``content`` followed by zeros. It is durable when this returns.
 
         Raises:
             NoSpace: there is no room for it; nothing was made.

@@ -1,6 +1,6 @@
 """The disk thread of a node, which writes the journal so that the event loop never waits for a disk.
 
-What arrives while one write is being synced becomes the next one: the slower the disk, the larger the groups.
+Batches that arrive during one sync form the next write, so a slower disk makes larger groups.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ GROUP_BATCHES_MAX: Final = 4_096
 GROUP_BYTES_MAX: Final = 8 * 1024 * 1024
 
 Done = Callable[[KeyspaceError | None], None]
-"""Takes None when it is durable, or what went wrong."""
+"""Receives None once the write is durable, or the error."""
 
 
 class _Job(NamedTuple):
-    """Either a batch, or something else to do in turn."""
+    """A batch to write, or a function to run in order with the batches."""
 
     batch: Batch | None
     work: Callable[[], None] | None
@@ -35,12 +35,12 @@ class _Job(NamedTuple):
 
 
 class JournalWriter:
-    """A thread that writes batches to a journal, as many at a time as have come together.
+    """A thread that writes batches to a journal, grouping those that are queued together.
 
     Arguments:
-        journal: whose only writer this is from now on.
-        give_up: called on the thread when the journal has failed for good, after the ``done`` of every batch; the process has
-            to end.
+        journal: the journal. No other thread may write to it from now on.
+        give_up: called on the thread after a permanent failure, once the failed batches' callbacks have run. The process must
+            then exit.
 
     Attributes:
         busy_since_s: ``time.monotonic()`` when the write that is under way began; None if there is none. A leader whose
@@ -57,7 +57,7 @@ class JournalWriter:
         self._thread.start()
 
     def submit(self, batch: Batch, done: Done) -> None:
-        """Have a batch written.
+        """Queue a batch for writing.
 
         Arguments:
             batch: as for :meth:`Journal.append`.
@@ -67,11 +67,11 @@ class JournalWriter:
         self._jobs.put(_Job(batch, None, done))
 
     def call(self, work: Callable[[], None], done: Done) -> None:
-        """Have something else done on the disk thread after all batches so far, such as ``journal.compact``."""
+        """Queue a function, such as ``journal.compact``, to run on the disk thread after all earlier batches."""
         self._jobs.put(_Job(None, work, done))
 
     def stop(self) -> None:
-        """Return when everything so far is done, and the thread has ended. The journal stays open."""
+        """Wait until all queued work is done and the thread has exited. The journal stays open."""
         self._jobs.put(None)
         self._thread.join()
 
@@ -93,7 +93,7 @@ class JournalWriter:
             self.busy_since_s = None
 
     def _gather(self, first: _Job) -> tuple[list[_Job], _Job | None, bool]:
-        """Return what has come together. Returns: a group of batches, a job that has to wait for them, and whether to end."""
+        """Return the next group of batches, a job that must run after them, and whether to stop afterwards."""
         if self._jobs.empty():
             return [first], None, False
         group, size_bytes = [first], _bytes_of(first)
@@ -122,7 +122,7 @@ class JournalWriter:
                 job.done(None)
 
     def _write_singly(self, group: Sequence[_Job]) -> None:
-        """The disk is full: a vote among the batches still finds room, and perhaps the first of the entries."""
+        """Write batches one by one on a full disk, where votes and perhaps the first entries still fit."""
         for at, job in enumerate(group):
             try:
                 self._append([job.batch or Batch()])
@@ -142,7 +142,7 @@ class JournalWriter:
         except KeyspaceError:
             raise
         except Exception as error:
-            logger.exception("The journal was given something that must not be written.")
+            logger.exception("The journal refused an invalid batch.")
             raise DiskFailed(f"The journal refused a batch: {error}") from error
 
     def _work(self, job: _Job) -> None:

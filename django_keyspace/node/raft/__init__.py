@@ -1,8 +1,8 @@
 """Consensus: Raft, as Ongaro's dissertation describes it, without input, output, threads or clocks.
 
-A :class:`Raft` is one node's part. It is told what happens (:meth:`~Raft.tick`, :meth:`~Raft.step`,
-:meth:`~Raft.propose`, ...) and says what is to be done (:meth:`~Raft.ready`). Whoever carries that out is called the driver:
-it owns the disk, the network, the clock and the state machine. The rules are numbered in ``docs/internals/consensus.md``.
+A :class:`Raft` is the consensus core of one node. It receives events (:meth:`~Raft.tick`, :meth:`~Raft.step`,
+:meth:`~Raft.propose`, ...) and returns work (:meth:`~Raft.ready`). The *driver* carries out that work: it owns the disk, the
+network, the clock and the state machine. The rules are numbered in ``docs/internals/consensus.md``.
 
 The contract of the driver
 --------------------------
@@ -10,67 +10,70 @@ The contract of the driver
 Always
 
 1.  One thread calls a core. Its storage (:class:`LogStorage`) is read on that thread too.
-2.  After each call, or after several, take :meth:`~Raft.ready` until it returns None. There may be several `Ready` under
-    way: a disk thread may still write the first when the third is taken.
+2.  After one or more calls, call :meth:`~Raft.ready` until it returns None. Several `Ready` may be in progress: the disk
+    thread may still be writing the first when the driver takes the third.
 
 With each `Ready`, in the order of their numbers
 
-3.  Send `messages` at once. *The core holds back what depends on something that is not durable yet* and hands it out
-    after step 5: votes and everything else of a new term until term and vote are durable, acknowledgements until the
-    entries are. So appends of a leader leave while its own disk still writes, and heartbeats never wait for entries.
-4.  Make durable, in this order, what is not None or empty: `snapshot` (install it: store, then log; whatever `committed`
-    of earlier `Ready` is not applied yet may be dropped), `entries` (they replace whatever the log has from the first one's
-    index on), `hard_state` (last, because its commit index may be that of an entry beside it). A crash may leave any
-    beginning of that. If `must_sync` is false, nothing waits for it and no sync is needed. What several `Ready` ask for may
-    be synced at once.
-5.  When that is durable and visible through the storage, and not before, call :meth:`~Raft.persisted` with the number, if
-    `must_sync` was true; it covers all earlier ones. Then go to step 2: acknowledgements, votes and commits come now.
-6.  Give `committed` to the state machine, in order, at any pace, and call :meth:`~Raft.applied` when it is done. What is handed
-    out is durable here, so that the state machine is never ahead of its log. The core hands out a bounded number of bytes
-    at a time and goes on after `applied`.
-7.  Answer each of `reads` from the state machine once it has applied that index. Ask those of `refused_reads` anew,
-    elsewhere. No read of any kind is answered before :attr:`~Raft.replayed` is true.
+3.  Send `messages` at once. *The core holds back messages that depend on data that is not durable yet*, and releases them
+    after step 5. Messages of a new term wait for the term and vote, and acknowledgements wait for their entries. So a
+    leader sends appends while its own disk is still writing, and heartbeats never wait for entries.
+4.  Make these durable, in this order, unless they are None or empty:
+
+    - `snapshot`: install it in the store, then in the log. Unapplied `committed` entries of earlier `Ready` may be dropped.
+    - `entries`: they replace the log from the first one's index on.
+    - `hard_state`: last, because its commit index may refer to those entries.
+
+    A crash may leave any prefix of that sequence. No sync is needed if `must_sync` is false. One sync may cover several
+    `Ready`.
+5.  If `must_sync` was true, call :meth:`~Raft.persisted` with the number, but only once the data is durable and visible
+    through the storage. That covers all earlier numbers. Then go to step 2 for the acknowledgements, votes and commits.
+6.  Apply `committed` to the state machine, in order and at any pace, then call :meth:`~Raft.applied`. These entries are
+    durable on this node, so the state machine is never ahead of its log. The core hands out a bounded number of bytes at
+    a time, and continues after `applied`.
+7.  Answer each of `reads` once the state machine has applied its index. Retry `refused_reads` on another node. Answer no
+    read of any kind before :attr:`~Raft.replayed` is true.
 
 If something fails
 
-8.  **If step 4 fails, stop.** Call :meth:`~Raft.fail`, send nothing, retry nothing on the same files, and end the
-    process: after a failed sync nobody knows what is on the disk. The next start finds out. A full disk that was noticed
-    *before* writing is not a failure: refuse proposals, and :meth:`~Raft.set_may_lead` (False) until there is room.
-9.  A crash at any point is fine. At the start the storage shows what was durable; `applied` is what the state machine has
-    in the same transaction as its data. A torn end that was never reported as persisted may be cut. Anything else that is
-    missing must keep the node from starting under its id: it may have voted or acknowledged what it lost.
+8.  **If step 4 fails, stop.** Call :meth:`~Raft.fail`, send nothing, retry nothing on the same files, and exit. After a
+    failed sync, the disk's content is unknown until the next start. A full disk that is noticed *before* writing is not a
+    failure: refuse proposals, and call :meth:`~Raft.set_may_lead` with False until there is room.
+9.  A crash is safe at any point. At startup the storage shows what was durable, and `applied` is the index that the state
+    machine stored in the same transaction as its data. A torn tail that was never reported as persisted may be truncated.
+    If anything else is missing, the node must not start under its id: it may have lost a vote or an acknowledged entry.
 10. :class:`BrokenInvariant` and :class:`Stopped` mean the same as 8. :class:`BadMessage` is the peer's fault: log it, drop
     the connection. :class:`Refused` is an answer for a client.
 
 Time
 
-11. Call :meth:`~Raft.tick` once per tick of a monotonic clock that goes on while the machine sleeps. If ticks were missed,
-    deliver them (as many as an election timeout has is enough) *before* stepping messages that were waiting and before asking for
-    a lease read: a leader that slept has to find out that it may be none, and a follower that slept must not let time pass
-    for a heartbeat that it has only just read. Never deliver more ticks than have passed. Tell a leader by
-    :meth:`~Raft.was_away` how many come late, or it steps down before it has read what the others said meanwhile.
+11. Call :meth:`~Raft.tick` once per tick of a monotonic clock that keeps running while the machine sleeps. Deliver missed
+    ticks (one election timeout's worth is enough) *before* stepping queued messages and before a lease read. A leader
+    that slept must learn that it may have been replaced, and a follower must not count its sleep against a heartbeat that
+    it has only just read. Never deliver more ticks than have passed. Report late ticks to a leader with
+    :meth:`~Raft.was_away`, or it steps down before reading the replies that arrived meanwhile.
 
 Network
 
-12. Messages may be lost, doubled, late and out of order, so a link needs no guarantees. They must come from who they say they
-    come from, and from this cluster: that is the handshake's business. :func:`to_wire` and :func:`from_wire` are their form.
-13. A :class:`SnapshotRequest` is special: the driver sends the snapshot's bytes first and the message behind them; the receiver
-    steps it when it has them all, verified and durable aside, and then says so to the sender, whose driver calls
-    :meth:`~Raft.report_snapshot`. While chunks move, it reports that too. A receiver whose core does not ask for the
-    installation (`Ready.snapshot`) had the log already and drops the file.
-14. When a connection breaks, :meth:`~Raft.report_unreachable` saves waiting.
+12. Messages may be lost, duplicated, delayed and reordered, so links need no delivery guarantees. But the handshake must
+    verify the sender and its cluster. :func:`to_wire` and :func:`from_wire` convert messages for the network.
+13. For a :class:`SnapshotRequest`, the driver sends the snapshot's bytes first and the message after them. The receiver
+    steps the message once the file is complete, verified and durable, and then tells the sender, whose driver calls
+    :meth:`~Raft.report_snapshot`. The sender also reports progress there. If the receiver's core does not ask to install
+    the snapshot (`Ready.snapshot`), its log already covered it, and the driver deletes the file.
+14. When a connection breaks, call :meth:`~Raft.report_unreachable`, so that the core need not wait for a timeout.
 
 Compaction
 
-15. The log may be cut at the front up to a durable snapshot, never behind :attr:`Status.applied`, and
-    :meth:`LogStorage.snapshot` returns the newest. A tail that stays spares slow followers a snapshot.
+15. The log may be compacted up to a durable snapshot, but never past :attr:`Status.applied`. :meth:`LogStorage.snapshot`
+    returns the newest snapshot. Keeping a tail of the log spares slow followers a snapshot transfer.
 
 What the core decides by itself
 -------------------------------
 
-Nothing is unbounded: see :class:`Config`. A leader that hears no majority for an election timeout steps down, as does one whose
-disk has not answered for so long. A node that started within an election timeout grants no vote. A leader whose own removal is
-committed has a successor elected and follows.
+All queues are bounded: see :class:`Config`. A leader steps down if it has not heard from a majority, or from its own disk,
+for an election timeout. A node grants no vote within an election timeout of its start. A leader whose own removal is
+committed transfers leadership and becomes a follower.
 """
 
 from .config import Config

@@ -8,7 +8,7 @@ from typing import Final
 from .errors import InvalidConfig
 
 HEARTBEATS_PER_ELECTION_MIN: Final = 10
-"""An election timeout has to outlast several lost heartbeats, or a busy link elects leaders all day."""
+"""An election timeout must outlast several lost heartbeats, or a busy link causes constant elections."""
 DRIFT_MAX: Final = 0.5
 _KIB: Final = 1024
 _MIB: Final = 1024 * 1024
@@ -65,23 +65,23 @@ class Config:
         for name in self.__slots__:
             value = getattr(self, name)
             if type(value) is int and value < 1:
-                raise InvalidConfig(f"{name} is {value}, and has to be 1 or more.")
+                raise InvalidConfig(f"{name} must be at least 1, not {value}.")
         if self.election_ticks < HEARTBEATS_PER_ELECTION_MIN * self.heartbeat_ticks:
             raise InvalidConfig(
                 f"election_ticks is {self.election_ticks} and heartbeat_ticks {self.heartbeat_ticks}: an election timeout "
-                f"has to be {HEARTBEATS_PER_ELECTION_MIN} heartbeats or more, or lost heartbeats elect new leaders."
+                f"must be at least {HEARTBEATS_PER_ELECTION_MIN} heartbeats, or lost heartbeats cause elections."
             )
         if self.lease_drift_max is None:
             return
         if not self.check_quorum:
             raise InvalidConfig(
-                "lease_drift_max needs check_quorum: without it nobody promises the leader to elect no other one. "
+                "lease_drift_max needs check_quorum: without it, followers may elect another leader during a lease. "
                 "Switch check_quorum on, or use safe reads."
             )
         if not 0 < self.lease_drift_max <= DRIFT_MAX:
             raise InvalidConfig(
-                f"lease_drift_max is {self.lease_drift_max}: it has to be above 0, since no two clocks run alike, and "
-                f"{DRIFT_MAX} at most. If the clocks are worse than that, use safe reads."
+                f"lease_drift_max must be above 0, since all clocks drift, and at most {DRIFT_MAX}, not "
+                f"{self.lease_drift_max}. If the clocks drift more than that, use safe reads."
             )
 
     @property

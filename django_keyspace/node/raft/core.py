@@ -1,4 +1,4 @@
-"""The public face of the core: :class:`Raft`. Its contract is in the package's docstring."""
+""":class:`Raft`, the interface of the core. Its contract is in the package's docstring."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ HANDLERS: Final[dict[type[Any], Callable[[State, Any], None]]] = {
     SnapshotRequest: replication.on_snapshot_request,
     HeartbeatResponse: reads.on_heartbeat_response,
 }
-"""What is done with each message, once its term is settled."""
+"""The handler of each message, called after its term has been processed."""
 FROM_LEADERS: Final = (AppendRequest, Heartbeat, SnapshotRequest, TimeoutNow)
 
 
 class Raft:
-    """One node's part in the consensus. Does no input or output, knows no clock but its ticks, and is for one thread.
+    """The consensus core of one node. It does no I/O, knows time only as ticks, and is not thread-safe.
 
     Arguments:
         node: this node's id.
@@ -71,7 +71,7 @@ class Raft:
     # --- Input --------------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """A tick of the clock has passed."""
+        """Advance the core's clock by one tick."""
         with self._guard() as state:
             state.ticks += 1
             state.history.compact(state.log.first_index - 1)
@@ -81,16 +81,16 @@ class Raft:
                 elections.tick(state)
 
     def step(self, message: Message) -> None:
-        """A message has arrived. Messages may be lost, late, doubled and out of order.
+        """Process a message. Messages may be lost, duplicated, delayed and reordered.
 
         Raises:
-            BadMessage: it is not for this node, or cannot be from a sound one; it was not used.
+            BadMessage: the message is for another node, or no correct node could have sent it. It was ignored.
         """
         with self._guard() as state:
             if type(message) not in HANDLERS:
-                raise BadMessage(f"{type(message).__name__} is no message between cores.")
+                raise BadMessage(f"{type(message).__name__} is not a Raft message.")
             if message.to != state.node or message.sender == state.node:
-                raise BadMessage(f"A message from {message.sender} to {message.to} came to {state.node}.")
+                raise BadMessage(f"A message from {message.sender} to {message.to} arrived at {state.node}.")
             self._step(state, message)
 
     def propose(self, data: bytes) -> Entry:
@@ -99,8 +99,8 @@ class Raft:
         Arguments:
             data: the driver's commands.
         Returns:
-            The entry. It is committed if an entry of this index *and this term* comes out as committed; if another term's
-            does, it is lost. If leadership ends before either, nobody knows yet.
+            The entry. It is committed if an entry with this index *and this term* is committed, and lost if one of another
+            term is. If leadership ends before either, the outcome is unknown.
         Raises:
             NotLeader, Overloaded, EntryTooLarge: nothing was changed.
         """
@@ -111,7 +111,7 @@ class Raft:
         """Add, promote or remove one member, if this node leads.
 
         Returns:
-            The entry, as of :meth:`propose`. The change holds as soon as it is in a log.
+            The entry, as from :meth:`propose`. The change takes effect on each node as soon as it is in that node's log.
         Raises:
             NotLeader, ChangeRefused: nothing was changed.
         """
@@ -119,7 +119,7 @@ class Raft:
             return leadership.propose_change(state, change)
 
     def read_index(self, *, lease: bool = False) -> int:
-        """Ask when a read that comes now may be answered, if this node leads.
+        """Request the index at which a read that arrives now may be answered, if this node leads.
 
         Arguments:
             lease: answer at once while the lease holds, if leases are configured; otherwise like any other read.
@@ -135,7 +135,7 @@ class Raft:
         """Hand leadership to another voter; proposals are refused until it has it, or an election timeout has passed.
 
         Arguments:
-            target: whom to; None for the one that has most of the log.
+            target: the new leader; None for the voter with the longest log.
         Returns:
             The target's id.
         Raises:
@@ -145,10 +145,10 @@ class Raft:
             return leadership.transfer(state, target)
 
     def successor(self, avoid: Container[str] = ()) -> str | None:
-        """The voter that would take over best: it was heard lately, and has most of the log.
+        """Return the best successor: the recently heard voter with the longest log.
 
         Arguments:
-            avoid: those that come after all others.
+            avoid: voters to choose only if there is no other.
         Returns:
             Its id; None if no other voter was heard, or this node does not lead.
         """
@@ -156,35 +156,34 @@ class Raft:
             return replication.best_successor(state, avoid)
 
     def set_may_lead(self, may_lead: bool) -> None:
-        """Whether this node may lead or try to: not while its disk is full or it shuts down. A leader steps down."""
+        """Allow or forbid this node to lead, for example while its disk is full. A leader that may not lead steps down."""
         with self._guard() as state:
             state.may_lead = may_lead
             if not may_lead and state.role is not Role.FOLLOWER:
                 state.become_follower(state.term, None)
 
     def set_tells_commits(self, tells: bool) -> None:
-        """Whether peers are told what is committed as soon as it is; else with the next message, or by :meth:`tell_commits`."""
+        """Set whether peers learn of commits at once, or only with the next message or :meth:`tell_commits`."""
         with self._guard() as state:
             state.tells_commits = tells
 
     def tell_commits(self) -> None:
-        """Of a leader: tell peers what is committed, unless a message has."""
+        """On a leader, send the commit index to peers that do not have it yet."""
         with self._guard() as state:
             for peer, progress in state.peers.items() if state.is_leader else ():
                 if progress.match > progress.sent_commit < state.log.commit:
                     replication.tell_commit(state, peer, progress)
 
     def raise_log_time(self, log_time_ms: int) -> None:
-        """Tell the log clock; heartbeats and votes carry the latest to the others. The core does not look at it."""
+        """Advance the log time that heartbeats and votes carry to other nodes. The core does not interpret it."""
         with self._guard() as state:
             state.log_time_ms = max(state.log_time_ms, log_time_ms)
 
     def report_snapshot(self, peer: str, *, arrived: bool | None) -> None:
-        """How the transfer of a snapshot goes.
+        """Report the state of a snapshot transfer.
 
         Arguments:
-            arrived: True when the peer has said that it stepped the request; False if the transfer failed; None if it
-                moves.
+            arrived: True once the peer has stepped the request, False if the transfer failed, None for progress.
         """
         with self._guard() as state:
             progress = state.peers.get(peer)
@@ -198,12 +197,12 @@ class Raft:
                 progress.snapshot_failed()
 
     def report_unreachable(self, peer: str, *, is_gone: bool = False) -> None:
-        """A connection broke with appends in it: find out what arrived instead of waiting for answers.
+        """Report a broken connection, so that the leader probes the peer instead of waiting for lost replies.
 
         Arguments:
-            is_gone: the peer's process has ended, for all that can be seen. Nobody waits an election timeout for a leader that
-                is gone, unless it may answer reads by a lease: then it has this node's promise to wait. That this may be
-                wrong does no harm: those who still hear the leader refuse the pre-vote.
+            is_gone: the peer's process seems to have exited. If it was the leader, this node starts an election early, except
+                with leases, which oblige it to wait. A wrong guess is harmless: nodes that still hear the leader refuse the
+                pre-vote.
         """
         with self._guard() as state:
             if is_gone and peer == state.leader and not state.is_leader and state.config.lease_drift_max is None:
@@ -215,9 +214,9 @@ class Raft:
     # --- Output -------------------------------------------------------------------------------------------------------
 
     def ready(self) -> Ready | None:
-        """Take what there is to do; None if there is nothing. Earlier ones need not be finished."""
+        """Return the pending work, or None if there is none. Earlier `Ready` need not be finished."""
         if self._is_settled and not self._why_stopped:
-            return None  # nothing has come in since the last one took everything
+            return None  # no input since the last call took all work
         with self._guard() as state:
             self._is_settled = True
             self._has_lease_at_hand = False
@@ -267,16 +266,16 @@ class Raft:
         )
 
     def disk_moves(self) -> None:
-        """A large write is under way and makes progress: the disk is not stuck (rule 47)."""
+        """Report progress of a large write, so that the disk does not count as stuck (rule 47)."""
         with self._guard() as state:
-            # What waits behind that write was not too slow either.
+            # Writes that are queued behind it are not overdue either.
             for position, waiting in enumerate(state.unpersisted):
                 state.unpersisted[position] = waiting._replace(tick=state.ticks)
 
     def was_away(self, ticks: int) -> None:
-        """This process did not run for so many of the ticks that come next: what others and the disk said meanwhile waits.
+        """Report that this process was paused during the next ``ticks`` ticks, so replies may be waiting unread.
 
-        Their silence is no reason to step down then (rules 6, 47). Leases and reads count these ticks all the same.
+        The silence of peers and disk is then no reason to step down (rules 6, 47). Leases and reads still count these ticks.
         """
         with self._guard() as state:
             for progress in state.peers.values():
@@ -285,7 +284,7 @@ class Raft:
                 state.unpersisted[position] = waiting._replace(tick=waiting.tick + ticks)
 
     def persisted(self, number: int) -> None:
-        """What the `Ready` of this number and all earlier ones asked to write is durable.
+        """Report that the writes of this `Ready` and all earlier ones are durable.
 
         Arguments:
             number: of a `Ready` whose `must_sync` is true; others need no report.
@@ -295,9 +294,7 @@ class Raft:
         with self._guard() as state:
             waiting = state.unpersisted
             if all(number != one.number for one in waiting):
-                raise BrokenInvariant(
-                    f"Ready {number} was reported as persisted, and there was nothing in it to wait for."
-                )
+                raise BrokenInvariant(f"Ready {number} was reported as persisted, but it was not waiting for a sync.")
             while waiting and waiting[0].number <= number:
                 waiting.popleft()
             state.persisted_number = number if waiting else state.handed_number
@@ -311,12 +308,12 @@ class Raft:
                 replication.advance_commit(state)
 
     def applied(self, index: int) -> None:
-        """The state machine has applied everything up to `index`."""
+        """Report that the state machine has applied everything up to `index`."""
         with self._guard() as state:
             state.log.applied_to(index)
 
     def advance(self, ready: Ready) -> None:
-        """Everything in a `Ready` is done: written and applied. For drivers that do one after the other."""
+        """Report a `Ready` as both persisted and applied. For drivers that work sequentially."""
         if ready.must_sync:
             self.persisted(ready.number)
         if ready.committed:
@@ -325,7 +322,7 @@ class Raft:
     # --- The end ------------------------------------------------------------------------------------------------------
 
     def fail(self, reason: str) -> None:
-        """Stop for good, because something could not be written: what is durable now is known to nobody (rule 42)."""
+        """Stop permanently after a failed write, because it is unknown what is durable (rule 42)."""
         self._why_stopped = self._why_stopped or reason
 
     @property
@@ -336,14 +333,14 @@ class Raft:
     def _guard(self) -> _Guard:
         if self._why_stopped:
             raise Stopped(f"This node's consensus has stopped: {self._why_stopped} Restart the node.")
-        self._is_settled = False  # whoever comes in may change what there is to do
+        self._is_settled = False  # any call may create work
         return self._the_guard
 
     # --- Looking ------------------------------------------------------------------------------------------------------
 
     @property
     def role(self) -> Role:
-        """Return what this node is."""
+        """This node's role."""
         return self._state.role
 
     @property
@@ -353,7 +350,7 @@ class Raft:
 
     @property
     def leader(self) -> str | None:
-        """Return who leads, as far as it knows."""
+        """The leader, as far as this node knows."""
         return self._state.leader
 
     @property
@@ -373,17 +370,17 @@ class Raft:
 
     @property
     def confirmed_log_time_ms(self) -> int:
-        """Of a leader: the latest log time of which a majority knows for sure, by a round of heartbeats that it answered."""
+        """On a leader: the latest log time that a majority has confirmed by answering a heartbeat round."""
         return reads.confirmed_log_time_ms(self._state)
 
     @property
     def quorum_contact_ticks(self) -> int:
-        """Of a leader: how many ticks ago, at most, the last round began that a majority has answered."""
+        """On a leader: an upper bound, in ticks, on the age of the last round that a majority has answered."""
         return reads.quorum_contact_ticks(self._state)
 
     @property
     def lease(self) -> reads.Lease | None:
-        """Of a leader whose lease holds at this tick: what a read by lease has to see. None without a lease."""
+        """The index and log time for a lease read, or None unless this node is a leader with a valid lease."""
         if not self._is_settled:
             return reads.lease(self._state)
         if not self._has_lease_at_hand:
@@ -393,7 +390,7 @@ class Raft:
 
     @property
     def awaits_disk(self) -> bool:
-        """Whether something may wait for what is being written here. Not as long as a leader waits for its peers anyway."""
+        """Whether progress may depend on the pending local write. False while a leader is waiting for its peers anyway."""
         state = self._state
         if not state.is_leader or state.held or len(state.membership.voters) == 1:
             return True
@@ -402,26 +399,26 @@ class Raft:
 
     @property
     def has_applied_all(self) -> bool:
-        """Of a leader: whether everything in its log is committed and applied, its own first entry too."""
+        """On a leader: whether its whole log is committed and applied, including the first entry of its term."""
         log = self._state.log
         return self._state.has_committed_in_term and log.applied == log.last_index
 
     @property
     def is_handing_over(self) -> bool:
-        """Of a leader: whether another node is to be elected, so that it takes no proposals."""
+        """On a leader: whether a leadership transfer is in progress, during which it refuses proposals."""
         return self._state.transferee is not None
 
     def newest_commands(self) -> Entry | None:
-        """The last of the driver's entries in the log that is not applied yet, committed or not; None if there is none."""
+        """Return the last unapplied COMMANDS entry, committed or not, or None if there is none."""
         with self._guard() as state:
             return state.log.newest_commands()
 
     def describe(self) -> str:
-        """One line for logs: who, what, where in the log. It reads nothing from the storage."""
+        """Return the node's role and log position as one line for logs. Does not read the storage."""
         return describe(self._state)
 
     def membership_at(self, index: int) -> Membership:
-        """The members as of an applied index; what a snapshot up to that index has to hold (rule 37).
+        """Return the membership at an applied index, which a snapshot of that index must contain (rule 37).
 
         Raises:
             Refused: the core has taken a newer snapshot; do not make this one.
@@ -429,13 +426,13 @@ class Raft:
         return self._state.history.at(index)
 
     def status(self) -> Status:
-        """The core at this moment."""
+        """Return the core's current status."""
         return status_of(self._state)
 
     # --- Terms --------------------------------------------------------------------------------------------------------
 
     def _step(self, state: State, message: Message) -> None:
-        """Settle the term, which comes before anything else (rule 2), then do what the message says."""
+        """Process the message's term first (rule 2), then call its handler."""
         if message.term > state.term:
             if not self._take_term(state, message):
                 return
@@ -444,9 +441,9 @@ class Raft:
         HANDLERS[type(message)](state, message)
 
     def _take_term(self, state: State, message: Message) -> bool:
-        """A message of a higher term: follow in that term. Returns whether the message is used."""
+        """Become a follower in the message's higher term, unless the message is exempt. Returns whether to handle it."""
         if isinstance(message, PreVoteRequest):
-            return True  # It changes no term; that is what it is for.
+            return True  # A pre-vote never changes the term.
         if isinstance(message, VoteRequest) and (state.is_new_here or (state.hears_leader and not message.forced)):
             return False
         leader = message.sender if isinstance(message, FROM_LEADERS) else None
@@ -454,7 +451,7 @@ class Raft:
         return True
 
     def _may_use_old(self, state: State, message: Message) -> bool:
-        """A message of a lower term: answer requests with the term, so that their sender can catch up (rule 7)."""
+        """Reply to a request from a lower term, so that its sender catches up (rule 7). Returns whether to handle it."""
         if isinstance(message, PreVoteRequest | PreVoteResponse):
             return True  # A voter of a lower term may say that it would vote for a higher one.
         if isinstance(message, FROM_LEADERS):
@@ -465,7 +462,7 @@ class Raft:
 
 
 class _Guard:
-    """Stops the core for good when an invariant breaks while it is used, or something unforeseen happens (rule 52)."""
+    """Stops the core permanently on a broken invariant or an unexpected exception (rule 52)."""
 
     __slots__ = ("_raft", "_state")
 
@@ -479,7 +476,7 @@ class _Guard:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         if error is None or isinstance(error, Refused | BadMessage):
             return
-        # Whatever else it was, it may have left half of something behind.
+        # Any other exception may have left the state half updated.
         self._state.outbox = []
         self._state.held = []
         self._raft.fail(f"{type(error).__name__}: {error} At that moment: {self._raft.describe()}.")

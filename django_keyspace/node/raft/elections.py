@@ -14,8 +14,8 @@ _ATTEMPT_BITS = 53
 def may_campaign(state: State) -> bool:
     """Return whether this node may try to lead.
 
-    A voter may. So may one whose removal is in its log and not known to be committed: it can be the only node whose log is
-    long enough, and then nobody else can finish the removal. A node that waits for its disk or for a snapshot may not.
+    A voter may. So may a node whose removal is in its log but not known to be committed: it may be the only one whose log is
+    long enough to finish the removal. A node that is waiting for its disk or for a snapshot may not.
     """
     voters = state.membership.voters
     if state.history.latest_index > state.log.commit:
@@ -24,7 +24,7 @@ def may_campaign(state: State) -> bool:
 
 
 def tick(state: State) -> None:
-    """A follower or candidate waited for another tick."""
+    """Handle a tick on a follower or candidate: campaign once the election timeout has passed."""
     state.elapsed_ticks += 1
     if not needs_no_timeout(state) and state.elapsed_ticks < state.timeout_ticks:
         return
@@ -35,10 +35,10 @@ def tick(state: State) -> None:
 
 
 def needs_no_timeout(state: State) -> bool:
-    """Return whether this node may stand at once: it is the only voter, for good.
+    """Return whether this node may campaign at once, because it is the only voter in a committed membership.
 
-    As long as the membership that says so is not known to be committed, the leader that made it may lead, and answer
-    reads by a lease. When it is, that leader has left.
+    Until that membership is committed, the leader that proposed it may still lead and answer lease reads. Afterwards, that
+    leader has stepped down.
     """
     return (
         state.role is Role.FOLLOWER
@@ -48,10 +48,10 @@ def needs_no_timeout(state: State) -> bool:
 
 
 def campaign(state: State, forced: bool) -> None:
-    """Ask for votes, or first whether asking could succeed.
+    """Start an election, with a pre-vote first if that is enabled.
 
     Arguments:
-        forced: the leader asked for this election, so nobody is disturbed by it and there is no pre-vote.
+        forced: the leader requested this election, so it disrupts nothing and needs no pre-vote.
     """
     if asks_first(state, forced):
         state.change_role(Role.PRE_CANDIDATE, None)
@@ -79,12 +79,12 @@ def asks_first(state: State, forced: bool) -> bool:
 
 
 def others(state: State) -> list[str]:
-    """The voters beside this node."""
+    """Return the voters other than this node."""
     return [voter for voter in state.membership.voters if voter != state.node]
 
 
 def stand(state: State, forced: bool) -> None:
-    """Become a candidate in a new term. The own vote is counted like the others: once it is durable."""
+    """Become a candidate in a new term. Its own vote counts like any other: only once it is durable."""
     state.change_role(Role.CANDIDATE, None)
     state.set_term(state.term + 1, state.node)
     last_index, last_term = state.log.last_index, state.log.last_term
@@ -97,14 +97,14 @@ def stand(state: State, forced: bool) -> None:
 
 
 def ignores_candidates(state: State) -> bool:
-    """Return whether requests for votes are not even looked at: a leader is there, or may be, as far as this node can know."""
+    """Return whether vote requests are ignored, because there is or may be a live leader."""
     return state.hears_leader or state.is_new_here
 
 
 def on_pre_vote_request(state: State, message: PreVoteRequest) -> None:
     """Say whether a vote would be granted. Changes nothing here (rule 5)."""
     if message.term < state.term:
-        # Its log may be the longer one: it has to learn of the term, or nobody can ever be elected (rule 7).
+        # The sender may have the longer log. It must learn the term, or no node could ever be elected (rule 7).
         state.send(PreVoteResponse(message.sender, state.node, state.term, message.attempt, False))
         return
     if ignores_candidates(state):
@@ -114,7 +114,7 @@ def on_pre_vote_request(state: State, message: PreVoteRequest) -> None:
 
 
 def on_vote_request(state: State, message: VoteRequest) -> None:
-    """Grant the one vote of this term, or say no. The requester's term is this node's by now."""
+    """Grant or refuse this term's single vote. The message's term equals this node's by now."""
     free = state.vote == message.sender or (not state.vote and state.leader is None)
     granted = free and not state.is_new_here and state.log.is_up_to_date(message.last_index, message.last_term)
     if granted:
@@ -125,7 +125,7 @@ def on_vote_request(state: State, message: VoteRequest) -> None:
 
 
 def on_timeout_now(state: State, message: TimeoutNow) -> None:
-    """The leader hands over."""
+    """Campaign at once, because the leader is transferring leadership to this node."""
     if state.role is Role.FOLLOWER and state.leader == message.sender and not state.is_new_here and may_campaign(state):
         campaign(state, forced=True)
 
@@ -140,7 +140,7 @@ def on_pre_vote_response(state: State, message: PreVoteResponse) -> None:
 
 
 def is_to_present_attempt(state: State, message: PreVoteResponse) -> bool:
-    """Return whether an answer is one to the question that is open, not to one of an earlier attempt in the same term."""
+    """Return whether a response belongs to the current pre-vote, not to an earlier one in the same term."""
     return message.attempt == state.attempt
 
 
@@ -167,13 +167,13 @@ def on_vote_response(state: State, message: VoteResponse) -> None:
     if result is Outcome.LOST:
         state.become_follower(state.term, None)
     if not message.granted and state.config.pre_vote:
-        # Another one stands as well: a majority has said in advance that it would vote for this node, so its log is long enough.
-        # If the votes are split, nobody leads in this term, and there is nothing to wait for.
+        # There is a rival: the pre-vote showed that this node's log is long enough. A split vote leaves this term without a
+        # leader, so there is no point in waiting.
         state.try_again_soon()
 
 
 def become_leader(state: State) -> None:
-    """Lead: an entry of the own term comes first, since older ones are committed only through it (rule 14)."""
+    """Become the leader and append a no-op, since older entries commit only through one of the current term (rule 14)."""
     state.change_role(Role.LEADER, state.node)
     next_index = state.log.last_index + 1
     state.peers = {

@@ -1,8 +1,7 @@
-"""What the core raises. The driver turns these into the package's public errors; none of them is public itself.
+"""The core's exceptions. None is public: the driver translates them into the package's errors.
 
-A :class:`Refused` is an answer: nothing was changed, and the caller may do what the sentence says. A :class:`BadMessage` is
-a peer's fault and changes nothing either. A :class:`BrokenInvariant` means that this node must not go on: the core stops,
-and so must the process.
+:class:`Refused` is a normal reply to a client, and :class:`BadMessage` is a peer's fault. Neither changes anything. After
+:class:`BrokenInvariant` the core stops, and the process must exit.
 """
 
 from __future__ import annotations
@@ -13,11 +12,11 @@ class RaftError(Exception):
 
 
 class InvalidConfig(RaftError, ValueError):
-    """A limit or a time of the configuration contradicts another one, or would make a promise untrue."""
+    """The configuration is inconsistent, or would break a safety guarantee."""
 
 
 class Refused(RaftError):
-    """The core does not do what was asked; nothing was changed."""
+    """The core refused the request. Nothing was changed."""
 
 
 class NotLeader(Refused):
@@ -28,7 +27,7 @@ class NotLeader(Refused):
     """
 
     def __init__(self, leader: str | None) -> None:
-        where = f"{leader} is believed to be" if leader else "no node is known to be"
+        where = f"the leader seems to be {leader}" if leader else "the leader is unknown"
         super().__init__(f"This node is not the leader; {where}. Nothing was changed.")
         self.leader = leader
 
@@ -50,11 +49,11 @@ class TransferRefused(Refused):
 
 
 class BadMessage(RaftError, ValueError):
-    """A message is malformed or was meant for somebody else; it was not used."""
+    """A message is malformed or addressed to another node. It was ignored."""
 
 
 class BrokenInvariant(RaftError):
-    """Something happened that must not happen: lost entries, two leaders in a term. The core has stopped."""
+    """A safety invariant is violated, for example by lost entries or two leaders in a term. The core has stopped."""
 
 
 class Stopped(RaftError):
@@ -66,7 +65,7 @@ def require(condition: bool, sentence: str) -> None:
 
     Arguments:
         condition: what must hold.
-        sentence: what it means that it does not.
+        sentence: the error message.
     Raises:
         BrokenInvariant: it does not hold.
     """

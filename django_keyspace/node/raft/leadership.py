@@ -15,7 +15,7 @@ from .state import State
 
 
 def tick(state: State) -> None:
-    """Step down if this node should not lead any more; give up what takes too long; send heartbeats."""
+    """Handle a tick on a leader: step down if necessary, time out transfers, and send heartbeats."""
     if must_step_down(state):
         state.become_follower(state.term, None)
         return
@@ -30,7 +30,7 @@ def tick(state: State) -> None:
 
 
 def must_step_down(state: State) -> bool:
-    """Return whether this leader is of no use: it hears no majority (rule 6), or its disk does not answer (rule 47)."""
+    """Return whether this leader has lost its majority (rule 6), or its disk is stuck (rule 47)."""
     return lost_quorum(state) or state.disk_is_stuck
 
 
@@ -65,14 +65,14 @@ def propose(state: State, data: bytes) -> Entry:
         )
     if not has_room(state, len(data)):
         raise Overloaded(
-            f"{len(state.uncommitted):,} entries of {state.uncommitted_bytes:,} bytes wait for a majority. "
+            f"{len(state.uncommitted):,} entries of {state.uncommitted_bytes:,} bytes are waiting for a majority. "
             "Nothing was changed. Try again later."
         )
     return replication.append_own(state, COMMANDS, data)
 
 
 def has_room(state: State, size_bytes: int) -> bool:
-    """Return whether one more proposal may wait for a majority. One that is larger than the bound may, if it is alone."""
+    """Return whether another uncommitted proposal is allowed. An oversized one is allowed if it is the only one."""
     if len(state.uncommitted) >= state.config.uncommitted_entries_max:
         return False
     return not state.uncommitted or state.uncommitted_bytes + size_bytes <= state.config.uncommitted_bytes_max
@@ -87,7 +87,7 @@ def propose_change(state: State, change: Change) -> Entry:
     require_changeable(state)
     after = state.membership.after(change)
     if len(after.members) > state.config.members_max:
-        raise ChangeRefused(f"A cluster has {state.config.members_max} members at most. Nothing was changed.")
+        raise ChangeRefused(f"A cluster can have at most {state.config.members_max} members. Nothing was changed.")
     if change.kind == PROMOTE:
         require_caught_up(state, change.node)
     if change.kind in (PROMOTE, REMOVE):
@@ -102,10 +102,10 @@ def propose_change(state: State, change: Change) -> Entry:
 
 
 def require_changeable(state: State) -> None:
-    """One change at a time, and only from what is known to be committed (rule 39).
+    """Allow only one change at a time, starting from a committed membership (rule 39).
 
-    A leader that has not committed an entry of its own term may not know that another leader's change is still open: two
-    memberships that differ by two changes need not have a majority in common. This is the correction of 2015.
+    A leader that has not committed an entry of its own term may be unaware of another leader's pending change. Two
+    memberships that differ by two changes may have disjoint majorities. This is the 2015 correction to the dissertation.
     """
     if not state.has_committed_in_term:
         raise ChangeRefused(
@@ -122,13 +122,14 @@ def require_changeable(state: State) -> None:
 
 
 def require_caught_up(state: State, learner: str) -> None:
-    """A learner that is far behind would count for majorities and help none (rule 40)."""
+    """Refuse to promote a lagging learner, which would enlarge the majority without contributing to it (rule 40)."""
     progress = state.peers[learner]
     lag = state.log.last_index - progress.match
     if progress.flow is not Flow.REPLICATE or lag > state.config.promote_lag_max:
         raise ChangeRefused(
-            f"{learner} is {lag:,} entries behind, and may be {state.config.promote_lag_max:,} at most to be promoted. "
-            "Nothing was changed. Wait until it has caught up."
+            f"{learner} cannot be promoted yet: it is {lag:,} entries behind. A learner must be receiving the log, and "
+            f"be at most {state.config.promote_lag_max:,} entries behind. Nothing was changed. Check that it is "
+            "running, and wait until it has caught up."
         )
 
 
@@ -136,8 +137,8 @@ def require_still_decides(state: State, after: Membership) -> None:
     """A change that would leave the cluster without a majority that answers is refused (rule 41)."""
     if not can_decide(state, after):
         raise ChangeRefused(
-            f"Of the voters that would remain ({', '.join(after.voters)}), too few answer to decide anything. "
-            "Nothing was changed. Bring nodes back first."
+            f"After this change, the reachable voters would not be a majority of {', '.join(after.voters)}. Nothing "
+            "was changed. Restart the unreachable nodes first."
         )
 
 
@@ -145,14 +146,14 @@ def require_still_decides(state: State, after: Membership) -> None:
 
 
 def transfer(state: State, target: str | None) -> str:
-    """Have another node elected. See :meth:`Raft.transfer`."""
+    """Start a leadership transfer. See :meth:`Raft.transfer`."""
     state.require_leader()
     if state.transferee is not None:
         raise TransferRefused(f"Leadership is being handed to {state.transferee} already. Nothing was changed.")
     if target is None:
         target = replication.best_successor(state)
     if target is None:
-        raise TransferRefused("No other voter answers, so nobody could take over. Nothing was changed.")
+        raise TransferRefused("No other voter is reachable, so none can take over. Nothing was changed.")
     if target == state.node or target not in state.membership.voters:
         raise TransferRefused(f"{target!r} is not another voter, so it cannot take over. Nothing was changed.")
     state.transferee = target
@@ -162,8 +163,10 @@ def transfer(state: State, target: str | None) -> str:
 
 
 def hand_over(state: State) -> None:
-    """Have the one who is to take over elected, if it has the whole log. Again with each heartbeat: the message may get lost, or
-    come to a node that has started within an election timeout, and such a node does not stand."""
+    """Tell the transfer's target to campaign, once it has the whole log.
+
+    Repeated with each heartbeat, because the message may be lost, or ignored by a node that has only just started.
+    """
     target = state.transferee
     if target is not None and target in state.peers and state.peers[target].match == state.log.last_index:
         replication.send_timeout_now(state, target)

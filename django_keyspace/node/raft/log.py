@@ -3,12 +3,11 @@
 From left to right, each index at most the next one::
 
     applied <= handed <= min(commit, stable) <= last
-                                     stable = durable here as it stands; behind it: the tail, in memory
+                                     stable = the last durable index; later entries are the tail
 
-The tail is handed out for writing by :meth:`Log.take_writes` and leaves memory when :meth:`Log.persisted` says that it is
-durable. Writes may be under way when a new leader's entries replace theirs. They are told apart by the number of
-their `Ready`, not by index and term: an entry can be written, replaced and come back, and then the first write's
-completion must not stand for the third's.
+:meth:`Log.take_writes` hands out the tail for writing, and :meth:`Log.persisted` drops it from memory. A new leader may
+replace entries while they are being written. So writes are identified by the number of their `Ready`, not by index and term:
+an entry can be written, replaced and written again, and the first write's completion must not count for the third.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ class Log:
         self._storage = storage
         first, last = storage.first_index(), storage.last_index()
         require(
-            first - 1 <= applied <= last, f"The store has applied {applied}, and the log holds {first} to {last} only."
+            first - 1 <= applied <= last, f"The store has applied {applied}, but the log holds only {first} to {last}."
         )
         require(
             commit <= last, f"The log was committed up to {commit} and ends at {last}: acknowledged entries are lost."
@@ -94,10 +93,10 @@ class Log:
         return self.term(index) == term
 
     def entries(self, low: int, bytes_max: int, count_max: int, high: int | None = None) -> tuple[Entry, ...]:
-        """Entries from `low` on: at most so many and so many bytes, and the first one in any case."""
+        """Return entries from `low` on, within the limits on count and bytes. The first is returned whatever its size."""
         last = self.last_index
         if low == last >= self._tail_first and (high is None or high >= low):
-            return (self._tail[-1],)  # what a leader asks most of the time
+            return (self._tail[-1],)  # Fast path: a leader's usual request
         end = min(last if high is None else high, low + count_max - 1)
         found: list[Entry] = []
         if low > end:
@@ -106,7 +105,7 @@ class Log:
             stored_end = min(end, self._tail_first - 1)
             found.extend(self._storage.entries(low, stored_end, bytes_max))
             if not found or found[0].index != low:
-                require(False, f"The storage did not give entry {low}, which it holds.")
+                require(False, f"The storage did not return entry {low}, which it holds.")
             if found[-1].index < stored_end or stored_end == end:
                 return tuple(found)
         room = bytes_max - sum(entry.size_bytes for entry in found)
@@ -119,7 +118,7 @@ class Log:
         return tuple(found)
 
     def newest_commands(self) -> Entry | None:
-        """The last of the driver's entries behind what is applied; None if there is none."""
+        """Return the last unapplied COMMANDS entry, or None if there is none."""
         for index in range(self.last_index, self.applied, -1):
             (entry,) = self.entries(index, 0, 1)
             if entry.kind == COMMANDS:
@@ -127,14 +126,14 @@ class Log:
         return None
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
-        """Return whether a log that ends so has all that this one may have promised (rule 4)."""
+        """Return whether a log with this last entry is at least as up to date as this one (rule 4)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def last_possible_match(self, index: int, term: int) -> tuple[int, int]:
-        """The last place at or before `index` whose term is not above `term`, as (index, its term).
+        """Return the index and term of the last entry at or before `index` whose term is at most `term`.
 
-        Two logs can only be equal up to such a place, so whole terms are skipped at once (rule 18). Where this log is
-        compacted it is committed and needs no search: the answer then has term 0.
+        Two logs can match only up to such an entry, so whole terms are skipped at once (rule 18). The compacted part is
+        committed and needs no search; the result then has term 0.
         """
         index = min(index, self.last_index)
         while (found := self.term(index)) is not None and found > term:
@@ -144,14 +143,14 @@ class Log:
     # --- Changing -----------------------------------------------------------------------------------------------------
 
     def append(self, entry: Entry) -> None:
-        """Put an entry behind the last one."""
+        """Append an entry."""
         if entry.index != self.last_index + 1:
             require(False, f"Entry {entry.index} does not follow {self.last_index}.")
         self._tail.append(entry)
         self.last_index = entry.index
 
     def first_conflict(self, entries: Sequence[Entry]) -> int | None:
-        """Return where in `entries` the first one stands that this log does not have; None if it has them all (rule 11)."""
+        """Return the position in `entries` of the first one that this log lacks, or None if it has all (rule 11)."""
         for position, entry in enumerate(entries):
             if not self.matches(entry.index, entry.term):
                 return position
@@ -175,7 +174,7 @@ class Log:
             write.last_index = min(write.last_index, index - 1)
 
     def commit_to(self, index: int) -> bool:
-        """Raise the commit index; True if it grew. What it was never goes back."""
+        """Raise the commit index, which never decreases. Returns True if it grew."""
         if index <= self.commit:
             return False
         if index > self.last_index:
@@ -188,7 +187,7 @@ class Log:
         return True
 
     def restore(self, snapshot: SnapshotMeta) -> None:
-        """Begin anew behind a snapshot, which the driver has aside and will install."""
+        """Restart the log after a snapshot that the driver has received and will install."""
         require(snapshot.index > self.commit, "A snapshot that is not newer than the log must not replace it.")
         self._tail.clear()
         self._tail_first = snapshot.index + 1
@@ -205,7 +204,7 @@ class Log:
     # --- To the disk and to the state machine -------------------------------------------------------------------------
 
     def take_writes(self, number: int, snapshot: SnapshotMeta | None) -> tuple[Entry, ...]:
-        """The entries that the `Ready` of this number has to make durable.
+        """Return the entries that the `Ready` of this number must make durable.
 
         Arguments:
             number: of the `Ready`.
@@ -226,7 +225,7 @@ class Log:
         return self.last_index > self._taken
 
     def persisted(self, number: int) -> None:
-        """All that was handed out up to the `Ready` of this number is durable."""
+        """Record that all writes up to the `Ready` of this number are durable."""
         while self._writes and self._writes[0].number <= number:
             write = self._writes.popleft()
             if write.snapshot is not None and write.snapshot is self.pending_snapshot:
@@ -238,7 +237,7 @@ class Log:
                 self._tail_first = self.stable + 1
 
     def take_committed(self, bytes_max: int) -> tuple[Entry, ...]:
-        """The next entries for the state machine, while fewer than `bytes_max` bytes are on their way to it.
+        """Return the next entries to apply, while fewer than `bytes_max` bytes are handed out and unapplied.
 
         Only durable entries are applied: the state machine must not be ahead of its own log after a crash.
         """

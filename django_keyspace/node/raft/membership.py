@@ -1,10 +1,10 @@
 """The members of the cluster, valid changes, and which membership holds at which index.
 
-A membership holds from the moment when its entry is in a node's log, committed or not, as the dissertation has it. If
-that entry is truncated, the one before it holds again: :class:`History` remembers them.
+As in the dissertation, a membership takes effect as soon as its entry is in a node's log, committed or not. If that entry is
+truncated, the previous membership applies again; :class:`History` keeps them.
 
-An id names one node with one disk. A node that lost its disk comes back under another id, and an id that was removed is
-never taken again, because whoever used it may have voted or acknowledged something that it forgot.
+An id stands for one node with one disk. A node that lost its disk rejoins under a new id. A removed id is never reused,
+because its node may have lost votes or acknowledged entries.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ INFO_CHARACTERS_MAX: Final = 4096
 
 
 class Change(NamedTuple):
-    """One step: add a learner, promote it to a voter, remove a member, or replace what is said of one.
+    """A membership change: add a learner, promote it to voter, remove a member, or change a member's info.
 
     Attributes:
         kind: :data:`ADD`, :data:`PROMOTE`, :data:`REMOVE` or :data:`MOVE`.
-        node: whom.
+        node: the member's id.
         info: for :data:`ADD` and :data:`MOVE`: what the driver wants all nodes to know of it, such as its address.
     """
 
@@ -41,10 +41,10 @@ class Membership(NamedTuple):
     """The members of the cluster; ids are sorted.
 
     Attributes:
-        voters: those whose acknowledgements and votes count.
-        learners: those who get the log and count for nothing.
+        voters: the members whose acknowledgements and votes count.
+        learners: the members that receive the log but do not vote.
         retired: ids that were removed.
-        info: (id, text) of each member about whom the driver said something.
+        info: pairs of a member's id and the driver's text about it, such as its address.
     """
 
     voters: tuple[str, ...] = ()
@@ -58,10 +58,10 @@ class Membership(NamedTuple):
         return self.voters + self.learners
 
     def after(self, change: Change) -> Membership:
-        """The membership that a change leads to.
+        """Return the membership after a change.
 
         Raises:
-            ChangeRefused: it does not make sense for these members.
+            ChangeRefused: the change is not valid for this membership.
         """
         kind, node, info = change
         voters, learners, infos = set(self.voters), set(self.learners), dict(self.info)
@@ -80,9 +80,7 @@ class Membership(NamedTuple):
             if node not in voters | learners:
                 raise ChangeRefused(f"{node!r} is not a member, so it cannot be removed. Nothing was changed.")
             if voters == {node}:
-                raise ChangeRefused(
-                    f"{node!r} is the last voter: without it nothing could be decided. Nothing was changed."
-                )
+                raise ChangeRefused(f"{node!r} is the last voter, so it cannot be removed. Nothing was changed.")
             voters.discard(node)
             learners.discard(node)
             infos.pop(node, None)
@@ -96,22 +94,22 @@ class Membership(NamedTuple):
         return make_membership(voters, learners, retired, infos)
 
     def to_bytes(self) -> bytes:
-        """As the data of an entry."""
+        """Encode the membership as the data of an entry."""
         return json.dumps(self, separators=(",", ":"), ensure_ascii=True).encode("ascii")
 
 
 def _require_addable(membership: Membership, node: str, info: str) -> None:
     if not node or len(node) > NODE_CHARACTERS_MAX or len(info) > INFO_CHARACTERS_MAX:
         raise ChangeRefused(
-            f"A node's id has 1 to {NODE_CHARACTERS_MAX} characters, and the text about it {INFO_CHARACTERS_MAX} at most. "
+            f"A node's id must have 1 to {NODE_CHARACTERS_MAX} characters, and its address at most {INFO_CHARACTERS_MAX}. "
             "Nothing was changed."
         )
     if node in membership.members:
         raise ChangeRefused(f"{node!r} is a member already. Nothing was changed.")
     if not is_new(membership, node):
         raise ChangeRefused(
-            f"{node!r} was a member once, and whoever used that id may have promised what it forgot. Nothing was changed. "
-            "Join under a new id."
+            f"{node!r} was a member once, and an id is never used again. Nothing was changed. Join with an empty data "
+            "folder to get a new id."
         )
 
 
@@ -121,7 +119,7 @@ def is_new(membership: Membership, node: str) -> bool:
 
 
 def make_membership(voters: Any, learners: Any = (), retired: Any = (), info: Any = ()) -> Membership:
-    """A membership from any collections of ids, sorted.
+    """Return a membership with sorted ids.
 
     Arguments:
         voters, learners, retired: ids.
@@ -143,14 +141,14 @@ def membership_from_wire(value: object) -> Membership:
         or len(value) != 4
         or not all(isinstance(part, tuple | list) for part in value)
     ):
-        raise BadMessage("A membership has four parts.")
+        raise BadMessage("A membership must have four parts.")
     voters, learners, retired, info = value
     if not all(isinstance(node, str) and node for part in (voters, learners, retired) for node in part):
-        raise BadMessage("A membership names nodes by text.")
+        raise BadMessage("The ids in a membership must be non-empty strings.")
     pairs = []
     for pair in info:
         if not isinstance(pair, tuple | list) or len(pair) != 2 or not all(isinstance(text, str) for text in pair):
-            raise BadMessage("A membership's information is pairs of texts.")
+            raise BadMessage("A membership's info must be pairs of strings.")
         pairs.append((pair[0], pair[1]))
     if set(voters) & set(learners) or set(retired) & {*voters, *learners}:
         raise BadMessage("A membership names a node twice.")
@@ -158,7 +156,7 @@ def membership_from_wire(value: object) -> Membership:
 
 
 def membership_from_bytes(data: bytes) -> Membership:
-    """The membership of an entry's data.
+    """Decode the data of a membership entry.
 
     Raises:
         BadMessage: the data is not one.
@@ -184,41 +182,41 @@ class History:
 
     @property
     def latest(self) -> Membership:
-        """The one that holds."""
+        """The current membership."""
         return self._steps[-1][1]
 
     @property
     def latest_index(self) -> int:
-        """Since which index it holds."""
+        """The index of the current membership's entry."""
         return self._steps[-1][0]
 
     @property
     def previous(self) -> Membership:
-        """The one before it, as far as it is known; otherwise the same."""
+        """The previous membership, or the current one if no earlier one is known."""
         return self._steps[-2 if len(self._steps) > 1 else -1][1]
 
     def at(self, index: int) -> Membership:
-        """The one that holds at an index. Raises :class:`Refused` if that is before what is remembered."""
+        """Return the membership at an index. Raises :class:`Refused` if that index has been compacted."""
         found = [membership for since, membership in self._steps if since <= index]
         if not found:
-            raise Refused(f"Nobody remembers the membership at {index}: a newer snapshot is there or on its way.")
+            raise Refused(f"The membership at index {index} is no longer known: a newer snapshot has replaced it.")
         return found[-1]
 
     def append(self, index: int, membership: Membership) -> None:
-        """A membership entry came into the log."""
-        require(index > self.latest_index, "Membership entries are appended in order.")
+        """Record a membership entry that was appended to the log."""
+        require(index > self.latest_index, "Membership entries must be appended in order.")
         self._steps.append((index, membership))
 
     def truncate_from(self, index: int) -> None:
-        """The entries from `index` on left the log."""
+        """Drop the memberships from `index` on."""
         while len(self._steps) > 1 and self._steps[-1][0] >= index:
             self._steps.pop()
 
     def restart(self, index: int, membership: Membership) -> None:
-        """A snapshot replaced the log."""
+        """Start over from a snapshot that has replaced the log."""
         self._steps = [(index, membership)]
 
     def compact(self, index: int) -> None:
-        """Nobody asks for indexes below `index` any more."""
+        """Drop the memberships that only apply below `index`."""
         while len(self._steps) > 1 and self._steps[1][0] <= index:
             del self._steps[0]

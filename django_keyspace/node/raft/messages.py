@@ -21,15 +21,15 @@ CHANGE: Final = 2
 KINDS: Final = frozenset({NOOP, COMMANDS, CHANGE})
 
 ENTRY_OVERHEAD_BYTES: Final = 32
-"""What an entry without data counts in every bound in bytes."""
+"""The size that an entry counts towards byte limits, in addition to its data."""
 NUMBER_MAX: Final = 2**63 - 1
 
 
 class Entry(NamedTuple):
-    """One place in the log.
+    """An entry of the log.
 
     Attributes:
-        index: its place, from 1.
+        index: its position, starting at 1.
         term: the term of the leader that made it.
         kind: :data:`NOOP`, :data:`COMMANDS` or :data:`CHANGE`.
         data: bytes.
@@ -42,12 +42,12 @@ class Entry(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """Return what it counts in bounds."""
+        """The size that counts towards byte limits."""
         return len(self.data) + ENTRY_OVERHEAD_BYTES
 
 
 class SnapshotMeta(NamedTuple):
-    """What a snapshot stands for: the log up to `index`, whose term is `term`, and the membership there."""
+    """Describes a snapshot: the index and term of its last entry, and the membership at that index."""
 
     index: int  # type: ignore[assignment]  # tuple.index is not needed here
     term: int
@@ -55,7 +55,7 @@ class SnapshotMeta(NamedTuple):
 
 
 class PreVoteRequest(NamedTuple):
-    """Would you vote for me in `next_term`? Changes nothing at the receiver. `attempt` is drawn anew each time."""
+    """Asks whether the receiver would vote in `next_term`, without changing its state. `attempt` is a random id."""
 
     to: str
     sender: str
@@ -77,7 +77,7 @@ class PreVoteResponse(NamedTuple):
 
 
 class VoteRequest(NamedTuple):
-    """Vote for me in `term`. `forced`: the leader itself asked for this election, by :class:`TimeoutNow`."""
+    """Requests a vote in `term`. `forced` means that the leader requested this election with :class:`TimeoutNow`."""
 
     to: str
     sender: str
@@ -88,7 +88,7 @@ class VoteRequest(NamedTuple):
 
 
 class VoteResponse(NamedTuple):
-    """The answer, and the log time that the voter has seen: a new leader goes on from the latest."""
+    """A vote or a refusal, with the voter's log time. A new leader continues from the latest of these times."""
 
     to: str
     sender: str
@@ -113,8 +113,8 @@ class AppendResponse(NamedTuple):
     """The answer to an append or a snapshot.
 
     Attributes:
-        accepted: the receiver's log is durable and equal to the leader's up to `index`. Otherwise `index` is the
-            `prev_index` that did not match, and the hint is the receiver's last place that might.
+        accepted: the receiver's log is durable and matches the leader's up to `index`. Otherwise `index` is the `prev_index`
+            that did not match, and the hint is the receiver's last entry that might.
     """
 
     to: str
@@ -127,10 +127,10 @@ class AppendResponse(NamedTuple):
 
 
 class Heartbeat(NamedTuple):
-    """I lead. `round` 0 wants no answer: it only tells the commit index. `commit` is never above the receiver's match.
+    """Asserts leadership. Round 0 only carries the commit index and gets no reply. `commit` never exceeds the match index.
 
-    Nothing behind `leader_commit` was ever acknowledged to anybody, as far as this leader and those before it are concerned. The
-    core does not look at it: a receiver may compare it with what it has applied.
+    No entry after `leader_commit` was acknowledged to a client by this leader or an earlier one. The core ignores that field;
+    a receiver may compare it with its applied index.
     """
 
     to: str
@@ -143,7 +143,7 @@ class Heartbeat(NamedTuple):
 
 
 class HeartbeatResponse(NamedTuple):
-    """You still led, as far as I knew, when I got the heartbeat of that `round`."""
+    """Confirms that the sender still recognized the leader when it received the heartbeat of that `round`."""
 
     to: str
     sender: str
@@ -153,7 +153,7 @@ class HeartbeatResponse(NamedTuple):
 
 
 class SnapshotRequest(NamedTuple):
-    """You are behind the beginning of my log: take this snapshot. Its bytes travel outside of the core."""
+    """Offers a snapshot to a peer that needs compacted entries. The driver transfers the snapshot's bytes."""
 
     to: str
     sender: str
@@ -162,7 +162,7 @@ class SnapshotRequest(NamedTuple):
 
 
 class TimeoutNow(NamedTuple):
-    """Hold an election at once: I hand leadership over to you."""
+    """Tells the target of a leadership transfer to start an election at once."""
 
     to: str
     sender: str
@@ -208,13 +208,13 @@ def _flag(value: Any) -> bool:
 
 def _entries(value: Any) -> tuple[Entry, ...]:
     if not isinstance(value, _SEQUENCES):
-        raise BadMessage("Entries are a list.")
+        raise BadMessage("Entries must be a list.")
     return tuple(map(entry_from_wire, value))
 
 
 def _snapshot(value: Any) -> SnapshotMeta:
     if not isinstance(value, _SEQUENCES) or len(value) != 3:
-        raise BadMessage("A snapshot's description has three parts.")
+        raise BadMessage("A snapshot's description must have three parts.")
     return SnapshotMeta(_number(value[0]), _number(value[1]), membership_from_wire(value[2]))
 
 
@@ -225,14 +225,14 @@ def entry_from_wire(value: Any) -> Entry:
         BadMessage: it is not one, or of a kind that this version does not know.
     """
     if not isinstance(value, _SEQUENCES) or len(value) != 4:
-        raise BadMessage("An entry has four parts.")
+        raise BadMessage("An entry must have four parts.")
     index, term, kind, data = value
     if _number(kind) not in KINDS:
         raise BadMessage(
-            f"This version does not know entries of kind {kind}: a newer one leads the cluster. Upgrade this node."
+            f"This release does not support entries of kind {kind}: the leader runs a newer release. Upgrade this node."
         )
     if type(data) is not bytes:
-        raise BadMessage("The data of an entry is bytes.")
+        raise BadMessage("The data of an entry must be bytes.")
     if kind == CHANGE:
         membership_from_bytes(data)
     return Entry(_number(index), _number(term), kind, data)
@@ -251,23 +251,23 @@ _FIELDS: Final[dict[type[Any], tuple[Callable[[Any], Any], ...]]] = {
     SnapshotRequest: (*_ADDRESS, _snapshot),
     TimeoutNow: _ADDRESS,
 }
-"""What each field of each message has to be. The place of a class in this table is its code on the wire: append only."""
+"""The check for each field of each message. A class's position in this table is its wire code, so only append."""
 _CLASSES: Final = tuple(_FIELDS)
 _CODES: Final = {cls: code for code, cls in enumerate(_CLASSES)}
 _TYPES: Final[dict[Any, type[Any]]] = {_node: str, _number: int, _flag: bool}
 _SHAPES: Final = tuple(
     (int, *[_TYPES[check] for check in checks]) if set(checks) <= set(_TYPES) else None for checks in _FIELDS.values()
 )
-"""By code: the types of the whole wire form of a message that is nothing but two nodes, numbers and flags; None for others."""
+"""By code: the field types of a message that has only two node ids, numbers and flags; None for other messages."""
 
 
 def code_of(kind: type[Any]) -> int:
-    """The first part of the wire form of all messages of a class."""
+    """Return the wire code of a message class."""
     return _CODES[kind]
 
 
 def to_wire(message: Message) -> tuple[Any, ...]:
-    """A message as nested plain tuples: a code and its fields."""
+    """Return a message as nested plain tuples: a code and its fields."""
     code = _CODES[type(message)]
     if isinstance(message, AppendRequest):
         return (code, *message[:5], tuple(map(tuple, message.entries)), message.commit)
@@ -284,10 +284,10 @@ def from_wire(value: Any) -> Message:
         BadMessage: it is not a message of this version.
     """
     if not isinstance(value, _SEQUENCES) or not value or type(value[0]) is not int or not 0 <= value[0] < len(_CLASSES):
-        raise BadMessage("This is not a message between nodes of this version.")
+        raise BadMessage("This is not a Raft message that this release supports.")
     cls = _CLASSES[value[0]]
     if _is_plain(value):
-        plain: Message = tuple.__new__(cls, value[1:])  # without the call of Python that counts the fields again
+        plain: Message = tuple.__new__(cls, value[1:])  # Fast path: skips NamedTuple's constructor
         return plain
     checks = _FIELDS[cls]
     if len(value) != len(checks) + 1:
@@ -299,7 +299,7 @@ def from_wire(value: Any) -> Message:
 
 
 def _is_plain(value: Any) -> bool:
-    """Whether a message surely passes the checks of its fields: they are most of what a node gets, and are looked at as one."""
+    """Fast path: return True if a simple message certainly passes all its field checks. Most messages are simple."""
     return (
         tuple(map(type, value)) == _SHAPES[value[0]]
         and 0 < len(value[1]) <= NODE_CHARACTERS_MAX
@@ -310,7 +310,7 @@ def _is_plain(value: Any) -> bool:
 
 
 def _require_sequence(message: AppendRequest) -> None:
-    """Entries follow each other, and none is of a term that has not begun."""
+    """Check that the entries are consecutive, and that their terms neither decrease nor exceed the message's."""
     index, term = message.prev_index, message.prev_term
     for entry in message.entries:
         if entry.index != index + 1 or not term <= entry.term <= message.term:

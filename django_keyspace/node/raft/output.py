@@ -13,20 +13,19 @@ from .storage import HardState
 
 
 class Ready(NamedTuple):
-    """What the driver has to do; each thing is handed out once.
+    """A batch of work for the driver. Each item is handed out only once.
 
     Attributes:
         number: for :meth:`Raft.persisted`, if `must_sync`.
-        messages: may leave at once.
+        messages: to be sent at once.
         snapshot: a snapshot to install in place of store and log, before `entries` are written.
-        entries: to be written to the log. If the first one's index is in the log already, it replaces that and all
-            behind it.
-        hard_state: to be written, if not None, together with the entries or behind them.
+        entries: to be written to the log, which they replace from the first one's index on.
+        hard_state: to be written together with the entries or after them, unless it is None.
         must_sync: whether any of this has to be durable before it is reported as persisted. A new commit index alone
             does not.
         committed: durable and committed, for the state machine, in order.
         reads: reads that may be answered once the state machine has applied their index.
-        refused_reads: ids of reads whose leader this node is no more; they may be asked anew, elsewhere.
+        refused_reads: ids of reads that were refused because this node lost its leadership. Retry them elsewhere.
     """
 
     number: int
@@ -77,7 +76,7 @@ class Status:
 
 
 def status_of(state: State) -> Status:
-    """The core at this moment."""
+    """Return the core's current status."""
     log = state.log
     peers = {
         peer: PeerStatus(
@@ -109,7 +108,7 @@ def status_of(state: State) -> Status:
 
 
 def describe(state: State) -> str:
-    """One line for logs: who, what, where in the log. It reads nothing from the storage."""
+    """Return the node's role and log position as one line for logs. Does not read the storage."""
     log = state.log
     return (
         f"{state.node} {state.role.value} term={state.term} vote={state.vote or '-'} leader={state.leader or '-'} "

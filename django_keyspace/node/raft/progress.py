@@ -28,7 +28,7 @@ class Flow(enum.Enum):
 
 
 class Progress:
-    """One peer.
+    """The replication state of one peer.
 
     Arguments:
         next_index: the first entry to try.
@@ -39,8 +39,7 @@ class Progress:
         next_index: the next entry to send.
         flow: see the module.
         probing: an append was sent while probing and is unanswered.
-        check: a heartbeat was answered by a peer that is behind: send it an append, an empty one too, so that a lost
-            message shows.
+        check: a lagging peer has answered a heartbeat. It needs an append, even an empty one, to reveal a lost message.
         pending_snapshot: index of the snapshot that is on its way.
         snapshot_tick: when that transfer last moved.
         heard_tick: when the peer last answered anything in this term.
@@ -91,21 +90,21 @@ class Progress:
         self._inflight_bytes = 0
 
     def become_probe(self) -> None:
-        """Find out where the peer's log is; after a snapshot, behind that."""
+        """Start probing for the end of the peer's log, after the pending snapshot if there is one."""
         self._change_flow(Flow.PROBE, max(self.match, self.pending_snapshot) + 1)
 
     def become_replicate(self) -> None:
-        """The peer follows."""
+        """Start sending appends without waiting for replies."""
         self._change_flow(Flow.REPLICATE, self.match + 1)
 
     def become_snapshot(self, index: int, tick: int) -> None:
-        """A snapshot up to `index` is on its way."""
+        """Record that a snapshot up to `index` is being sent."""
         self._change_flow(Flow.SNAPSHOT, index + 1)
         self.pending_snapshot = index
         self.snapshot_tick = tick
 
     def snapshot_failed(self) -> None:
-        """It did not arrive; find out again what the peer needs."""
+        """Record a failed snapshot transfer, and probe again."""
         self.pending_snapshot = 0
         self.become_probe()
 
@@ -142,7 +141,7 @@ class Progress:
         return self.flow is Flow.SNAPSHOT or rejected_index != self.next_index - 1
 
     def rejected(self, rejected_index: int, hint_index: int) -> None:
-        """The peer does not have `rejected_index` as we do; the last place that both may have is `hint_index`."""
+        """Record that the peer rejected `rejected_index`. `hint_index` is the last index at which the logs may match."""
         if self.flow is Flow.REPLICATE:
             self.become_probe()
             return

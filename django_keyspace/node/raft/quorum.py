@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 
 
 class Outcome(enum.Enum):
-    """What the votes so far say."""
+    """The result of an election so far."""
 
     PENDING = "pending"
     WON = "won"
@@ -20,12 +20,12 @@ def majority(count: int) -> int:
 
 
 def reached_by_majority(values: Collection[int]) -> int:
-    """The highest value that a majority has reached.
+    """Return the highest value that a majority has reached.
 
     Arguments:
         values: what each voter has reached, such as its match index.
     Returns:
-        0 if there are no voters: nothing is ever decided by nobody.
+        0 if there are no voters.
     """
     if not values:
         return 0

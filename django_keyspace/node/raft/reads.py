@@ -1,11 +1,12 @@
 """Reads that see all earlier writes, without writing: ReadIndex by heartbeat rounds, and leases.
 
-A read notes the commit index and waits until a majority has answered a heartbeat round that *began after the read came*:
-nobody else can have led when it began. Rounds are numbered and never reused, so an answer that was under way during a pause
-confirms only what was asked before the pause (rule 20). All reads that come in while a round is under way share the next.
+A read records the commit index and waits until a majority has answered a heartbeat round that *began after the read arrived*.
+That proves that no other node was the leader when the round began. Round numbers are never reused, so a reply that was
+delayed by a pause confirms only reads from before the pause (rule 20). All reads that arrive during a round share the next
+one.
 
-A round that begins for reads goes only to as many voters as a majority takes: those that answered the last regular round first.
-If one of them fails, the next regular round, which goes to everybody, confirms the reads.
+A round that is started for reads goes only to a bare majority: the voters that answered the last regular round first. If one
+of them fails, the next regular round, which goes to all peers, confirms the reads.
 
 A lease is the promise of a majority not to elect another leader for some time after a round was sent. It is counted in
 ticks, so the driver has to deliver the ticks that are due before it asks (see the contract).
@@ -33,7 +34,7 @@ class ReadState(NamedTuple):
 
 
 class Lease(NamedTuple):
-    """What a read by lease has to see, and the latest log time of which a majority has heard from this leader."""
+    """The index that a lease read must see, and the latest log time that a majority has heard from this leader."""
 
     index: int  # type: ignore[assignment]  # tuple.index is not needed here
     log_time_ms: int
@@ -66,7 +67,7 @@ class Reads:
         self.confirmed_log_time_ms = 0
         """The latest log time of a round that confirmed reads."""
         self.waiting: list[int] = []
-        """Came after the last round began."""
+        """Reads that arrived after the last round began."""
         self.pending: deque[_Pending] = deque()
         self.done: list[ReadState] = []
         self.refused: list[int] = []
@@ -75,7 +76,7 @@ class Reads:
         self.regular_round = 0
         """The last round that went to everybody."""
         self.quickest: list[str] = []
-        """Who has answered it, in that order."""
+        """The peers that have answered that round, fastest first."""
 
     @property
     def count(self) -> int:
@@ -83,7 +84,7 @@ class Reads:
         return len(self.waiting) + len(self.pending)
 
     def refuse_all(self) -> None:
-        """Leadership ended: nobody can say any more what these reads would see."""
+        """Refuse all unconfirmed reads, because leadership has ended."""
         self.refused.extend(read.read_id for read in self.pending)
         self.refused.extend(self.waiting)
         self.waiting = []
@@ -94,12 +95,12 @@ class Reads:
 
 
 def read_index(state: State, by_lease: bool) -> int:
-    """Take a read; its id comes back in a `Ready`, as done or as refused.
+    """Queue a read and return its id, which a later `Ready` reports as done or refused.
 
     Arguments:
         by_lease: answer at once if the lease holds.
     Raises:
-        NotLeader: ask that node.
+        NotLeader: this node is not the leader.
         Overloaded: too many reads are waiting.
     """
     state.require_leader()
@@ -116,13 +117,13 @@ def read_index(state: State, by_lease: bool) -> int:
 
 
 def begin_due_round(state: State) -> None:
-    """Begin a round for the reads that wait, unless one is under way that others wait for."""
+    """Start a round for the waiting reads, unless earlier reads are still waiting for theirs."""
     if state.reads.waiting and not state.reads.pending and state.has_committed_in_term:
         begin_round(state, quickest_majority(state))
 
 
 def quickest_majority(state: State) -> list[str] | None:
-    """The peers whose answers are enough for a round; None while too few voters have answered the last regular one."""
+    """Return the fastest peers that complete a majority, or None if too few have answered the last regular round."""
     voters = state.membership.voters
     needed = majority(len(voters)) - (state.node in voters)
     quickest = [peer for peer in state.reads.quickest if peer in voters]
@@ -165,7 +166,7 @@ def on_heartbeat_response(state: State, message: HeartbeatResponse) -> None:
     if message.round <= state.round:
         progress.round = max(progress.round, message.round)
     progress.probing = False
-    # A peer that is probed counts as following again once it accepts an append, and in an idle cluster no other one comes.
+    # A probed peer leaves that state only by accepting an append, and an idle cluster would send none.
     progress.check = progress.match < state.log.last_index or progress.flow is Flow.PROBE
     confirm_reads(state)
 
@@ -190,10 +191,10 @@ def confirm_reads(state: State) -> None:
 
 
 def lease(state: State) -> Lease | None:
-    """Return what a read may see now if no other leader can have been elected yet; otherwise None.
+    """Return the lease if no other leader can have been elected yet, otherwise None.
 
-    The confirmed round was sent at or after the tick in which it began, and this tick may be almost over: the time since is
-    less than one tick more than the difference. See :attr:`Config.lease_ticks` for the other side.
+    The confirmed round was sent no earlier than its starting tick, and the current tick may be almost over. So the elapsed
+    time is less than the difference plus one tick. See :attr:`Config.lease_ticks` for the follower's side.
     """
     if state.config.lease_drift_max is None or state.lease_given_up or not state.has_committed_in_term:
         return None
@@ -218,7 +219,7 @@ def confirmed_log_time_ms(state: State) -> int:
 
 
 def quorum_contact_ticks(state: State) -> int:
-    """Return how many ticks ago, at most, the last round began that a majority has answered; of a leader."""
+    """On a leader, return an upper bound, in ticks, on the age of the last round that a majority has answered."""
     confirmed = confirmed_round(state) if state.is_leader else -1
     started = [tick for tick, first_round, _ in state.reads.starts if first_round <= confirmed]
     return state.ticks - started[-1] if started else state.config.election_ticks

@@ -39,8 +39,8 @@ def send_appends(state: State) -> None:
             send_append(state, peer, progress, with_entries=True)
         if progress.check:
             progress.check = False
-            # Whoever is probed for a place at the log's end gets an empty one: it may have said that it took a snapshot, and
-            # have lost it before it was its log.
+            # A peer that is probed at the end of the log gets an empty append: it may have acknowledged a snapshot, and then
+            # lost it before installing it.
             if progress.flow is Flow.REPLICATE or (progress.flow is Flow.PROBE and not progress.probing):
                 send_append(state, peer, progress, with_entries=False)
         if state.tells_commits and progress.match > progress.sent_commit < committed:
@@ -48,7 +48,7 @@ def send_appends(state: State) -> None:
 
 
 def tell_commit(state: State, peer: str, progress: Progress) -> None:
-    """Tell a peer what is committed of what it has."""
+    """Send a peer the commit index, capped at its match index."""
     progress.sent_commit = commit = min(progress.match, state.log.commit)
     state.send(Heartbeat(peer, state.node, state.term, commit, 0, state.log_time_ms, state.may_be_acknowledged))
 
@@ -85,12 +85,12 @@ def send_snapshot(state: State, peer: str, progress: Progress) -> None:
 
 
 def on_append_response(state: State, message: AppendResponse) -> None:
-    """A peer took an append, or its log differs."""
+    """Handle a peer's acceptance or rejection of an append."""
     progress = state.peers.get(message.sender)
     if not state.is_leader or progress is None:
         return
     if message.accepted and message.index > state.log.last_index:
-        raise BadMessage(f"{message.sender} says that it has entry {message.index}, which this leader has not made.")
+        raise BadMessage(f"{message.sender} acknowledged entry {message.index}, which this leader does not have.")
     progress.heard_tick = state.ticks
     if message.accepted:
         accept(state, message.sender, progress, message.index)
@@ -113,7 +113,7 @@ def accept(state: State, peer: str, progress: Progress, index: int) -> None:
 
 
 def send_timeout_now(state: State, peer: str) -> None:
-    """Have a peer elected. Votes may be granted against this leader's lease from now on, and be counted much later."""
+    """Tell a peer to campaign. This voids the lease: from now on votes may be granted despite it, and counted much later."""
     state.lease_given_up = True
     state.send(TimeoutNow(peer, state.node, state.term))
 
@@ -132,12 +132,12 @@ def majority_match(state: State) -> int:
 
 
 def may_commit(state: State, index: int) -> bool:
-    """Return whether an entry that a majority has is committed by that: only one of this term is (rule 14, figure 8)."""
+    """Return whether an entry on a majority is committed. That holds only for the current term (rule 14, figure 8)."""
     return state.log.term(index) == state.term
 
 
 def advance_commit(state: State) -> None:
-    """Commit what a majority has; leave if that was this leader's own removal."""
+    """Commit the entries that a majority has. Retires if they include this leader's removal."""
     index = majority_match(state)
     if index <= state.log.commit or not may_commit(state, index):
         return
@@ -149,7 +149,7 @@ def advance_commit(state: State) -> None:
 
 
 def retire(state: State) -> None:
-    """This leader's removal is committed: tell the others, have the best of them elected, and follow (rule 40)."""
+    """Step down after this leader's removal is committed, and hand over to the best successor (rule 40)."""
     send_appends(state)
     successor = best_successor(state)
     if successor is not None:
@@ -158,7 +158,7 @@ def retire(state: State) -> None:
 
 
 def best_successor(state: State, avoid: Container[str] = ()) -> str | None:
-    """The voter that has most of the log, among those that were heard lately; one to be avoided only if there is no other."""
+    """Return the recently heard voter with the longest log. Voters in `avoid` are chosen only if there is no other."""
     candidates = [
         (peer not in avoid, progress.match, peer)
         for peer, progress in state.peers.items()
@@ -176,9 +176,9 @@ def is_heard(state: State, progress: Progress) -> bool:
 
 
 def follow(state: State, leader: str) -> None:
-    """Note who leads: a message of this term's leader came."""
+    """Record the leader of this term, from which a message has arrived."""
     if state.is_leader or state.leader not in (None, leader):
-        require(False, f"{leader} leads in term {state.term}, and so does {state.leader}.")
+        require(False, f"Both {leader} and {state.leader} lead in term {state.term}.")
     if state.role is not Role.FOLLOWER:
         state.become_follower(state.term, leader)
     state.leader = leader
@@ -200,7 +200,7 @@ def on_append_request(state: State, message: AppendRequest) -> None:
 
 
 def fits(state: State, message: AppendRequest) -> bool:
-    """Whether the entries join this log without a gap. Compacted places fit: they are committed, and so equal everywhere."""
+    """Return whether the entries continue this log. Compacted entries always match, because they are committed."""
     log = state.log
     return message.prev_index < log.first_index - 1 or log.matches(message.prev_index, message.prev_term)
 
@@ -209,8 +209,8 @@ def take_entries(state: State, message: AppendRequest) -> int:
     """Append what is missing; drop the log's own end only where it differs.
 
     Returns:
-        The last index that is proven to be as the leader has it: by this message, or because it is committed; not the
-        log's last one (rule 13).
+        The last index that is known to match the leader's log, by this message or because it is committed. This may be less
+        than the log's last index (rule 13).
     """
     entries = [entry for entry in message.entries if entry.index >= state.log.first_index]
     position = state.log.first_conflict(entries)
@@ -234,7 +234,7 @@ def answer(state: State, leader: str, index: int) -> None:
 
 
 def on_heartbeat(state: State, message: Heartbeat) -> None:
-    """The leader is there. It counts this node up to `commit`, so the entries must be here (rule 10)."""
+    """Handle a heartbeat. The leader counts this node as having entries up to `commit`, so it must (rule 10)."""
     follow(state, message.sender)
     state.log_time_ms = max(state.log_time_ms, message.log_time_ms)
     state.log.commit_to(message.commit)
@@ -248,7 +248,7 @@ def is_old(state: State, snapshot: SnapshotMeta) -> bool:
 
 
 def on_snapshot_request(state: State, message: SnapshotRequest) -> None:
-    """A whole snapshot has arrived and lies aside: begin anew from it, unless the log has all that already (rule 36)."""
+    """Restart the log from a received snapshot, unless the log already covers it (rule 36)."""
     follow(state, message.sender)
     snapshot = message.snapshot
     if is_old(state, snapshot):

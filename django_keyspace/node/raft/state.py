@@ -30,7 +30,7 @@ from .storage import HardState, LogStorage
 
 
 class Role(enum.Enum):
-    """What a node is. A learner is a follower whose vote does not count."""
+    """A node's role. A learner is a follower whose vote does not count."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -53,7 +53,7 @@ TRANSITIONS: Final = frozenset(
         (Role.LEADER, Role.FOLLOWER),
     }
 )
-"""Every change of role that there is, and a timer that begins anew in the same role."""
+"""The allowed role changes. A change to the same role restarts the timer."""
 
 
 class Unpersisted(NamedTuple):
@@ -73,7 +73,7 @@ def replaces(new: Message, held: Message) -> bool:
 
 
 class State:
-    """Everything that a core knows. The public face is :class:`~django_keyspace.node.raft.core.Raft`.
+    """The whole state of a core. Its interface is :class:`~django_keyspace.node.raft.core.Raft`.
 
     Arguments:
         node: this node's id.
@@ -105,14 +105,14 @@ class State:
         self.leader: str | None = None
         self.ticks = 0
         self.elapsed_ticks = 0
-        """Since the leader was heard, a vote was granted or an election was begun."""
+        """Ticks since the leader was heard, a vote was granted, or an election began."""
         self.timeout_ticks = 0
         self.may_lead = True
         self.votes: dict[str, bool] = {}
         self.attempt = 0
         self.log_time_ms = 0
 
-        # A leader's.
+        # Only used by a leader.
         self.peers: dict[str, Progress] = {}
         self.term_start_index = 0
         self.uncommitted: deque[tuple[int, int]] = deque()
@@ -126,7 +126,7 @@ class State:
         self.transfer_tick = 0
         self.lease_given_up = False
 
-        # What goes out, and what it waits for.
+        # Pending output, and the writes that it waits for.
         self.handed_number = 0
         self.persisted_number = 0
         self.hard_number = 0
@@ -162,13 +162,12 @@ class State:
 
     @property
     def may_be_acknowledged(self) -> int:
-        """The last index that anybody may have been told of: before it knows how far the log is committed, all of its own."""
+        """An upper bound on the indexes acknowledged to clients: the whole log until this leader knows the commit index."""
         return self.log.commit if self.has_committed_in_term else self.log.last_index
 
     @property
     def is_new_here(self) -> bool:
-        """Return whether this node started within the last election timeout. It may have forgotten whom it heard then, so it
-        grants no vote."""
+        """Whether this node started within an election timeout. It may have forgotten a leader, so it grants no vote."""
         return self.ticks < self.config.election_ticks
 
     @property
@@ -193,18 +192,18 @@ class State:
     # --- Roles --------------------------------------------------------------------------------------------------------
 
     def reset_timer(self) -> None:
-        """Begin to wait for an election timeout, of a length of its own (rule 8)."""
+        """Restart the election timer with a random timeout (rule 8)."""
         self.elapsed_ticks = 0
         self.timeout_ticks = self.config.election_ticks + self.random.randrange(self.config.election_ticks)
 
     def leader_is_gone(self) -> None:
-        """Wait no longer for the leader, but a moment of a length of its own. Once: until it is heard again."""
+        """Replace the election timeout with a short random delay. Works only once until the leader is heard again."""
         if self.elapsed_ticks < self.config.election_ticks:
             self.elapsed_ticks = self.config.election_ticks
             self.timeout_ticks = self.elapsed_ticks + 1 + self.random.randrange(self.config.election_ticks // 2)
 
     def try_again_soon(self) -> None:
-        """Wait no election timeout for the next attempt, but a moment of a length of its own: a part of the drawn one."""
+        """Shorten the wait before the next attempt to a brief delay, derived from the random timeout."""
         moment_ticks = 1 + self.timeout_ticks % (self.config.election_ticks // 2)
         self.timeout_ticks = min(self.timeout_ticks, self.elapsed_ticks + moment_ticks)
 
@@ -233,7 +232,7 @@ class State:
         """Take a term and a vote; what depends on them is held back until they are durable (rule 1)."""
         require(
             term > self.term or (term == self.term and self.vote in ("", vote)),
-            "Terms grow, and one vote is given in each.",
+            "The term must not decrease, and a node may vote only once in a term.",
         )
         self.term = term
         self.vote = vote
@@ -242,30 +241,30 @@ class State:
     # --- The log ------------------------------------------------------------------------------------------------------
 
     def append(self, entry: Entry) -> None:
-        """Put an entry behind the log's last one."""
+        """Append an entry, and record its membership if it has one."""
         self.log.append(entry)
         if entry.kind == CHANGE:
             self.history.append(entry.index, membership_from_bytes(entry.data))
         self.entries_number = self.handed_number + 1
 
     def truncate_from(self, index: int) -> None:
-        """Drop entries that conflict with the leader's, and the membership that stood in them."""
+        """Drop entries that conflict with the leader's, and any memberships in them."""
         self.log.truncate_from(index)
         self.history.truncate_from(index)
 
     # --- Sending ------------------------------------------------------------------------------------------------------
 
     def send(self, message: Message) -> None:
-        """Send a message as soon as what it says is durable here.
+        """Send a message as soon as the state that it reveals is durable.
 
-        All messages speak of the term, and a vote of the vote. An accepted append speaks of the entries too, so only that
-        one waits for them: heartbeats do not (rules 1, 16).
+        Every message waits for the term and vote. Only an accepted append also waits for the entries; heartbeats do not
+        (rules 1, 16).
         """
         needed = self.needed_number(message)
         if needed <= self.persisted_number:
             self.outbox.append(message)
             return
-        # While a disk is slow, a leader asks again and again. One answer of each kind, the newest, is enough.
+        # While the disk is slow, the leader keeps asking. Only the newest reply of each kind is needed.
         self.held = [(other, held) for other, held in self.held if other != needed or not replaces(message, held)]
         self.held.append((needed, message))
 
@@ -276,7 +275,7 @@ class State:
         return self.hard_number
 
     def take_released(self) -> list[Message]:
-        """The messages that were held back and may leave now; those of older terms are of no use any more."""
+        """Return the held messages that may now be sent. Those of older terms are dropped."""
         if not self.held:
             return []
         released = [message for needed, message in self.held if needed <= self.persisted_number]

@@ -10,11 +10,11 @@ from .messages import Entry, SnapshotMeta
 
 
 class HardState(NamedTuple):
-    """What a node must not forget.
+    """The state that a node must persist.
 
     Attributes:
         term: the highest term that it has seen.
-        vote: whom it voted for in that term, "" for nobody.
+        vote: the node that it voted for in that term, or an empty string.
         commit: how far it knew the log to be committed. Losing this costs nothing but time.
     """
 
@@ -34,17 +34,19 @@ class LogStorage(Protocol):
         """The last hard state that was written; read once, at the start."""
 
     def snapshot(self) -> SnapshotMeta:
-        """The newest snapshot, which the log behind :meth:`first_index` - 1 continues. A new cluster begins with one of
-        index 0, term 0 and the first membership; a node that joins, with index 0 and no members."""
+        """Return the newest snapshot. It covers at least the entries before :meth:`first_index`.
+
+        A new cluster starts with index 0, term 0 and the first membership. A joining node starts with no members.
+        """
 
     def changes(self) -> Sequence[Entry]:
-        """The membership entries in the log behind the snapshot, oldest first; read once, at the start."""
+        """Return the membership entries after the snapshot, oldest first. Called once, at startup."""
 
     def first_index(self) -> int:
         """Index of the oldest entry that is kept; one more than the last if there is none."""
 
     def last_index(self) -> int:
-        """Index of the newest entry; that of the snapshot if there is none behind it."""
+        """Index of the newest entry, or of the snapshot if no entry follows it."""
 
     def term(self, index: int) -> int:
         """The term of an index between :meth:`first_index` - 1 and :meth:`last_index`."""
@@ -53,12 +55,12 @@ class LogStorage(Protocol):
         """The entries from `low` to `high`, both included and both kept.
 
         Returns:
-            A beginning of them of at most `bytes_max` bytes of :attr:`Entry.size_bytes`, and the first one in any case.
+            A prefix of them with at most `bytes_max` bytes of :attr:`Entry.size_bytes`, but at least the first entry.
         """
 
 
 def bootstrap_snapshot(membership: Membership) -> SnapshotMeta:
-    """Return what the storage of each first node of a cluster begins with.
+    """Return the snapshot with which each initial member of a cluster starts.
 
     Arguments:
         membership: the first voters, the same on all of them.

@@ -4,8 +4,8 @@
 
     version (one byte)   msgpack of [log time in ms, [call, call, ...]]
 
-All nodes apply what they decode from these bytes, the leader too, so that none sees a value that another one does not. A
-node that meets a version that it does not know has to stop: skipping an entry would make its store another one.
+Every node, including the leader, applies what it decodes from these bytes, so all see the same values. A node must stop at an
+unknown version, because skipping an entry would make its store diverge.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from django_keyspace.protocol.large_frames import packed_parts
 ENTRY_VERSION: Final = 1
 """The newest version that this release writes and reads. A leader writes it once all members know it."""
 ENTRY_VERSION_OLDEST: Final = 1
-"""The oldest version that a member of the cluster may read, as long as it has not said more."""
+"""The version that a member is assumed to support until it reports a newer one."""
 _VERSIONS: Final = frozenset(range(ENTRY_VERSION_OLDEST, ENTRY_VERSION + 1))
 _PARTS_MAX: Final = 2**24
 _TIME_BYTES_MAX: Final = 16
-"""The log time ends within so many bytes after the version."""
+"""The log time lies within this many bytes after the version."""
 
 
 class LoggedCalls(NamedTuple):
     """An entry as the state machine takes it.
 
     Attributes:
-        index: its place in the log: the revision of what it writes.
+        index: its index in the log, which is also the revision of its writes.
         log_ms: the log time of its leader when it was proposed; 0 for an entry without operations.
         calls: the operations, already checked.
     """
@@ -46,15 +46,15 @@ class LoggedCalls(NamedTuple):
 
 
 def pack_calls(log_ms: int, calls: Sequence[Call], version: int = ENTRY_VERSION, size_bytes: int = 0) -> bytes:
-    """The data of an entry.
+    """Encode operations as the data of an entry.
 
     Arguments:
         log_ms: the log time.
         calls: operations, already checked.
         version: one that all members read, and that knows these operations.
-        size_bytes: about how large they are: large values are copied once, instead of three times.
+        size_bytes: their approximate size. Large values are then copied once instead of three times.
     Raises:
-        InvalidArgument: an operation holds something that cannot be written down.
+        InvalidArgument: an operation contains a value that cannot be encoded.
     """
     try:
         if size_bytes >= LONG_BYTES:
@@ -66,7 +66,7 @@ def pack_calls(log_ms: int, calls: Sequence[Call], version: int = ENTRY_VERSION,
 
 
 def logged_calls(entry: Entry) -> LoggedCalls:
-    """An entry, decoded.
+    """Decode an entry.
 
     Raises:
         BrokenInvariant: it is of a version that this release does not know, or damaged. The node has to stop.
@@ -92,7 +92,7 @@ def _require_known(entry: Entry) -> None:
 
 
 def version_needed(call: Call) -> int:
-    """The version of the log's entries that a call needs, which was checked: its own, or that of a call inside of it."""
+    """Return the entry version that a validated call needs, including the calls inside it."""
     newest = 1
     waiting: list[Call] = [call]
     while waiting:
@@ -117,7 +117,7 @@ def log_time_of(entry: Entry | None) -> int:
     if entry is None or entry.kind != COMMANDS:
         return 0
     _require_known(entry)
-    # The operations are left alone: a new leader asks, and decoding a large value would cost it the lead.
+    # Skip the operations: a new leader calls this, and decoding a large value could cost it its leadership.
     unpacker = msgpack.Unpacker(read_size=_TIME_BYTES_MAX)
     unpacker.feed(entry.data[1 : 1 + _TIME_BYTES_MAX])
     try:
@@ -129,7 +129,7 @@ def log_time_of(entry: Entry | None) -> int:
 
 
 def readable_log_time_of(entry: Entry | None) -> int:
-    """The same; 0 also for an entry of a newer release, of which whoever has to apply it says so."""
+    """Like :func:`log_time_of`, but returns 0 for an entry of a newer release. Applying that entry raises the error."""
     try:
         return log_time_of(entry)
     except BrokenInvariant:

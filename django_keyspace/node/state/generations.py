@@ -1,17 +1,17 @@
-"""The store folders of a node: which one counts, and how another one replaces it.
+"""The store folders of a node: which one is current, and how another replaces it.
 
 ===================  ================================================================================================
 ``store-N``          the store of generation N: a folder as ``store/`` makes and opens it
-``generation.json``  which N counts; written as a whole, so that a crash leaves the old one or the new one
+``generation.json``  the current N; replaced atomically
 ===================  ================================================================================================
 
-A store is never changed into another one in place: others on this machine may be reading it. The new one is made aside, from a
-snapshot or empty, and is durable before the pointer names it; then the old one is marked *retired* and removed. Whoever still has
-the old one open reads on in an old state, sees the mark, and leaves.
+A store is never replaced in place, because other processes may be reading it. The new store is built in its own folder, from
+a snapshot or empty, and is durable before ``generation.json`` names it. Then the old one is marked *retired* and removed. A
+process that still has it open keeps reading the old state until it sees the mark.
 
-A node's store is not synced at each commit, so after a power cut it may look sound and be wrong:
-:meth:`Generations.is_trustworthy` says whether it was closed well or the machine has stayed up. If not, a new
-generation is made from the last snapshot and the journal.
+A node's store is not synced at each commit, so after a power cut it may look sound and be wrong.
+:meth:`Generations.is_trustworthy` checks that it was closed cleanly or that the machine has stayed up. Otherwise a new
+generation is built from the last snapshot and the journal.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ class Generations:
 
     Arguments:
         disk: the node's disk.
-        retire: marks the store in a folder of the disk as retired; called with the folder's name. A store that cannot be opened
-            is nobody's any more: it may let that pass.
+        retire: marks the store in the named folder as retired. It may skip a store that cannot be opened, since no process
+            can be using that one.
 
     Attributes:
-        number: the generation that counts; 0 if there is none yet.
+        number: the current generation; 0 if there is none yet.
     """
 
     def __init__(self, disk: Disk, retire: Callable[[str], None]) -> None:
@@ -63,7 +63,7 @@ class Generations:
 
     @property
     def folder(self) -> str:
-        """The folder, on the disk, of the store that counts."""
+        """The folder of the current store."""
         return self.folder_of(self.number)
 
     @staticmethod
@@ -72,7 +72,7 @@ class Generations:
         return f"store-{number}"
 
     def is_trustworthy(self, boot_id: str) -> bool:
-        """Return whether the store that counts holds what was written to it.
+        """Return whether the current store holds everything that was written to it.
 
         Arguments:
             boot_id: this boot of the machine; ``store.folder.boot_id()``.
@@ -80,22 +80,22 @@ class Generations:
         return bool(self.number) and is_trustworthy(self._disk, self.folder, boot_id)
 
     def begin(self) -> None:
-        """Begin with an empty folder: a new node's, or of one that has its whole log and no snapshot."""
+        """Start a generation with an empty folder, for a new node or one that has its whole log and no snapshot."""
         self._swap(self._make_folder())
 
     def install(self, snapshots: SnapshotStore, snapshot: Snapshot, boot_id: str) -> None:
-        """Make a store from a snapshot, and let it take the place of the one that counts.
+        """Build a store from a snapshot, and make it the current one.
 
-        The caller has closed that one, or closes it when ``retire`` is called. If there is no room, nothing has changed, and
-        nothing of what was made is left.
+        The caller must have closed the old store, or close it when ``retire`` is called. If the disk is full, nothing changes
+        and no partial files remain.
 
         Arguments:
             snapshots: where the snapshot is.
             snapshot: which one.
             boot_id: this boot of the machine.
         Raises:
-            DamagedSnapshot: its bytes are not those that were written.
-            NoSpace, DiskFailed: the disk.
+            DamagedSnapshot: the snapshot is corrupt.
+            NoSpace, DiskFailed: a write failed.
         """
         number = self._make_folder()
         folder = self.folder_of(number) + NEW_SUFFIX
@@ -110,8 +110,8 @@ class Generations:
                 file.sync()
             finally:
                 file.close()
-            # Whoever opens it must not need any more room: LMDB writes to its table of readers through a mapping, and where the
-            # disk has nothing behind a mapping, the process is killed.
+            # Opening the store must need no more space: LMDB writes its reader table through a memory map, and a write to an
+            # unallocated page on a full disk kills the process.
             self._disk.create(f"{folder}/{READERS_FILE}", READERS_BYTES).close()
             self._disk.create(f"{folder}/{LOCK_FILE}").close()
             # Not clean: the copied store's own record says that the state file needs no word before an unsynced write.
@@ -138,11 +138,11 @@ class Generations:
             self._disk.rename(folder + NEW_SUFFIX, folder)
             self._disk.sync_folder()
             replace_file(self._disk, POINTER_FILE, pointer)
-        except NoSpace:  # the old one counts, and the next attempt takes the same names
+        except NoSpace:  # the old generation stays current, and the next attempt reuses the names
             self._disk.remove(folder + NEW_SUFFIX)
             self._disk.remove(folder)
             raise
-        self.number = number  # from here on the new one counts, also after a crash
+        self.number = number  # the new generation is now current, even after a crash
         try:
             self._remove_others()
         except NoSpace as error:
@@ -151,7 +151,7 @@ class Generations:
             ) from error
 
     def _remove_others(self) -> None:
-        """Retire and remove the folders of other generations, and what was being made."""
+        """Retire and remove the folders of other generations, and unfinished ones."""
         for name in self._disk.list():
             match = _FOLDER.fullmatch(name)
             if match is None or name == self.folder:
@@ -198,14 +198,14 @@ def is_trustworthy(disk: Disk, folder: str, boot_id: str) -> bool:
 
 
 def snapshot_to_start_from(snapshots: SnapshotStore, first_index: int, remedy: str) -> Snapshot | None:
-    """The snapshot from which a store can be made that the journal continues.
+    """Return a snapshot from which the journal can continue.
 
     Arguments:
         snapshots: the node's snapshots; damaged ones are set aside.
         first_index: the journal's first index.
         remedy: the command that lets the node join again, for the message.
     Returns:
-        The newest one that is whole; None if the journal has everything from index 1 on.
+        The newest intact snapshot, or None if the journal is complete from index 1.
     Raises:
         DamagedSnapshot: there is none, and the journal alone is not enough.
     """

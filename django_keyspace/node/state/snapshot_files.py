@@ -1,11 +1,11 @@
 """Snapshot files of a node's store: written, verified and made durable before they are used.
 
-A snapshot stands for the log up to an index: the bytes of the store at that index (data, sessions, applied index, log clock) and,
-in its head, what the consensus core has to know. The file is a head and then chunks, each with a digest that covers the one
-before, and an end that says how long it is. So it can be checked without opening the store in it, on either side of a link.
+A snapshot replaces the log up to an index. It holds the store at that index (data, sessions, applied index, log clock), and a
+header for the consensus core. After the header come chunks, each with a digest that covers the previous one, and a trailer
+with the length. So sender and receiver can verify the file without opening the store in it.
 
-**What is kept.** The last two snapshots, and the journal since the older one: if the newer one cannot be read when it is needed,
-the older one and the journal lead to the same state. :attr:`SnapshotStore.compactable_index` is that rule.
+**Retention.** A node keeps the last two snapshots, and the journal since the older one. If the newer one is unreadable, the
+older one and the journal lead to the same state. See :attr:`SnapshotStore.compactable_index`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _TOTAL = struct.Struct("<Q")
 _DIGEST_BYTES: Final = 16
 _HEAD_BYTES_MAX: Final = 1024 * 1024
 FILE_NAME: Final = re.compile(r"(\d{20})-(\d{20})\.snapshot")
-"""The names sort by the entries that the snapshots reach to."""
+"""The names sort by the snapshots' indexes."""
 
 
 class Snapshot(NamedTuple):
@@ -60,7 +60,7 @@ class Snapshot(NamedTuple):
 
     @property
     def meta(self) -> SnapshotMeta:
-        """The same, as the consensus core has it."""
+        """The snapshot as the consensus core describes it."""
         return SnapshotMeta(self.place, self.term, self.membership)
 
     @property
@@ -84,7 +84,7 @@ def _unpack(data: bytes) -> Snapshot:
 
 
 class SnapshotWriter:
-    """Writes one snapshot, chunk by chunk; nobody sees it before :meth:`finish`.
+    """Writes one snapshot in chunks, under a temporary name.
 
     Arguments:
         disk: where.
@@ -132,7 +132,7 @@ class SnapshotWriter:
         return self._temporary
 
     def abort(self) -> None:
-        """Give it up, and leave nothing behind."""
+        """Discard the unfinished file."""
         self._file.close()
         self._disk.remove(self._temporary)
 
@@ -154,7 +154,7 @@ class SnapshotReader:
         disk: where.
         name: the file.
     Raises:
-        DamagedSnapshot: here and while it is read, at the first byte that is not what was written.
+        DamagedSnapshot: the file is corrupt. Raised here or during iteration.
         DiskFailed: it cannot be read.
 
     Attributes:
@@ -279,26 +279,26 @@ class SnapshotStore:
 
     @property
     def compactable_index(self) -> int:
-        """Up to where the journal may forget: the older of two snapshots. After :meth:`keep_newest` the one that was kept."""
+        """The index up to which the journal may be compacted: the older snapshot's, or the one left by :meth:`keep_newest`."""
         return max(self.kept[-KEPT].place if len(self.kept) >= KEPT else 0, self._superfluous_index)
 
     def build(self, snapshot: Snapshot, pieces: Iterable[bytes]) -> None:
         """Make a snapshot. May run on a thread of its own, while the store is used.
 
         Arguments:
-            snapshot: what it stands for.
+            snapshot: its header.
             pieces: the bytes of the store at that index.
         Raises:
-            NoSpace, DiskFailed, DamagedSnapshot: there is none; those before it are still there.
+            NoSpace, DiskFailed, DamagedSnapshot: no snapshot was made. Earlier ones are kept.
         """
         self.adopt(write_snapshot(self.disk, self.path(snapshot.file_name), snapshot, pieces), snapshot)
 
     def writer(self, snapshot: Snapshot) -> SnapshotWriter:
-        """The same in steps: ``write``, ``finish``, and then :meth:`adopt` with its result."""
+        """Like :meth:`build`, in steps: call ``write`` and ``finish``, then :meth:`adopt` with the result."""
         return SnapshotWriter(self.disk, self.path(snapshot.file_name), snapshot)
 
     def adopt(self, temporary: str, snapshot: Snapshot) -> None:
-        """Take in a file that is complete, checked and synced, and drop what is not kept any more."""
+        """Add a complete, verified and synced file, and remove the snapshots that are no longer kept."""
         if self.kept and snapshot.place <= self.kept[-1].place:
             self.disk.remove(temporary)
             return
@@ -310,7 +310,7 @@ class SnapshotStore:
         self.disk.sync_folder(self.folder)
 
     def size_of(self, snapshots: Sequence[Snapshot]) -> int:
-        """Return what some of those that are kept take of the disk."""
+        """Return the total file size of some kept snapshots."""
         size_bytes = 0
         for snapshot in snapshots:
             file = self.open_file(snapshot)
@@ -319,7 +319,7 @@ class SnapshotStore:
         return size_bytes
 
     def keep_newest(self) -> None:
-        """Drop all but the newest one, for the room that they take, and that the journal takes for them."""
+        """Remove all but the newest snapshot, to free their space and let the journal be compacted further."""
         if self.kept:
             while len(self.kept) > 1:
                 self.disk.remove(self.path(self.kept.pop(0).file_name))
@@ -327,11 +327,11 @@ class SnapshotStore:
             self._superfluous_index = self.kept[0].place
 
     def reader(self, snapshot: Snapshot) -> SnapshotReader:
-        """Read one; use it in a ``with``."""
+        """Return a reader for a snapshot, to be used as a context manager."""
         return SnapshotReader(self.disk, self.path(snapshot.file_name))
 
     def open_file(self, snapshot: Snapshot) -> DiskFile:
-        """Its file, for sending it as it is. Stays readable when the snapshot is dropped meanwhile."""
+        """Open a snapshot's file for sending. It stays readable if the snapshot is removed meanwhile."""
         return self.disk.open(self.path(snapshot.file_name))
 
     def newest_sound(self) -> Snapshot | None:

@@ -1,8 +1,8 @@
 """Sends a snapshot to a peer in chunks, with a window. Sans-IO.
 
-The bytes of the file travel as they are. The receiver asks for the offset that it wants next, which acknowledges everything
-before it; the sender keeps so many bytes under way, and begins again at the wanted offset when it has heard nothing for a while.
-When all bytes are there, the receiver makes them durable and checks the whole file before it says that it is done.
+The file is sent unchanged. The receiver asks for the next offset, which acknowledges everything before it. The sender keeps a
+window of bytes in flight, and resends from that offset after a silence. The receiver syncs and verifies the whole file before
+it reports success.
 
 Messages are named tuples of plain values; the links between nodes carry them.
 """
@@ -19,7 +19,7 @@ from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotReader, 
 CHUNK_BYTES: Final = 256 * 1024
 WINDOW_BYTES: Final = 2 * 1024 * 1024
 RETRIES_MAX: Final = 20
-"""A transfer fails when it was retried so often without progress."""
+"""A transfer fails after this many retries without progress."""
 SIZE_BYTES_MAX: Final = 2**50
 
 MORE: Final = "more"
@@ -50,7 +50,7 @@ class SnapshotAck(NamedTuple):
     """Follower to leader.
 
     Attributes:
-        transfer: which one.
+        transfer: the transfer's number.
         offset: the byte that is wanted next; everything before it is there.
         state: :data:`MORE`; :data:`DONE`: it is durable and whole; :data:`REFUSED`: it is not wanted, or cannot be taken.
         reason: why it was refused.
@@ -105,7 +105,7 @@ class SnapshotSender:
         self._sent = -1  # bytes that were sent; -1: not even the beginning
 
     def messages(self) -> list[SnapshotBegin | SnapshotChunk]:
-        """Return what may be sent now. Reads the file: up to a window of it."""
+        """Return the messages that may be sent now, reading at most one window from the file."""
         found: list[SnapshotBegin | SnapshotChunk] = []
         if self.state != MORE:
             return found
@@ -132,14 +132,14 @@ class SnapshotSender:
         self._end(DONE if ack.state == DONE else REFUSED, ack.reason)
 
     def retry(self) -> None:
-        """Nothing was heard for a while: what is not acknowledged is sent again."""
+        """Resend the unacknowledged data after a silence."""
         self._retries += 1
         if self._retries > self._retries_max:
             self._end(REFUSED, f"the peer accepted no data in {self._retries_max} attempts")
         self._sent = -1
 
     def cancel(self) -> None:
-        """Give it up: the peer is gone, or this node leads no more."""
+        """Cancel the transfer, because the peer is gone or this node is no longer the leader."""
         self._end(REFUSED, "the transfer was cancelled")
 
     def _end(self, state: str, reason: str) -> None:
@@ -155,7 +155,7 @@ class SnapshotReceiver:
         snapshots: the follower's snapshots; a transfer that is done is the newest of them.
         cluster: this node's cluster.
 
-    What is done stands for the newest snapshot that is kept: perhaps a later one than was announced.
+    A completed transfer refers to the newest kept snapshot, which may be later than the one announced.
 
     Attributes:
         short_at: what this node had applied when a snapshot found no room; None if the last one did not.
@@ -176,7 +176,7 @@ class SnapshotReceiver:
         """Take a message.
 
         Arguments:
-            message: what came.
+            message: the received message.
             applied_index: what this node has applied: an older snapshot is refused.
         Returns:
             The answer; None if there is nothing to say.
@@ -194,7 +194,7 @@ class SnapshotReceiver:
             return self._refuse(message.transfer, str(error))
 
     def cancel(self) -> None:
-        """Give up what is under way, and leave nothing of it behind."""
+        """Cancel the current transfer, and remove its partial file."""
         if self._file is not None:
             self._file.close()
             self._snapshots.disk.remove(self._name)
@@ -204,7 +204,7 @@ class SnapshotReceiver:
         if begin == self._begin:
             return self._more()
         if begin.transfer < self._newest:
-            return None  # it was on its way for long; another one has begun since
+            return None  # a delayed message of a superseded transfer
         self._newest = begin.transfer
         if begin.place <= applied_index:
             return self._refuse(begin.transfer, f"this node has applied {applied_index} already")
@@ -233,7 +233,7 @@ class SnapshotReceiver:
         return self._more()
 
     def _require_room(self, size_bytes: int) -> None:
-        """Room for what has to be written until a snapshot is installed: its file, and the store that is made from it."""
+        """Check that there is room for the snapshot's file and for the store that is built from it."""
         if size_bytes > self._snapshots.disk.free_bytes():
             raise NoSpace(f"There is no room for the {size_bytes:,} bytes that a snapshot and its store need.")
         self.short_at = None

@@ -1,8 +1,7 @@
 """Tells processes of the same host where the node's store is and how fresh it is, so that they can read it.
 
-Where it is, they ask over the Unix socket (the request ``node_store``). How fresh it is stands in a small file, see
-``store/files/staleness_record.py``. That file is written on a thread of its own: a page of a disk that hangs must not
-hold up the node.
+Processes get the store's location over the Unix socket (the request ``node_store``), and its freshness from a small file: see
+``store/files/staleness_record.py``. That file is written on its own thread, so that a hanging disk does not block the node.
 """
 
 from __future__ import annotations
@@ -39,17 +38,17 @@ INTERVAL_MS_LEAST: Final = 20
 INTERVAL_MS_MOST: Final = 200
 ALONE_INTERVAL_MS: Final = 100
 FORGET_MS: Final = 3 * LOOK_MS
-"""Who reads beside a node has noticed after so long that another life of it has begun."""
+"""Within this time, local readers notice that the node has restarted."""
 
 
 class FreshnessFile:
-    """The file in a node's folder, written anew for each life of the node.
+    """The freshness file in a node's folder, recreated each time the node starts.
 
     Arguments:
         folder: the node's data folder.
 
     Attributes:
-        life: what this life of the node is known by.
+        life: identifies this run of the node.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -63,7 +62,7 @@ class FreshnessFile:
         if self._descriptor is not None:
             os.pwrite(self._descriptor, data, 0)
             return
-        # Never in place of an older life's: whoever has that one mapped sees that it grows old.
+        # Never overwrite an earlier run's file: readers that have it mapped must see it go stale.
         new = f"{self.path}.new"
         with contextlib.suppress(FileNotFoundError):
             os.unlink(new)
@@ -78,11 +77,11 @@ class FreshnessFile:
 
     @property
     def is_open(self) -> bool:
-        """Return whether the file that lies there is that of this life."""
+        """Return whether the file on disk belongs to this run."""
         return self._descriptor is not None
 
     def close(self) -> None:
-        """Close it; what it said last stays."""
+        """Close the file, leaving its last record in place."""
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None
@@ -127,7 +126,7 @@ class StorePosition(NamedTuple):
     """The generation, applied index, log time and age of a store.
 
     Attributes:
-        generation: number of the store folder that counts.
+        generation: the number of the current store folder.
         applied: the last entry that was applied.
         log_ms: the log clock.
         age_ms: how long ago, at most, the store was known to be current; None if that is unknown.
@@ -144,10 +143,10 @@ class StalenessPublisher:
 
     Arguments:
         folder: the node's data folder.
-        look: what the store is as of; None while the node may not show it. Called on the loop's thread.
+        look: returns the store's position, or None while the store must not be read. Called on the loop's thread.
         scheduler: the node's.
         interval_ms: how often to write.
-        facts: what else stands in the answer to ``node_store``, the generation and the store's folder among it.
+        facts: returns the rest of the reply to ``node_store``, including the generation and the store's folder.
         group: number of a group of users who may read the store as well.
         boot_ms: the host's monotonic clock.
     """
@@ -192,8 +191,8 @@ class StalenessPublisher:
         """Write for the first time, on this thread.
 
         Returns:
-            Whether there was the file of an earlier life: then :data:`FORGET_MS` have to pass before this one changes anything,
-            so that nobody reads any more what was true in that one.
+            Whether an earlier run had left a file. If so, the node must wait :data:`FORGET_MS` before it changes anything, so
+            that no reader still relies on that run's record.
         Raises:
             StorageError: that file can be neither replaced nor removed.
         """
@@ -208,7 +207,7 @@ class StalenessPublisher:
         return had_another
 
     def _remove(self) -> None:
-        """Remove an earlier life's file: whoever reads beside the node sees that it has gone."""
+        """Remove an earlier run's file, which local readers notice."""
         try:
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(self._file.path)
@@ -223,7 +222,7 @@ class StalenessPublisher:
         if self._is_over:
             return
         self._next = self._scheduler.call_later(self._interval_ms, self.start)
-        if not self._writing:  # otherwise the disk hangs, and readers see that what they have grows old
+        if not self._writing:  # otherwise the disk hangs, and readers see the record go stale
             self._writing = True
             record = self._record()
             self._scheduler.in_thread(
@@ -231,7 +230,7 @@ class StalenessPublisher:
             )
 
     def _store_to_share(self, record: Freshness) -> str | None:
-        """The store's folder, if the group cannot read it yet. Only then are the facts worth their time: they name all nodes."""
+        """Return the store's folder if the group cannot read it yet. Only then are the facts computed, which is slow."""
         is_new = self._group is not None and record.generation not in (0, self._shared)
         return str(self._facts()["store"]) if is_new else None
 
@@ -243,7 +242,7 @@ class StalenessPublisher:
                 self._shared = record.generation
 
     def stop(self) -> None:
-        """Say that nothing will be written any more. Before the scheduler's threads end."""
+        """Publish that the node has stopped. Call it before the scheduler's threads end."""
         if self._is_over:
             return
         self._is_over = True
@@ -260,7 +259,7 @@ class StalenessPublisher:
         self._scheduler.in_thread("freshness", work, self._written)
 
     def _record(self) -> Freshness:
-        boot_ms = self._boot_ms()  # first: what is asked after it is at least as fresh
+        boot_ms = self._boot_ms()  # read first, so that the position is at least this fresh
         seen = self._look()
         if seen is None:
             return self._unreadable(0, boot_ms)
@@ -284,7 +283,7 @@ class LoneStore(Protocol):
     """The interface of a standalone node's store."""
 
     def file_number(self) -> int:
-        """Return what tells its data file from others."""
+        """Return a number that identifies its data file."""
 
     def log_time_ms(self) -> int:
         """The log clock now."""
@@ -293,7 +292,7 @@ class LoneStore(Protocol):
 def beside_alone(
     config: NodeConfig, folder: Path, path: str, store: LoneStore, scheduler: Scheduler
 ) -> StalenessPublisher:
-    """Tells those who read beside a node that runs alone. Its store has whatever was answered, so they may read safely there.
+    """Return the publisher of a standalone node. Its store has every acknowledged write, so local reads are safe.
 
     Arguments:
         config: the node's configuration.

@@ -2,11 +2,11 @@
 
 The order matters, because a crash may have come between any two steps of an earlier run:
 
-1. the snapshots, and the store that counts, if it can be trusted (after a power cut it cannot);
-2. the journal, without which a node that has run before must not take part: it may have voted;
-3. a snapshot that was installed as the store and not yet taken over by the journal is taken over now;
-4. a store that cannot be trusted, or is behind the journal's beginning, is made again from a snapshot, or empty;
-5. the journal must reach as far as the store.
+1. open the snapshots, and the current store if it can be trusted (after a power cut it cannot);
+2. open the journal, without which a node that has run before must not take part, since it may have voted;
+3. if a snapshot was installed in the store but not yet in the journal, finish that;
+4. rebuild a store that is untrusted or older than the journal's start, from a snapshot or from scratch;
+5. check that the journal reaches the store's applied index.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ def open_state(
     remedy: str = REMEDY,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> tuple[Journal, SnapshotStore]:
-    """Bring journal, snapshots and store together.
+    """Open the journal and the snapshots, and make them consistent with the store.
 
     Arguments:
         disk: where journal and snapshots are.
         machine: the state machine, opened.
-        bootstrap: for a node that has never run: what its log begins after; None for one that has.
+        bootstrap: the snapshot after which a new node's log starts; None for a node that has run before.
         remedy: the command that lets the node join again, for messages.
         segment_bytes: size of the journal's files.
     Returns:
-        The journal and the snapshots. The store has applied something that the journal reaches and continues.
+        The journal and the snapshots. The journal continues from the store's applied index.
     Raises:
-        DamagedJournal, DamagedSnapshot: something is missing that this node had promised to keep.
-        DiskFailed, NoSpace: the disk.
+        DamagedJournal, DamagedSnapshot: data that this node has acknowledged is missing.
+        DiskFailed, NoSpace: a disk operation failed.
     """
     snapshots = SnapshotStore(disk)
     journal = Journal.open(disk, bootstrap=bootstrap, segment_bytes=segment_bytes, remedy=remedy)

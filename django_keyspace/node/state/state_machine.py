@@ -1,7 +1,7 @@
 """The state machine of a node: applies log entries to the current store, and reads it.
 
-The runtime applies entries here, reads here, and has a store made from a snapshot take the place of the one that counts. See
-``store/replicated.py`` for what applying means, and ``generations.py`` for the folders.
+The runtime uses it to apply entries, to read, and to replace the store with a snapshot. See ``store/replicated.py`` for how
+entries are applied, and ``generations.py`` for the folders.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ class MachineDisk(Disk, Protocol):
         """The path of a file or folder."""
 
 
-class Plan(NamedTuple):
+class EvictionPlan(NamedTuple):
     """The decisions that must be logged together with a group of operations.
 
     Attributes:
-        evict: for an ``evict`` before them; may be empty.
+        evict: the records to evict before the operations; may be empty.
         refusal: the error of those that :meth:`Machine.growing` names; None if there is room.
     """
 
@@ -114,7 +114,7 @@ class Machine:
         upkeep: bool = True,
         boot_ms: Callable[[], int] = clock.boot_ms,
     ) -> Machine:
-        """Open the store that counts, if there is one that can be trusted.
+        """Open the current store, if there is one that can be trusted.
 
         Arguments:
             disk: the node's.
@@ -124,7 +124,7 @@ class Machine:
             upkeep: whether a thread may look for dead readers of other processes.
             boot_ms: the host's monotonic clock, for processes that read the store beside the node.
         Raises:
-            StorageError: it cannot be opened, for a reason that making it again would not mend.
+            StorageError: the store cannot be opened, for a reason that rebuilding it would not fix.
         """
         make = partial(ReplicatedStore, boot=boot_id, upkeep=upkeep, boot_ms=boot_ms)
         machine = cls(disk, options, boot_id, generator, make)
@@ -138,7 +138,7 @@ class Machine:
 
     @property
     def store(self) -> ReplicatedStore:
-        """The store that counts now. Whoever keeps it meets a :class:`StorageError` after it was replaced."""
+        """The current store. Using it after it was replaced raises :class:`StorageError`."""
         if self._store is None:
             raise StorageError(
                 "This node has no store yet: it is being rebuilt from a snapshot and the journal. Try again later."
@@ -157,17 +157,17 @@ class Machine:
 
     @property
     def generation(self) -> int:
-        """Number of the store folder that counts."""
+        """The number of the current store folder."""
         return self._generations.number
 
     @property
     def folder(self) -> str:
-        """Name of the store folder that counts, on the node's disk."""
+        """The name of the current store folder on the node's disk."""
         return self._generations.folder
 
     @property
     def now_ms(self) -> Callable[[], int]:
-        """Tells the log time by which scripts and operators read; set by whoever has a log clock."""
+        """The function that gives scripts and operators the log time. The owner of the log clock sets it."""
         return self._now_ms
 
     @now_ms.setter
@@ -190,11 +190,11 @@ class Machine:
         except StorageError:
             if store is self._store:
                 raise
-            return self.store.read_at(now_ms, name, *arguments)  # another store took its place just then
+            return self.store.read_at(now_ms, name, *arguments)  # the store was replaced during the read
 
-    def plan(self, calls: Sequence[Call], log_ms: int) -> Plan:
+    def plan(self, calls: Sequence[Call], log_ms: int) -> EvictionPlan:
         """Return what a leader has to log with operations: see :meth:`ReplicatedStore.plan`."""
-        return Plan(*self.store.plan(calls, log_ms, self._random))
+        return EvictionPlan(*self.store.plan(calls, log_ms, self._random))
 
     def settle_culls(self, calls: Sequence[Call], log_ms: int) -> Sequence[Call]:
         """Operations with the keys that they cull: see :meth:`ReplicatedStore.settle_culls`."""
@@ -209,11 +209,11 @@ class Machine:
         return self.store.due(log_ms)
 
     def digest(self) -> bytes:
-        """Of all that has to be equal on all nodes at an equal index."""
+        """Return a digest of everything that must be equal on all nodes at the same index."""
         return self.store.digest()
 
     def digest_at(self) -> tuple[int, bytes]:
-        """The same behind the index that it is of. From any thread."""
+        """Return the applied index and the digest at that index. Safe to call from any thread."""
         return self.store.digest_at()
 
     # ------------------------------------------------------------------------------------------------ snapshots
@@ -235,14 +235,14 @@ class Machine:
         self.is_trustworthy = True
 
     def install(self, snapshots: SnapshotStore, snapshot: Snapshot) -> None:
-        """Have the store of a snapshot take the place of the one that counts. Others may read meanwhile, but not apply.
+        """Replace the current store with a snapshot's. Other threads may read meanwhile, but must not apply entries.
 
         Arguments:
             snapshots: where the snapshot is.
             snapshot: which one.
         Raises:
-            DamagedSnapshot: it does not hold what its head says. What counts if its bytes were sound is its store.
-            NoSpace, DiskFailed: the disk. The old store counts.
+            DamagedSnapshot: the content does not match the header. If the file itself was intact, its store is now current.
+            NoSpace, DiskFailed: a write failed. The old store remains current.
         """
         self._generations.install(snapshots, snapshot, self._boot_id)
         self._open_store()  # unless _retire() has done so
@@ -284,18 +284,21 @@ class Machine:
         self._store = store
 
     def _retire(self, folder: str) -> None:
-        """Mark the store of an old generation for those who read it beside this process, and close it here."""
+        """Mark an old generation's store as retired for local readers, and close it in this process."""
         path = self._disk.path(folder)
         store = self._store
         if store is not None and store.path == os.path.realpath(path):
-            self._open_store()  # first: those who read here meanwhile always find one of both
+            self._open_store()  # first, so that concurrent reads always find an open store
         elif is_trustworthy(self._disk, folder, self._boot_id):
             store = self._store_in(path)
         else:
-            return  # a power cut has left it: nobody reads it, and LMDB must not look at it
+            return  # left by a power cut: it has no readers, and LMDB must not open it
         try:
             store.retire()
         except StorageError as error:
             logger.warning("The store that was replaced could not be marked: %s", error)
         store.end(_REPLACED.format(path=path), clean=False)
         forget_store(store)
+
+
+Plan = EvictionPlan  # former name

@@ -1,7 +1,7 @@
 """A background thread of a store: started when there is work, and stopped while the process forks.
 
-There is no lock that a caller could be interrupted with, or come back to from a signal handler: a caller that finds no thread
-starts one, and of several that are started at once, all but one end again.
+Callers take no lock, so they can be interrupted, or reentered from a signal handler. A caller that finds no thread starts
+one. If several threads start at once, all but one exit.
 """
 
 from __future__ import annotations
@@ -24,29 +24,29 @@ class BackgroundThread:
         name: of the thread.
 
     Attributes:
-        is_running: whether the thread is at work.
+        is_running: whether the thread is running.
         is_stopping: whether it should return soon.
     """
 
     def __init__(self, name: str) -> None:
         self.is_running = self.is_stopping = False
         self._name = name
-        self._turn = threading.Lock()  # held by the thread at work; no one waits for it
+        self._turn = threading.Lock()  # held by the running thread; never waited for
         self._asleep = threading.Lock()  # released to wake the thread
         self._asleep.acquire()
         self._started: threading.Thread | None = None  # the last one
-        self._thread: threading.Thread | None = None  # the one at work
+        self._thread: threading.Thread | None = None  # the running one
 
     def work(self) -> None:
         """Do the job until :attr:`is_stopping`."""
         raise NotImplementedError
 
     def is_needed(self) -> bool:
-        """Return True if there is work left that came while the thread was ending."""
+        """Return True if work arrived while the thread was exiting."""
         return False
 
     def start(self) -> bool:
-        """Start the thread, unless it runs. Return False if there may be no more threads, or the interpreter is ending."""
+        """Start the thread unless it is running. Returns False at the thread limit, and during interpreter shutdown."""
         if not self.is_running:
             started = self._started = threading.Thread(target=self._run, name=self._name, daemon=True)
             try:
@@ -94,7 +94,7 @@ class BackgroundThread:
 
 
 def _await_exit(native_id: int | None) -> None:
-    """Wait until the system has no such thread any more, which is a little later than Python says so."""
+    """Wait until the operating system has removed the thread, which is slightly after ``join()`` returns."""
     ends_s = steady_s() + _EXIT_WAIT_S
     while os.path.exists(f"/proc/self/task/{native_id}") and steady_s() < ends_s:
         time.sleep(0.0001)

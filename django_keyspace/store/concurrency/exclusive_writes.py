@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class ExclusiveWrites:
-    """Context manager that holds the writer lock; its target takes the place of ``Store.write_many``.
+    """Context manager that holds the writer lock, and yields a replacement for ``Store.write_many``.
 
     Where an outer call of the thread holds the lock already, other processes may write between the transactions.
 
@@ -35,7 +35,7 @@ class ExclusiveWrites:
         try:
             self._lock = self._store._locked(self._wait_s)
             return functools.partial(self._store._write_held, self._lock)
-        except BaseException:  # also one that came between the two steps of the assignment
+        except BaseException:  # including an interrupt between the call and the assignment
             for lock in (self._lock, self._store._lock):
                 if lock is not None:
                     lock.release()
@@ -45,6 +45,6 @@ class ExclusiveWrites:
         self.release()
 
     def release(self) -> None:
-        """Release the lock, unless that is done. For an exception of a signal handler that came before the end of the block."""
+        """Release the lock if it is still held. Needed when a signal handler raises just before the block ends."""
         if self._lock is not None:
             self._lock.release()

@@ -4,8 +4,8 @@ LMDB has a writer lock of its own, which cannot time out: one frozen process (a 
 every writer of the host. So writers pass this lock first: a mutex among the threads of a process, then ``flock`` on a file
 of ours. The kernel releases the lock of a process that was killed.
 
-**Waiting.** ``flock`` cannot time out either, so it is tried again and again: at once a few times, since most commits are over
-soon, then after short sleeps. They go through ``time.sleep``, which gevent and eventlet replace: other greenlets run.
+**Waiting.** ``flock`` cannot time out either, so it is retried: first immediately, since most commits are short, then after
+short sleeps. The sleeps use ``time.sleep``, which gevent and eventlet patch, so other greenlets can run.
 
 **Interrupts.** A signal handler may raise between any two steps. Every release is safe to repeat and does nothing in a thread
 that does not hold the lock, so callers release in an ``except BaseException`` around the acquisition itself.
@@ -35,17 +35,17 @@ from django_keyspace.store.files.file_ownership import create_file, move_up
 _EXCLUSIVE_NOW = LOCK_EX | LOCK_NB
 _CLOSE_WAIT_S = 5.0
 _YIELDS: Final = 3
-"""How often the processor is offered to others, the holder perhaps, before the first sleep."""
+"""How often to yield the processor, perhaps to the lock's holder, before the first sleep."""
 _SLEEP_S_MIN: Final = 0.00001
 _SLEEP_S_MAX: Final = 0.002
 _SLEEP_GROWTH: Final = 1.05
 """A sleep lasts about a twentieth of the time waited so far. docs/internals/store.md has the measurements."""
 RESTARTS_MAX: Final = 5
-"""A write that reentrant ones have aborted so often is no longer aborted: they are refused."""
+"""After this many restarts of a write, further reentrant writes are refused instead of aborting it."""
 
 
 class LockClosed(Exception):
-    """The store was closed in this process while the caller waited: open it again, and take its new lock."""
+    """The store was closed in this process while the caller waited. Reopen it, and acquire its new lock."""
 
 
 class WriterLock:
@@ -57,7 +57,7 @@ class WriterLock:
 
     Attributes:
         is_mine: return True if the calling thread holds the lock.
-        overtaken: a reentrant call has aborted what its outer call had begun, and released the file.
+        overtaken: True if a reentrant call has aborted the outer call's transaction and unlocked the file.
         restarts: how often the write that holds the lock has started over.
         begin: return the write transaction that is under way, or begin one. Its ``cache_clear`` must follow the end of the
             transaction. None until :meth:`bind`.
@@ -66,7 +66,7 @@ class WriterLock:
     def __init__(self, path: str, on_lost: Callable[[], None] = lambda: None) -> None:
         self._path = path
         self._on_lost = on_lost
-        # Reentrant only to know its owner: that is set in one step with the acquisition, whatever interrupts it.
+        # An RLock only because it records its owner atomically with the acquisition, so no interrupt can separate them.
         mutex: Any = threading.RLock()
         self._mutex = mutex
         self.is_mine: Callable[[], bool] = mutex._is_owned
@@ -142,9 +142,8 @@ class WriterLock:
         """Raise LockTimeout if reentrant calls have made the outer one start over too often already."""
         if self.restarts >= RESTARTS_MAX:
             raise LockTimeout(
-                f"The writer lock {self._path} is held by an outer call of this thread, which has started over "
-                f"{self.restarts} times because of calls like this one. Nothing was written. A signal handler that writes "
-                "should run less often."
+                f"The writer lock {self._path} is held by an outer call in this thread, which reentrant writes have "
+                f"already restarted {self.restarts} times. Nothing was written. Write less often from signal handlers."
             )
 
     def enter_again(self, wait_s: float) -> None:
@@ -185,15 +184,15 @@ class WriterLock:
             self.overtaken = False
 
     def bind(self, begin: Any) -> Any:
-        """Say which environment this lock is for.
+        """Attach the lock to an LMDB environment.
 
         Arguments:
             begin: LMDB's ``begin``.
         Returns:
             :attr:`begin`.
         """
-        # A cache of one result, because it is filled in one step with the call: between a call and the assignment of its
-        # result, a signal handler may run, and has to find the transaction.
+        # lru_cache stores the transaction atomically with the call. A signal handler can run between a call and the
+        # assignment of its result, and must be able to find the transaction.
         self.begin = lru_cache(maxsize=None)(partial(begin, None, None, True))
         return self.begin
 
@@ -206,7 +205,7 @@ class WriterLock:
     def close(self) -> None:
         """Close the file, as soon as no thread holds the lock; those that wait for it get :class:`LockClosed`.
 
-        A thread that does not release it for long keeps the file open: closed under it, the number could be another file's.
+        If a thread holds the lock for too long, the file stays open. Otherwise that thread might use a recycled descriptor.
         """
         if self.is_mine():
             self._closed = True  # an outer call of this thread closes the file when it ends
@@ -231,7 +230,7 @@ class WriterLock:
                 os.close(file)
 
     def _wait_for_file(self, wait_s: float) -> None:
-        """Lock the file; also if this process has it locked already."""
+        """Lock the file. Succeeds if this process has already locked it."""
         ends_s = steady_s() + wait_s
         yields, pause_s = 0, _SLEEP_S_MIN
         while True:
@@ -252,6 +251,6 @@ class WriterLock:
 
     def _timeout(self, wait_s: float, holder: str) -> LockTimeout:
         return LockTimeout(
-            f"The writer lock {self._path} was held by {holder} for all of the {max(wait_s, 0):.3g} s that this call may "
-            "wait. Nothing was written. Is a process paused in mid-write, or a very long write running?"
+            f"The writer lock {self._path} was held by {holder} for longer than the timeout of {max(wait_s, 0):.3g} s. "
+            "Nothing was written. Look for a paused process, or a very long write."
         )

@@ -1,7 +1,7 @@
-"""Finds readers that hold an old state of a store for long, which makes its file grow.
+"""Detects long-lived read transactions, which make the store's file grow.
 
-Reads of this package last microseconds. A process that was stopped in the middle of one (a debugger, SIGSTOP, a paused
-container) holds the state that it was reading for as long as it sleeps.
+This package's reads take microseconds. But a process that is paused during a read (a debugger, SIGSTOP, a paused container)
+keeps its transaction open until it resumes.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from typing import Final
 logger = logging.getLogger("django_keyspace.store")
 
 OLD_S: Final = 60.0
-"""A state that is held for longer is worth a line in the log."""
+"""Read transactions that stay open longer than this are logged."""
 
 
 class ReaderWatch:
-    """Looks at LMDB's table of readers now and then.
+    """Checks LMDB's reader table periodically.
 
     Arguments:
         path: the store's folder, for the log.
 
     Attributes:
-        oldest_s: for how long the state that is held the longest has been held, as far as was seen; 0: none is.
+        oldest_s: the observed age of the oldest read transaction; 0 if there is none.
     """
 
     def __init__(self, path: str) -> None:
@@ -32,11 +32,11 @@ class ReaderWatch:
         self.oldest_s = 0.0
 
     def look(self, table: str, last_transaction: int, now_s: float) -> None:
-        """Look at the table.
+        """Check the reader table, and log transactions that have become too old.
 
         Arguments:
             table: as LMDB prints it: process, thread and transaction of each slot.
-            last_transaction: number of the last commit. Who reads that state holds nothing that anybody wants back.
+            last_transaction: id of the last commit. A reader of that state blocks no pages from being reused.
             now_s: the monotonic clock.
         """
         held = {}
@@ -52,8 +52,8 @@ class ReaderWatch:
             if now_s - since_s >= OLD_S and reader not in self._told:
                 self._told.add(reader)
                 logger.warning(
-                    "Process %s has been reading an old state of %s for %d s: its file grows with each write until that ends. Is "
-                    "the process stopped?",
+                    "Process %s has been reading an old state of %s for %d s. The data file grows with each write "
+                    "until that read ends. Check whether the process is paused.",
                     reader[0],
                     self._path,
                     now_s - since_s,

@@ -1,4 +1,4 @@
-"""Direct access to ``lock.mdb``, LMDB's table of readers, for what LMDB has no function for.
+"""Direct access to ``lock.mdb``, LMDB's reader table, for operations that LMDB's API lacks.
 
 The table has a slot of 64 bytes for each read transaction: transaction id, process id, thread id. A process that has the store
 open also locks the byte whose offset is its process id. LMDB 0.9 and 1.0 agree on both.
@@ -44,7 +44,7 @@ class ReaderTable:
         OSError: it cannot be opened.
 
     Attributes:
-        descriptors: those that :meth:`close` closes, with the file that they stand for.
+        descriptors: the descriptors that :meth:`close` closes, each with the identity of its file.
     """
 
     def __init__(self, path: str) -> None:

@@ -1,8 +1,8 @@
 """Runs work on a thread of its own, so that no signal handler can interrupt it.
 
-Python runs signal handlers in the main thread only. One that raises leaves the work to its thread, which finishes it. One that
-calls the cache waits for the same work. What is logged meanwhile is handled when the work is done, since a logging filter may
-call the cache, too.
+Python runs signal handlers only in the main thread. If a handler raises, the other thread still finishes the work. If a
+handler calls the cache, it waits for the same work. Log records are deferred until the work is done, because a logging filter
+may call the cache too.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ _records = threading.local()
 
 
 def run_apart(work: Callable[[], T]) -> T:
-    """Do something on a thread of its own, and wait for it.
+    """Run a function in a new thread and wait for it.
 
     Arguments:
-        work: safe to do twice, and beside itself: an interrupted caller may come again while it is under way.
+        work: must be safe to repeat and to run concurrently, because an interrupted caller may call again.
     Returns:
-        Its result; what it raises is raised here.
+        The function's result. Its exception is re-raised here.
     """
     outcomes: list[tuple[Any, BaseException | None]] = []
 
@@ -61,7 +61,7 @@ def run_apart(work: Callable[[], T]) -> T:
 
 
 def _keep(record: logging.LogRecord) -> bool:
-    """Keep a record for later if its thread is at such work."""
+    """Defer a log record if its thread was started by :func:`run_apart`."""
     kept = getattr(_records, "kept", None)
     if kept is None:
         return True

@@ -1,12 +1,12 @@
 """Holds back LMDB transactions while the process forks or the map grows.
 
-LMDB demands that no transaction lives in the process while its map is resized, and an environment must not be used on both
-sides of a fork. Whoever needs that quiet *shuts* the gate: new transactions wait in front of it, running ones end.
+LMDB allows no open transaction in the process while its map is resized, and an environment must not be used on both sides of
+a fork. The thread that resizes or forks *shuts* the gate: new transactions wait, and running ones finish.
 
-The hot path pays two dictionary operations and one look at a flag. A transaction first announces itself and then looks at
-the flag; the one who shuts first sets the flag and then looks for announcements. One of the two always sees the other.
+The fast path costs two dictionary operations and one flag check. A transaction registers itself and then checks the flag. The
+shutting thread sets the flag and then checks for registrations. So at least one of the two sees the other.
 
-The thread that has shut the gate passes it: what a signal handler or a destructor does there is over before that thread goes on.
+The shutting thread itself may pass, because a signal handler or destructor in it finishes before the thread continues.
 """
 
 from __future__ import annotations
@@ -22,14 +22,16 @@ from django_keyspace.store.clock import steady_s
 
 _POLL_S: Final = 0.0005
 _DOUBT_S: Final = 0.25
-"""A transaction that lasts longer may be an announcement without one: see :meth:`TransactionGate._forget_interrupted`."""
+"""An older registration may have been left by an interrupted thread: see :meth:`TransactionGate._forget_interrupted`."""
 _PACKAGE: Final = __name__.partition(".")[0] + "."
 
 
 class TransactionGate:
-    """Attributes:
-    active: what each thread that is inside is doing, by thread id. Fast paths add and remove their own entry.
-    is_shut: whether new transactions must wait in :meth:`enter`.
+    """Tracks this process's transactions, and can block new ones.
+
+    Attributes:
+        active: a description of each running transaction, by thread id. Fast paths add and remove their own entry.
+        is_shut: whether new transactions must wait in :meth:`enter`.
     """
 
     def __init__(self) -> None:
@@ -38,10 +40,10 @@ class TransactionGate:
         self._shutter: Any = threading.RLock()
 
     def enter(self, what: str) -> str | None:
-        """Announce this thread's transaction; waits while the gate is shut.
+        """Register this thread's transaction. Waits while the gate is shut.
 
         Returns:
-            For :meth:`leave`: what the thread was doing inside already, if this call came in the middle of another.
+            The argument for :meth:`leave`: the outer transaction's description if this call is reentrant, otherwise None.
         """
         ident = get_ident()
         outer = self.active.get(ident)
@@ -50,7 +52,7 @@ class TransactionGate:
             if not self.is_shut or outer is not None or self._shutter._is_owned():
                 return outer
             self.active.pop(ident, None)
-            while self.is_shut:  # no event: what waits for one must not be called again by a signal handler
+            while self.is_shut:  # not an Event, whose wait() must not be reentered by a signal handler
                 time.sleep(_POLL_S)
 
     def leave(self, outer: str | None = None) -> None:
@@ -69,9 +71,9 @@ class TransactionGate:
 
         Arguments:
             wait_s: how long to wait, in seconds.
-            caller: id of another thread that need not be quiet, since it waits for this one.
+            caller: id of a thread to ignore, because it is waiting for this one.
         Returns:
-            What is still running after that time, by thread id; empty means quiet. The gate is shut in either case, and
+            The transactions that are still running after that time, by thread id. The gate is shut either way, and
             :meth:`open` must follow.
         """
         self._shutter.acquire()
@@ -94,7 +96,7 @@ class TransactionGate:
             self._shutter.release()
 
     def _forget_interrupted(self, running: dict[int, str]) -> None:
-        """Remove announcements whose threads are elsewhere: a signal handler's exception kept them from doing it."""
+        """Remove registrations that threads left behind because a signal handler raised."""
         frames = sys._current_frames()
         for thread, what in running.items():
             frame = frames.get(thread)

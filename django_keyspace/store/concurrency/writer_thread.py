@@ -1,7 +1,7 @@
 """The writer thread of a store: group commits for callers that must not block.
 
-An event loop hands its operations over and goes on. Whatever has come together while the last commit ran goes into the
-next transaction: a hundred tasks that set a key cost one commit.
+An event loop submits its operations without waiting. All that arrive during one commit go into the next transaction, so a
+hundred tasks that each set a key cost one commit.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 logger = logging.getLogger("django_keyspace.store")
 
 Done = Callable[[list[Any]], None]
-"""Takes the result of each operation, or the error of those that failed. Called from the writer thread."""
+"""Receives the result or the error of each operation. Called in the writer thread."""
 
 GROUP_CALLS_MAX: Final = 1000
-"""A transaction ends after the submission that brings it to so many operations."""
+"""A group is closed once it has at least this many operations."""
 
 GROUP_BYTES_MAX: Final = 8 * 2**20
-"""The same for bytes."""
+"""A group is closed once it has at least this many bytes."""
 
 _Submission = tuple[Sequence[Call], Done]
 
@@ -39,7 +39,7 @@ class WriterThread(BackgroundThread):
     """The writer thread of one store in one process; started by its first use.
 
     Arguments:
-        store: whose ``write_many`` it calls.
+        store: the store to write to.
     """
 
     def __init__(self, store: Store) -> None:
@@ -106,8 +106,8 @@ class WriterThread(BackgroundThread):
         except KeyspaceError as error:
             results = [error] * len(calls)
         except Exception as error:
-            logger.exception("A group of %d writes failed unexpectedly; nothing of it was written.", len(calls))
-            failure = StorageError(f"The write failed unexpectedly and was not done: {error!r}. Please report this.")
+            logger.exception("A group of %d writes failed unexpectedly; none of them was applied.", len(calls))
+            failure = StorageError(f"The write failed unexpectedly and was not applied: {error!r}. Please report this.")
             results = [failure] * len(calls)
         position = 0
         for submission, done in group:

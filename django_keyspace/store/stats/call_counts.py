@@ -1,11 +1,10 @@
 """Counts calls by key: in all processes that use a folder while an operator watches it, and for the reports of nodes.
 
-:func:`watch_folder` puts a subfolder into the store's folder. Processes that use the store look for it every two seconds. While
-it is there, their reading functions are replaced by counting ones, so that a ``get`` pays nothing at other times.
+:func:`watch_folder` creates a subfolder in the store's folder, for which processes check every two seconds. While it exists,
+they replace their read functions with counting ones, so counting costs nothing at other times.
 
-Each process counts in a file of its own, which is mapped into memory. The watcher reads these files twice and takes the
-difference. So no process has to hand anything over, and one that idles or ends loses no counts. The subfolder also says when the
-watch ends, in case the watcher is killed.
+Each process counts in its own memory-mapped file. The watcher reads these files twice and takes the difference, so a process
+that idles or exits loses no counts. The subfolder also records when the watch ends, in case the watcher is killed.
 """
 
 from __future__ import annotations
@@ -38,24 +37,24 @@ Reads = dict[str, Callable[..., Any]]
 """Reading functions by the operation's name."""
 
 HOTTEST: Final = 1_000
-"""Keys that are reported, those with most calls first."""
+"""The number of most used keys in a report."""
 KEYS_MAX: Final = 100_000
-"""Keys that one process counts at a time."""
+"""The maximum number of keys that one process counts."""
 WATCH_FOLDER: Final = "keyspace.calls"
 _END_FILE: Final = "until"
-"""The time of its modification is when the watch ends."""
+"""This file's modification time is the end of the watch."""
 _LONGEST_S: Final = 600
 """A watch that seems to last longer is from before the wall clock was set back."""
 _GROUPS: Final = ("batch", "atomic")
 _KEY_HEAD: Final = struct.Struct("=IHH")
-"""Before a key in the file of names: the place of its counts, its database and its length."""
+"""The header of each key in the ``.keys`` file: the slot of its counts, its database and its length."""
 
 
 def calls_by_key(call: Any) -> Iterator[tuple[int, bytes, bool]]:
-    """The keys that a call uses: database, key, and whether it may change the record. The call need not be legal.
+    """Yield the database and key of each record that a call uses, and whether the call may change the record.
 
     Raises:
-        TypeError, ValueError, LookupError: it is not.
+        TypeError, ValueError, LookupError: the call is malformed.
     """
     call = unwrap(call)
     name = call[0]
@@ -71,7 +70,7 @@ def calls_by_key(call: Any) -> Iterator[tuple[int, bytes, bool]]:
 
 
 def count_call(counts: Counts, call: Any) -> None:
-    """Count the keys of a call that a client has sent. One that is not legal counts nothing."""
+    """Count the keys of a call from a client. A malformed call is ignored."""
     try:
         for database, key, writes in list(calls_by_key(call)):
             found = counts.get((database, key))
@@ -84,7 +83,7 @@ def count_call(counts: Counts, call: Any) -> None:
 
 
 def report(contents: list[dict[str, Any]], counts: Counts) -> list[dict[str, Any]]:
-    """Return what a place reports of its keys.
+    """Return the report on a store's keys.
 
     Arguments:
         contents: rows of a survey. They get the ``reads`` and ``writes`` of their prefixes.
@@ -108,16 +107,16 @@ def report(contents: list[dict[str, Any]], counts: Counts) -> list[dict[str, Any
 
 
 class CountingReads(dict[str, Callable[..., Any]]):
-    """Takes the place of ``queries.READS`` in a store that is watched: the same functions, but they count.
+    """Replaces ``queries.READS`` in a watched store with functions that also count their calls.
 
     Arguments:
         folder: the subfolder of the watch.
         end_ns: when it ends.
     Raises:
-        OSError: the counts have no room.
+        OSError: the file for the counts cannot be created.
 
     Attributes:
-        end_ns: tells this watch from a later one.
+        end_ns: distinguishes this watch from a later one.
     """
 
     def __init__(self, folder: str, end_ns: int) -> None:
@@ -136,7 +135,7 @@ class CountingReads(dict[str, Callable[..., Any]]):
         return read(txn, store, now_ms, *arguments)
 
     def count(self, call: Call) -> None:
-        """Count a call of this process. Counts that threads lose to each other do no harm."""
+        """Count a call of this process. Concurrent threads may lose a few counts, which is harmless."""
         for database, key, writes in calls_by_key(call):
             place = self._places.get((database, key))
             if place is None:
@@ -145,7 +144,7 @@ class CountingReads(dict[str, Callable[..., Any]]):
                 self._counts[2 * place + writes] += 1
 
     def _add(self, database: int, key: bytes) -> int:
-        """Give a key a place for its counts. Several threads may do so at the same time, and signal handlers in between."""
+        """Assign a slot to a key. Safe in concurrent threads and in signal handlers."""
         if len(self._places) >= KEYS_MAX:
             return KEYS_MAX
         number = next(self._numbers)
@@ -160,18 +159,18 @@ class CountingReads(dict[str, Callable[..., Any]]):
         return place
 
     def remove(self) -> None:
-        """Delete this process's files: nobody may be there any more who would."""
+        """Delete this process's files, in case the watcher was killed."""
         for kind in ("counts", "keys"):
             with contextlib.suppress(OSError):
                 os.remove(f"{self._path}.{kind}")
 
 
 def reads_for(folder: str, reads: Reads) -> Reads:
-    """The functions that a process should read a store with from now on.
+    """Return the read functions that this process should use now: counting ones while the store is watched.
 
     Arguments:
-        folder: the store's.
-        reads: those that it uses now.
+        folder: the store's folder.
+        reads: the functions that are currently in use.
     """
     path = os.path.join(folder, WATCH_FOLDER)
     end_ns = _end_of_watch(path)
@@ -187,7 +186,7 @@ def reads_for(folder: str, reads: Reads) -> Reads:
 
 
 def count_writes(reads: Reads, calls: Sequence[Call]) -> None:
-    """Count what a process has written, if the functions that it reads with do count."""
+    """Count this process's writes if the store is watched."""
     if isinstance(reads, CountingReads):
         for call in calls:
             reads.count(call)
@@ -207,14 +206,14 @@ def _end_of_watch(path: str) -> int:
 
 @contextlib.contextmanager
 def watch_folder(folder: str, seconds: float) -> Iterator[Callable[[], Counts]]:
-    """Have all processes that use a store count their calls for as long as the block runs.
+    """Make all processes that use a store count their calls during a ``with`` block.
 
     Arguments:
-        folder: the store's.
-        seconds: the processes stop after so long if this one is killed.
+        folder: the store's folder.
+        seconds: the time after which counting stops if this process is killed.
     Returns:
-        Gives the counts so far. A process counts from its first look at the folder on: at most two seconds later, or with its
-        next call.
+        A context manager that yields a function, which returns the counts so far. A process starts counting when it notices
+        the watch: within two seconds, or at its next call.
     Raises:
         Overloaded: another operator is watching.
         StorageError: the folder cannot be written.
@@ -265,7 +264,7 @@ def _add_counts(found: Counts, counts: Sequence[int], keys: bytes) -> None:
 
 
 def between(before: Counts, after: Counts) -> Counts:
-    """The calls that were counted after the first of two looks."""
+    """Return the difference between two readings of the counts."""
     found: Counts = {}
     for where, (reads, writes) in after.items():
         old_reads, old_writes = before.get(where, (0, 0))

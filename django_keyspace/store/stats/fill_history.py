@@ -25,7 +25,7 @@ _LINE: Final = struct.Struct(f"<{len(FIELDS)}Q")
 
 
 class History:
-    """Notes the figures of one store.
+    """Records the history of one store.
 
     Arguments:
         store: an open store.
@@ -51,11 +51,11 @@ class History:
 
 
 def add(folder: str, figures: dict[str, Any]) -> None:
-    """Add a line to the history of a folder. Does nothing if that cannot be.
+    """Add a line to the history of a folder. Errors are ignored.
 
     Arguments:
-        folder: the store's.
-        figures: what the operation ``status`` answers.
+        folder: the store's folder.
+        figures: the result of the operation ``status``.
     """
     line = _LINE.pack(time_ns() // 1_000_000, *(int(figures.get(name) or 0) for name in FIELDS[1:]))
     path = os.path.join(folder, HISTORY_FILE)
@@ -82,7 +82,7 @@ def _shorten(path: str) -> None:
 
 
 def read(folder: str) -> list[dict[str, int]]:
-    """The history of a folder, the oldest line first."""
+    """Return the history of a folder, oldest first."""
     try:
         with open(os.path.join(folder, HISTORY_FILE), "rb") as file:
             data = file.read()

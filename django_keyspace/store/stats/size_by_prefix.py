@@ -1,7 +1,7 @@
-"""Counts what a store holds by key prefix: records, bytes, and the largest records.
+"""Counts a store's records and bytes by key prefix, and finds the largest records.
 
-The store is read in short transactions with pauses in between, so that those who use it notice nothing. What comes or goes
-meanwhile may or may not be counted.
+The scan uses short transactions with pauses between them, so that it does not slow the site down. Records that are added or
+deleted meanwhile may or may not be counted.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ _DJANGO: Final = (
     b"views.decorators.cache.cache_header.",
     b"template.cache.",
 )
-"""Beginnings of the keys that Django itself makes; what follows is random."""
+"""Prefixes of the keys that Django generates. The rest of such a key is random."""
 
 
 def prefix_of(key: bytes) -> bytes:
-    """The prefix that a key is counted under: the site's own, its version, and one part more.
+    """Return the prefix under which a key is counted: the site's key prefix, the version, and one more part.
 
     >>> prefix_of(b"shop:1:news:17"), prefix_of(b":1:visits"), prefix_of(b"user:17"), prefix_of(b"greeting")
     (b'shop:1:news:', b':1:', b'user:', b'')
@@ -46,12 +46,12 @@ def prefix_of(key: bytes) -> bytes:
 
 
 def model_of(key: bytes) -> bytes:
-    """The same for a key of a key-value model: the word ``model`` and the model's name."""
+    """Return the prefix under which a key-value model's key is counted: the word ``model`` and the model's name."""
     return b"model " + key[1:].partition(b"\0")[0]
 
 
 def group_of(database: int, key: bytes) -> tuple[int, bytes]:
-    """The number of the database and the prefix that a key is counted under, also one of a model."""
+    """Return the database number and the prefix under which any key is counted."""
     return database % MODELS_BASE, model_of(key) if database >= MODELS_BASE else prefix_of(key)
 
 
@@ -79,14 +79,14 @@ class Contents:
             group[2:] = size_bytes, key
 
     def rows(self) -> list[dict[str, Any]]:
-        """All groups as plain data, those with most bytes first."""
+        """Return all groups as dicts, largest first."""
         names = ("database", "prefix", "keys", "bytes", "largest_bytes", "largest_key")
         found = [dict(zip(names, (*where, *group), strict=True)) for where, group in self.groups.items()]
         return sorted(found, key=lambda row: -int(row["bytes"]))
 
 
 def survey(store: Store, pause: Callable[[], None]) -> Contents:
-    """Count what is in the databases of a store, those with objects of models included.
+    """Count the records in all databases of a store, including the objects of models.
 
     Arguments:
         store: an open store.
@@ -110,7 +110,7 @@ def survey(store: Store, pause: Callable[[], None]) -> Contents:
 
 
 def _slice(database: int, after: bytes, txn: Any, environment: Environment) -> list[tuple[bytes, int]]:
-    """Keys and sizes of some records behind a key."""
+    """Return the keys and sizes of the next records after a key."""
     rows: list[tuple[bytes, int]] = []
     cursor = txn.cursor(db=environment.databases[database])
     found = cursor.set_range(after) if after else cursor.first()

@@ -1,7 +1,7 @@
 """Records slow calls of a folder's store: operation, key, duration and process, but no values.
 
-They go into a small file beside the data, one JSON object a line, which the commands of operators read. It is written only when
-a call was slow, and begun anew when it is full. Nothing depends on it.
+The calls go into a small file beside the data, one JSON object per line, which the management commands read. The file is
+written only after a slow call, and is rotated when it is full. Nothing else depends on it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from django_keyspace.operations import OPERATIONS, Call
 from django_keyspace.store.files.file_ownership import create_file
 
 SLOW_S: Final = 0.01
-"""Calls that took as long are noted."""
+"""Calls that take at least this long are recorded."""
 KEYS_KEPT: Final = 3
 KEY_BYTES_KEPT: Final = 100
 SLOW_FILE: Final = "keyspace.slow"
@@ -31,10 +31,10 @@ class SlowCall(NamedTuple):
     Attributes:
         at_s: when it was answered, in seconds since the epoch.
         seconds: how long it took.
-        operation: what it was.
+        operation: the operation's name.
         database: number of the database; None for those that have none.
         keys: the first keys.
-        keys_in_all: how many there were.
+        keys_in_all: the total number of keys.
         client: the address of the client.
     """
 
@@ -48,14 +48,14 @@ class SlowCall(NamedTuple):
 
 
 def slow_call(call: Call, seconds: float, client: str) -> SlowCall:
-    """Return what is noted of a call."""
+    """Return the record of a slow call."""
     database, keys = describe(call)
     short = tuple(key[:KEY_BYTES_KEPT] for key in keys[:KEYS_KEPT])
     return SlowCall(time_ns() / 1e9, seconds, call[0], database, short, len(keys), client)
 
 
 def note_in_folder(folder: str, calls: Sequence[Call], seconds: float) -> None:
-    """Note a slow transaction, or a slow read, in the store's folder. Does nothing if that cannot be."""
+    """Record a slow transaction or read in the store's folder. Errors are ignored."""
     call = calls[0] if len(calls) == 1 else ("batch", calls)
     fields = slow_call(call, seconds, str(os.getpid()))._asdict()
     fields["keys"] = [key.decode(errors="surrogateescape") for key in fields["keys"]]
@@ -71,7 +71,7 @@ def note_in_folder(folder: str, calls: Sequence[Call], seconds: float) -> None:
 
 
 def read_folder(folder: str) -> list[dict[str, Any]]:
-    """Return what was noted in a folder, the latest first. Lines that were cut off are left out."""
+    """Return the slow calls of a folder, latest first. Truncated lines are skipped."""
     found: list[dict[str, Any]] = []
     for name in (f"{SLOW_FILE}.old", SLOW_FILE):
         with contextlib.suppress(OSError), open(os.path.join(folder, name), encoding="utf-8", errors="replace") as file:
@@ -84,7 +84,7 @@ def read_folder(folder: str) -> list[dict[str, Any]]:
 
 
 def describe(call: Call) -> tuple[int | None, list[bytes]]:
-    """The database and the keys of an operation; of a batch, those of its first operations."""
+    """Return the database and the keys of an operation. For a batch, returns its first database and all its keys."""
     operation = OPERATIONS.get(call[0])
     if operation is None:
         return None, []

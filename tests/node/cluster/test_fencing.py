@@ -13,8 +13,8 @@ from django_keyspace.node.cluster.fencing import (
     STARTS_KEPT,
     DuplicateMembers,
     Fence,
-    Place,
     StaleFolder,
+    StartHistory,
     read_place,
     write_place,
 )
@@ -59,7 +59,7 @@ def test_a_folder_of_an_earlier_release_is_never_called_a_copy(tmp_path: Path) -
 
 
 def test_starts_beyond_those_that_are_kept_are_not_doubted() -> None:
-    place = Place("a:1")
+    place = StartHistory("a:1")
     for number in range(STARTS_KEPT + 10):
         place = place.started("a:1", "", f"{number:08x}")
     assert len(place.starts) == STARTS_KEPT
@@ -101,16 +101,16 @@ def test_a_second_place_is_reported_while_it_lasts(monkeypatch: pytest.MonkeyPat
 # --- On links
 
 
-def entered(node: Node, place: Place, moved_from: str | None = None) -> Node:
+def entered(node: Node, place: StartHistory, moved_from: str | None = None) -> Node:
     node.peers.enter(Fence(None, place), moved_from, {})
     return node
 
 
 async def test_a_leader_takes_no_second_link_of_a_connected_member(started: Any) -> None:
-    a, b = Node("a"), entered(Node("b"), Place("b:1", "one", ("1.aa",)))
+    a, b = Node("a"), entered(Node("b"), StartHistory("b:1", "one", ("1.aa",)))
     await started(a, b)
     await until_linked(a, b)
-    twin = entered(Node("b"), Place("c:1", "two", ("1.aa", "2.bb")))
+    twin = entered(Node("b"), StartHistory("c:1", "two", ("1.aa", "2.bb")))
     await started(twin, membership=members_of(a, b))
     await until(lambda: a.node in a.peers.doubles._seen or b.node in a.peers.doubles._seen)
     assert a.peers._accepted[b.node].peer.start == "1.aa"
@@ -120,7 +120,7 @@ async def test_a_leader_takes_no_second_link_of_a_connected_member(started: Any)
 async def test_an_older_copy_is_told_and_nobody_remembers_it(started: Any) -> None:
     a = Node("a")
     a.peers.fence.met("b.00000002", "2.real")
-    copy, told = entered(Node("b"), Place("b:1", "", ("1.aa", "2.copy"))), []
+    copy, told = entered(Node("b"), StartHistory("b:1", "", ("1.aa", "2.copy"))), []
     copy.peers.on_stale = told.append
     await started(a, copy)
     await until(lambda: told)
@@ -135,7 +135,7 @@ async def test_who_joins_anew_under_a_name_is_not_taken_for_a_copy_of_the_member
     """Somebody who has not heard of the change yet still calls the member that lost its data."""
     a = Node("a")
     a.peers.fence.met("b.00000002", "3.before")
-    new, told = entered(Node("b", node="b.00000003"), Place("b:1", "", ("1.aa",))), []
+    new, told = entered(Node("b", node="b.00000003"), StartHistory("b:1", "", ("1.aa",))), []
     new.peers.on_stale = told.append
     await new.begin(members_of(a, new))
     info = {a.node: member_info("a", a.address), "b.00000002": member_info("b", new.address)}
@@ -148,7 +148,7 @@ async def test_who_joins_anew_under_a_name_is_not_taken_for_a_copy_of_the_member
 
 
 async def test_members_remember_each_others_starts_durably(started: Any, tmp_path: Path) -> None:
-    a, b = Node("a"), entered(Node("b"), Place("b:1", "", ("1.aa",)))
+    a, b = Node("a"), entered(Node("b"), StartHistory("b:1", "", ("1.aa",)))
     a.peers.enter(begin(tmp_path), None, {})
     await started(a, b)
     await until(lambda: Fence(HostDisk(str(tmp_path))).last_start(b.node) == "1.aa")
@@ -158,7 +158,7 @@ async def test_a_member_that_was_moved_tells_where_it_is(started: Any) -> None:
     a, b = Node("a"), Node("b")
     old = "127.0.0.1:1"
     info = {a.node: member_info("a", a.address), b.node: member_info("b", old)}
-    entered(b, Place(b.address, "", ("1.aa",)), moved_from=old)
+    entered(b, StartHistory(b.address, "", ("1.aa",)), moved_from=old)
     await started(a, b, membership=make_membership(info, info=info))
     await until(lambda: a.peers.relocated() == {b.node: b.address})
     assert b.peers.relocated() == {b.node: b.address}
