@@ -13,7 +13,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from django_keyspace.exceptions import ConfigurationError, InvalidArgument, KeyspaceError
 from django_keyspace.keyspace.batches import is_pair, submit
-from django_keyspace.keyspace.commands import OUTCOMES, Text, key_of, plain_payload, to_bytes, to_text
+from django_keyspace.keyspace.commands import OUTCOMES, Text, execute_write, key_of, plain_payload, to_bytes, to_text
 from django_keyspace.keyspace.node_discovery import Master
 from django_keyspace.keyspace.result import Result, Row
 from django_keyspace.operations import Call, check_call
@@ -125,7 +125,7 @@ class BaseClient:
             raise ConfigurationError(f"There is no database {database!r}: there are {databases}, numbered from 0.")
         self.result: Result | None = None
         self._executes = {
-            WRITE: self._master.execute,
+            WRITE: functools.partial(execute_write, self._master.execute, self._master.limits.value_bytes_max),
             SAFE: self._master.execute,
             DIRTY: self._master.execute_dirty,
         }
@@ -255,7 +255,7 @@ class BaseClient:
         return _OK
 
     def submit(self) -> int:
-        """Send the batch and wait for the answers. It is not atomic, and no command is done twice.
+        """Send the batch and wait for the answers. It is not atomic, and no command is applied twice.
 
         Returns:
             The transport status: ``KEYSPACE_SUCCESS`` if all commands were answered, whatever the answers,

@@ -28,6 +28,8 @@ PIECE_BYTES: Final = 4 * 1024 * 1024
 _RETURNS: Final = frozenset({"remove", "cas"})
 """Writes whose answers have the old value in them, which may be large."""
 _SENDS: Final = frozenset({"set", "cas"})
+_COMPRESSED_BYTES_MIN: Final = 8
+"""No compressed payload is shorter."""
 
 Execute = Callable[..., Any]
 
@@ -82,6 +84,8 @@ def _sizes(execute: Execute, piece: Sequence[Call], names: Set[str]) -> Sequence
         lengths = [("length", piece[index][1], key_of(piece[index])) for index in returning]
         for index, (_, length) in zip(returning, execute("batch", lengths) if lengths else (), strict=True):
             sizes[index] += length or 0
+            if piece[index][0] == "cas" and _COMPRESSED_BYTES_MIN <= (length or 0) < len(piece[index][2][3]):
+                sizes[index] += PIECE_BYTES  # perhaps compressed: send it alone, so that execute_write() can compare it
     return sizes
 
 

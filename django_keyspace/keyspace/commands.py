@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, InvalidKey, MissingKey, WrongType
 from django_keyspace.operations import Call, Value, check_key, value_too_large
-from django_keyspace.store.record import NATIVE_TAGS, Flag, Tag, inflate, payload_of, unpack_header
+from django_keyspace.store.record import NATIVE_TAGS, Flag, Tag, inflate, payload_of, unchanged, unpack_header
 
 Text = str | bytes
 
@@ -93,6 +93,24 @@ def plain_payload(record: bytes, limit_bytes: int) -> bytes:
         )
     payload = payload_of(record)
     return inflate(payload, limit_bytes) if flags & _COMPRESSED else payload
+
+
+def execute_write(execute: Callable[..., Any], limit_bytes: int, name: str, *arguments: Any) -> Any:
+    """Execute a write. The store compares stored bytes, so a ``cas`` on a value that a cache has compressed is compared here."""
+    answer = execute(name, *arguments)
+    if name == "cas":
+        database, (_, key, _, test), *rest = arguments
+        while not answer[0] and _holds(answer[1], test, limit_bytes):
+            answer = execute("cas", database, unchanged(key, answer[1]), *rest)
+    return answer
+
+
+def _holds(record: bytes | None, payload: bytes, limit_bytes: int) -> bool:
+    if record is None:
+        return False
+    tag, flags = unpack_header(record)[:2]
+    is_plain = tag in _PLAIN_TAGS and not flags & _SIGNED
+    return is_plain and plain_payload(record, limit_bytes) == payload
 
 
 def missing(key: bytes) -> MissingKey:

@@ -198,6 +198,23 @@ def test_caches_see_the_same_values_and_numbers(client: Client, place: Place) ->
     assert client.add(full, 1) is None  # text of a cache is text: see docs/keyspace-api.md
 
 
+def test_test_and_set_compares_text_that_a_cache_has_compressed(client: Client, place: Place) -> None:
+    cache = place.cache(params={"KEY_PREFIX": ""}, compressor="zlib")
+    full, page = cache.make_key("k"), "page " * 1000
+    cache.set("k", page)
+    assert client.test_and_set(full, page + "!", "wrong") is None
+    assert client.test_and_set(full, page, "new") == "new" == cache.get("k")
+
+    cache.set("k", page)
+    client.begin()
+    client.set("before", "1")
+    client.test_and_set(full, page, "second")
+    client.test_and_set(full, "second", "third")
+    client.test_and_set(full, page, "wrong")
+    assert client.submit() == Status.SUCCESS
+    assert (client.get("before"), cache.get("k")) == ("1", "third")
+
+
 def test_a_cache_does_not_evict_or_clear_what_a_client_wrote(client: Client, place: Place) -> None:
     client.set("k", "v")
     place.cache().clear()
