@@ -218,7 +218,7 @@ def test_what_is_done_once_is_no_part_of_a_batch_and_brings_no_answer_of_its_own
     for block in (("batch", [call]), ("atomic", [], [call])):
         with pytest.raises(InvalidArgument, match="batch"):
             check_call(block, LIMITS)
-    with pytest.raises(InvalidArgument, match="for the node itself"):
+    with pytest.raises(InvalidArgument, match="only by the node itself"):
         check_call(("once", *arguments("once", answer=b"made up")), LIMITS)
 
 
@@ -367,5 +367,5 @@ def test_every_error_has_a_code_of_its_own() -> None:
 
 @pytest.mark.parametrize("block", [("batch", [("status",)]), ("atomic", [], [("status",)])])
 def test_a_block_holds_nothing_that_one_store_says_of_itself(block: Any) -> None:
-    with pytest.raises(InvalidArgument, match="stands for itself"):
+    with pytest.raises(InvalidArgument, match="cannot be part of a batch"):
         check_call(block, Limits())

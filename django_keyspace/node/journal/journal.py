@@ -456,7 +456,7 @@ class Journal:
         """Raise :class:`NoSpace` if a new file would take the room that the next snapshot needs."""
         keep_bytes = self.keep_free_bytes
         if keep_bytes and self._segments.free_bytes() < keep_bytes + max(size_bytes, self.segment_bytes):
-            raise NoSpace(f"{keep_bytes:,} bytes must stay free for the next snapshot.")
+            raise NoSpace(f"{keep_bytes:,} bytes have to stay free for the next snapshot.")
 
     def _begin_segment(self, size_bytes: int) -> None:
         number = self._number + 1

@@ -65,7 +65,7 @@ def propose(state: State, data: bytes) -> Entry:
         )
     if not has_room(state, len(data)):
         raise Overloaded(
-            f"{len(state.uncommitted):,} entries of {state.uncommitted_bytes:,} bytes are waiting for a majority. "
+            f"{len(state.uncommitted):,} entries of {state.uncommitted_bytes:,} bytes wait for a majority. "
             "Nothing was changed. Try again later."
         )
     return replication.append_own(state, COMMANDS, data)

@@ -10,7 +10,6 @@ that idles or exits loses no counts. The subfolder also records when the watch e
 from __future__ import annotations
 
 import contextlib
-import mmap
 import os
 import shutil
 import struct
@@ -24,6 +23,7 @@ from typing import Any, Final
 from django_keyspace.exceptions import Overloaded, StorageError
 from django_keyspace.operations import CHANGES, Call, unwrap
 from django_keyspace.store.clock import wall_ms
+from django_keyspace.store.files.closed_descriptors import map_file
 from django_keyspace.store.files.disk_space import create_with_room
 from django_keyspace.store.files.file_ownership import create_file, make_folders
 from django_keyspace.store.queries import READS
@@ -128,7 +128,7 @@ class CountingReads(dict[str, Callable[..., Any]]):
         size_bytes = 2 * 8 * KEYS_MAX
         create_with_room(f"{self._path}.counts", size_bytes)
         with open(f"{self._path}.counts", "r+b") as file:
-            self._counts = memoryview(mmap.mmap(file.fileno(), size_bytes)).cast("Q")
+            self._counts = memoryview(map_file(file.fileno(), size_bytes)).cast("Q")
 
     def _read(self, name: str, read: Callable[..., Any], txn: Any, store: Any, now_ms: int, *arguments: Any) -> Any:
         self.count((name, *arguments))

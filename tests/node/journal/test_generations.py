@@ -102,6 +102,7 @@ def test_a_damaged_snapshot_changes_nothing() -> None:
 
 
 def test_rule_43_without_room_nothing_changes_and_nothing_is_left_whichever_write_is_refused() -> None:
+    """A leftover folder with the final name would make the next attempt fail."""
     after = refusals = 0
     while refusals == after:
         disk = sim_disk(after)
@@ -345,7 +346,7 @@ def test_a_copy_gives_way_when_the_store_needs_its_quiet(real: Any) -> None:
         pieces = iter(copy)
         next(pieces)
         store._resize(128 * 2**20)
-        with pytest.raises(StorageError, match="given up"):
+        with pytest.raises(StorageError, match="was cancelled"):
             list(pieces)
     assert not store.copies
     assert not store.gate.active

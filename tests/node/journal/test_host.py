@@ -85,7 +85,7 @@ def test_the_system_s_errors_become_ours(
             disk.list,
         )
         for call in calls:
-            with pytest.raises(error, match=os.strerror(code) if error is DiskFailed else "no room"):
+            with pytest.raises(error, match=os.strerror(code) if error is DiskFailed else "the disk is full"):
                 call()
     assert disk.list() == ["x"], "what could not be made is not there"
 

@@ -164,7 +164,7 @@ def test_rule_45_a_file_in_the_place_of_another_is_damage() -> None:
     disk = journal_of_three_files()
     content = contents(disk)["journal/0000000002.segment"]
     overwrite(disk, "journal/0000000003.segment", 0, content)
-    assert "segment 2 lies here" in refuses(disk)
+    assert "belongs to segment 2" in refuses(disk)
 
 
 def test_rule_45_the_end_of_an_earlier_file_cannot_be_torn() -> None:
@@ -173,7 +173,7 @@ def test_rule_45_the_end_of_an_earlier_file_cannot_be_torn() -> None:
     used = len(contents(disk)[name].rstrip(b"\0"))
     begin = (used - 1) // SECTOR_BYTES * SECTOR_BYTES
     overwrite(disk, name, begin, bytes(SECTOR_BYTES))
-    assert "not whole" in refuses(disk) or "though a later" in refuses(disk) or "continue" in refuses(disk)
+    assert "is incomplete" in refuses(disk) or "though a later" in refuses(disk) or "continue" in refuses(disk)
 
 
 def test_rule_45_an_old_state_of_a_file_is_noticed() -> None:
@@ -195,7 +195,7 @@ def test_rule_10_a_node_that_lost_its_journal_does_not_begin_as_if_it_were_new()
     open_journal(disk).close()
     for name in segment_names(disk):
         disk.remove(name)
-    assert "it is not there" in refuses(disk)
+    assert "the journal is missing" in refuses(disk)
 
 
 @source_only
@@ -228,11 +228,11 @@ def forge(journal: Journal, *written: tuple[int, bytes]) -> None:
 @pytest.mark.parametrize(
     ("kind", "body", "sentence"),
     [
-        (2, (0).to_bytes(8, "little"), "term falls"),
-        (3, (1).to_bytes(8, "little"), "commit index falls"),
+        (2, (0).to_bytes(8, "little"), "term decreases"),
+        (3, (1).to_bytes(8, "little"), "commit index decreases"),
         (4, (9).to_bytes(8, "little") + (3).to_bytes(8, "little") + b"\1", "entry 9 follows entry 5"),
         (4, (2).to_bytes(8, "little") + (3).to_bytes(8, "little") + b"\1", "written again after it was committed"),
-        (5, (2).to_bytes(8, "little") + (9).to_bytes(8, "little"), "forgotten with term 9"),
+        (5, (2).to_bytes(8, "little") + (9).to_bytes(8, "little"), "compacted with term 9"),
         (1, SegmentHead(1, 3, 0, 0, 0, 1, "", b"").pack(), "does not continue"),
     ],
 )
@@ -280,7 +280,7 @@ def test_rule_52_committed_entries_must_be_there() -> None:
     journal._commit = 9
     journal.note_snapshot(SnapshotMeta(3, 1, MEMBERS))
     journal.abandon()
-    assert "entries up to 9 were committed, and the last one here is 3" in refuses(disk)
+    assert "entries up to 9 were committed, but the journal ends at entry 3" in refuses(disk)
 
 
 # ------------------------------------------------------------------------------------------------ rules 42 to 44, 46
@@ -303,7 +303,7 @@ def test_rule_42_after_a_failed_write_or_sync_the_journal_takes_no_call(kind: st
         lambda: journal.note_snapshot(meta),
         lambda: journal.restore(meta),
     ):
-        with pytest.raises(DiskFailed, match="takes no further calls"):
+        with pytest.raises(DiskFailed, match="Restart the node"):
             call()
     journal.close()
     assert [e.index for e in log_of(reopen(disk))][:3] == [1, 2, 3]
@@ -336,7 +336,7 @@ def test_rule_42_a_start_that_cannot_make_it_durable_fails() -> None:
 def fill(journal: Journal, disk: SimDisk) -> None:
     """Append until the disk is full."""
     disk.capacity_bytes = disk.used_bytes
-    with pytest.raises(NoSpace, match="goes on by itself"):
+    with pytest.raises(NoSpace, match="resumes by itself"):
         while True:
             append(journal, journal.last_index() + 1, 10, data=b"d" * 50)
 
@@ -436,7 +436,7 @@ def test_rule_44_a_record_in_the_place_of_another_is_not_handed_out() -> None:
     append(journal, 1, 1, data=b"")
     journal = reopen(disk)
     overwrite(disk, FIRST, journal._log.index.place(1).offset, content[state : state + 64])
-    with pytest.raises(DamagedJournal, match="another kind"):
+    with pytest.raises(DamagedJournal, match="unexpected kind"):
         journal.entries(1, 1, 0)
 
 

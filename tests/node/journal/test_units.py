@@ -318,7 +318,7 @@ def test_rule_1_term_and_vote_are_never_taken_back(disk: Any) -> None:
     with pytest.raises(BrokenInvariant, match="cannot be committed"):
         journal.append([Batch(HardState(5, "n2", 1))])
     append(journal, 1, 2, term=5, commit=1)
-    with pytest.raises(BrokenInvariant, match="falls"):
+    with pytest.raises(BrokenInvariant, match="would decrease"):
         journal.append([Batch(HardState(5, "n2", 0))])
     journal.append([Batch(HardState(6, "", 1)), Batch(HardState(6, "n3", 1))])
     assert reopen(disk, journal).hard_state() == HardState(6, "n3", 1)

@@ -201,7 +201,7 @@ def test_log_refuses_what_cannot_be() -> None:
     assert log.commit_to(1) is False
     assert log.commit_to(3) is True
     storage.entries = lambda low, high, bytes_max: []  # type: ignore[method-assign]
-    with pytest.raises(BrokenInvariant, match="did not give"):
+    with pytest.raises(BrokenInvariant, match="did not return"):
         log.entries(1, 100, 10)
 
 
@@ -314,7 +314,7 @@ def test_only_what_had_to_be_written_is_reported() -> None:
     assert later is not None
     assert not later.must_sync
     # It would stand for the first one, which is still being written.
-    with pytest.raises(BrokenInvariant, match="nothing in it"):
+    with pytest.raises(BrokenInvariant, match="not waiting for a sync"):
         bench.raft.persisted(later.number)
 
 

@@ -195,7 +195,7 @@ def test_rule_41_the_quorum_cannot_be_removed() -> None:
     cluster.elect("n1")
     cluster.crash("n3")
     cluster.run(12)
-    with pytest.raises(ChangeRefused, match="too few answer"):
+    with pytest.raises(ChangeRefused, match="would not be a majority"):
         cluster["n1"].propose_change(Change(REMOVE, "n2"))
     assert cluster["n1"].membership.voters == ("n1", "n2", "n3")
     cluster["n1"].propose_change(Change(REMOVE, "n3"))
@@ -337,7 +337,7 @@ def test_rule_51_messages_for_others_are_not_used() -> None:
         bench.raft.step((9, "n1", "n2", 5))  # type: ignore[arg-type]
     assert (bench.raft.term, bench.raft.stopped) == (0, "")
     bench.lead_settled()
-    with pytest.raises(BadMessage, match="has not made"):
+    with pytest.raises(BadMessage, match="does not have"):
         bench.accept("n2", index=99)
     assert bench.role is Role.LEADER
 
@@ -345,7 +345,7 @@ def test_rule_51_messages_for_others_are_not_used() -> None:
 def test_rule_52_a_broken_invariant_stops_the_core_and_says_where() -> None:
     bench = Bench()
     bench.lead_settled()
-    with pytest.raises(BrokenInvariant, match="leads in term 1"):
+    with pytest.raises(BrokenInvariant, match="lead in term 1"):
         bench.heartbeat(term=1, leader="n2")
     with pytest.raises(Stopped, match=r"n1 leader term=1 vote=n1 .* last=1"):
         bench.raft.ready()
@@ -427,7 +427,7 @@ def test_rule_53_the_best_successor_is_found_and_wins() -> None:
         cluster["n1"].transfer()
     bench = Bench(voters=["n1"], learners=["n2"])
     bench.lead_settled([])
-    with pytest.raises(TransferRefused, match="nobody"):
+    with pytest.raises(TransferRefused, match="none can take over"):
         bench.raft.transfer()
     with pytest.raises(TransferRefused, match="not another voter"):
         bench.raft.transfer("n2")

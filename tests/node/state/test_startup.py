@@ -152,7 +152,7 @@ def test_what_was_opened_is_closed_when_the_start_fails(host: Host) -> None:
     (name,) = [name for name in host.disk.list("journal") if name.endswith(".segment")]
     host.disk.remove(f"journal/{name}")
     host.has_run = False  # a journal made anew: it ends at 0, and the store has applied 4
-    with pytest.raises(DamagedJournal, match="entry 4 was applied, and the last one here is 0"):
+    with pytest.raises(DamagedJournal, match="entry 4 was applied, but the journal ends at entry 0"):
         host.start()
 
 
@@ -297,7 +297,7 @@ def test_a_store_from_nowhere_is_refused(host: Host, donor: Host) -> None:
     machine.install(SnapshotStore(host.disk), made)
     host.disk.remove(SnapshotStore(host.disk).path(made.file_name))
     host.kill()
-    with pytest.raises(DamagedJournal, match="entry 20 was applied, and the last one here is 3"):
+    with pytest.raises(DamagedJournal, match="entry 20 was applied, but the journal ends at entry 3"):
         host.start()
 
 
