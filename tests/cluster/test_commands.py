@@ -15,6 +15,7 @@ import pytest
 from django.core.management import call_command
 from django.core.management.base import CommandError
 
+from django_keyspace.backend import KeyspaceCache
 from django_keyspace.node.suggested_commands import joining_command
 from django_keyspace.protocol.addresses import parse_listen
 from django_keyspace.protocol.security import is_loopback
@@ -174,6 +175,8 @@ def test_a_cluster_that_lost_its_majority_is_recovered(tmp_path: Path) -> None:
             assert await_found(recovered.has_leader)
             assert all(recovered.ask("exists", 0, f"k{number}".encode()) for number in range(20))
             assert members(recovered) == {"n1": "voter"}
+            with KeyspaceCache(node.location, {"OPTIONS": {"timeout_ms": 20_000}}).lock("report") as lease:
+                assert lease.token > 10**15, "above any token of a lost entry"
             with running_node(node_id="n2", listen=cluster.addresses["n2"], join=address):
                 out, error = run("keyspace_members", "promote", "n2", "--location", place(recovered))
                 assert error is None and members(recovered) == {"n1": "voter", "n2": "voter"}

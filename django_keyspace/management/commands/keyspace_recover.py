@@ -3,26 +3,36 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import sys
 from argparse import ArgumentParser
 from collections.abc import Sequence
+from contextlib import closing
 from datetime import UTC, datetime
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
+from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.client.remote import ask_node
 from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, NoConnection
 from django_keyspace.management.cluster.diagnosis import Answer
 from django_keyspace.management.cluster.node_client import ASK_TIMEOUT_MS, endpoint_of
 from django_keyspace.management.output.tables import duration
+from django_keyspace.management.transfer.record_copy import TOKEN_COUNTER_FLAGS
 from django_keyspace.node.cluster.disaster_recovery import Findings, Recovery
 from django_keyspace.node.config import format_address, parse_listen
 from django_keyspace.node.identity import Identity
+from django_keyspace.node.io.disk import HostDisk
+from django_keyspace.node.journal import Batch, Journal
+from django_keyspace.node.raft import COMMANDS, Entry, HardState
+from django_keyspace.node.state.entries import ENTRY_VERSION_OLDEST, pack_calls
 from django_keyspace.node.suggested_commands import adding_command
 from django_keyspace.protocol.security import Security, make_security
 from django_keyspace.protocol.shared_secret import find_secret
+from django_keyspace.store.clock import revision_floor
+from django_keyspace.store.record import Tag
 
 
 class Command(BaseCommand):
@@ -95,6 +105,7 @@ class Command(BaseCommand):
         if not options["yes"] and not options["copy"]:
             self._confirm(findings)
         identity = recovery.make(options["to"], address, options["id"] or "")
+        _raise_tokens(options["to"], findings)
         if options["json"]:
             made = {
                 "cluster": identity.cluster,
@@ -171,6 +182,15 @@ def _require_lost(findings: Findings, answers: Sequence[Answer]) -> None:
             f"{who} a majority of the {len(voters)} voters: the cluster is available, or "
             "will be once this node is started. Nothing was changed. Use --force to recover anyway."
         )
+
+
+def _raise_tokens(path: str, findings: Findings) -> None:
+    """Append a write to the new log, so that fencing tokens continue above those of the lost entries."""
+    counter = (int(Tag.INTEGER), TOKEN_COUNTER_FLAGS, b"%d" % revision_floor(findings.log_ms))
+    data = pack_calls(findings.log_ms, [("set", *TOKEN_COUNTER, counter, None, "always")], ENTRY_VERSION_OLDEST)
+    with closing(Journal.open(HostDisk(os.path.abspath(path)))) as journal:
+        term, index = journal.hard_state().term, journal.last_index() + 1
+        journal.append([Batch(HardState(term, "", index), [Entry(index, term, COMMANDS, data)])])
 
 
 def _ask_others(findings: Findings, options: dict[str, Any]) -> list[Answer]:

@@ -22,6 +22,8 @@ from django_keyspace.store.record import Flag, payload_of
 from django_keyspace.store.retention.expiry_by_name import entries
 
 FORMAT: Final = 1
+TOKEN_COUNTER_FLAGS: Final = int(Flag.EVICTABLE | Flag.LEASE)
+"""With these flags the counter is never evicted, and yet a pure cache stays one that may start empty."""
 
 
 @dataclass(slots=True)
@@ -132,8 +134,7 @@ class RecordCopy:
         figures, counter = self.source.engine.execute("status"), self.source.engine.execute("get", database, key)
         last = max(figures["revision"], int(payload_of(counter)) if counter else 0)
         floor = max(revision_floor(figures["log_time_ms"]), last)
-        # With these flags it is never evicted, and yet a pure cache stays one that may start empty.
-        Database(self.target.engine.execute, database).raise_counter(key, floor, int(Flag.EVICTABLE | Flag.LEASE))
+        Database(self.target.engine.execute, database).raise_counter(key, floor, TOKEN_COUNTER_FLAGS)
         if (store := self.target.store) is not None:  # a node's revision cannot be raised from outside
             with store.exclusive(TIMEOUT_MS / 1000):
                 store.folder.raise_revision_floor(floor)
