@@ -151,7 +151,7 @@ def test_locations_as_people_write_them(
         ("unix:/srv/n1/node.sock", r"Write 'keyspace\+unix:///srv/n1/node.sock'"),
         ("file:/srv/cache", "Write the path alone: '/srv/cache'"),
         ("file:///srv/cache", "Write the path alone: '/srv/cache'"),
-        ("redis://me:hidden@127.0.0.1:6379/0", "Only keyspace://"),
+        ("redis://me:hidden@127.0.0.1:6379/0", "Use a path, or a keyspace://"),
         ("keyspace://me:hidden@host/0", "must not contain a user name or password"),
         ("keyspace://host:70000", "'70000' is not a valid port"),
         ("keyspace://::1:7080", r"\[::1\]:7080"),

@@ -27,7 +27,7 @@ def to_bytes(name: str, text: Any) -> bytes:
     """Return the bytes of a ``str`` or ``bytes``. Surrogate escapes, as :func:`to_text` makes them, become their bytes again.
 
     Raises:
-        InvalidArgument: it is neither, or has no UTF-8 form.
+        InvalidArgument: the argument has another type, or cannot be encoded as UTF-8.
     """
     if isinstance(text, str):
         try:
@@ -37,7 +37,7 @@ def to_bytes(name: str, text: Any) -> bytes:
                 return str.encode(text, "utf-8", "surrogateescape")
             except UnicodeEncodeError as error:
                 raise InvalidArgument(
-                    f"Argument {name!r} has no UTF-8 form: {error}. Nothing was changed. Give bytes."
+                    f"Argument {name!r} cannot be encoded as UTF-8: {error}. Nothing was changed. Pass bytes."
                 ) from None
     if isinstance(text, bytes):
         return bytes(text)

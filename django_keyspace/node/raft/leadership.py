@@ -1,4 +1,4 @@
-"""What a leader does: ticks, proposals, membership changes and leadership transfer.
+"""The leader's duties: ticks, proposals, membership changes and leadership transfer.
 
 How a node becomes the leader is in ``elections.py``, and how the others learn of it in ``replication.py`` (``follow``).
 """

@@ -21,7 +21,7 @@ from .storage import LogStorage
 
 
 class _Write:
-    """What one `Ready` asked the driver to make durable."""
+    """The pending write of one `Ready`."""
 
     __slots__ = ("last_index", "number", "snapshot")
 

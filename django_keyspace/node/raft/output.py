@@ -1,4 +1,4 @@
-"""What a core returns: work for the driver, and its status."""
+"""The core's output: work for the driver, and its status."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Ready(NamedTuple):
 
 
 class PeerStatus(NamedTuple):
-    """What a leader knows of a peer: see :class:`~django_keyspace.node.raft.progress.Progress`."""
+    """The leader's view of a peer: see :class:`~django_keyspace.node.raft.progress.Progress`."""
 
     match: int
     next_index: int

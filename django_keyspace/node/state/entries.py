@@ -61,7 +61,7 @@ def pack_calls(log_ms: int, calls: Sequence[Call], version: int = ENTRY_VERSION,
             return b"".join([bytes((version,)), *packed_parts((log_ms, calls))])
         packed: bytes = msgpack.packb((log_ms, calls), use_bin_type=True, unicode_errors="surrogatepass")
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise InvalidArgument(f"This cannot be written to the log: {error}. Nothing was changed.") from None
+        raise InvalidArgument(f"The operation cannot be encoded for the log: {error}. Nothing was changed.") from None
     return bytes((version,)) + packed
 
 

@@ -205,7 +205,7 @@ class SnapshotReader:
         if not length:
             return None
         if length > max(CHUNK_BYTES, _HEAD_BYTES_MAX):
-            raise self._damaged(f"a chunk cannot have {length:,} bytes")
+            raise self._damaged(f"a chunk has the invalid size of {length:,} bytes")
         data = self._file.read_at(self._at, length)
         digest = _digest(self._digest, data)
         if digest != front[_LENGTH.size :]:
@@ -263,7 +263,7 @@ class SnapshotStore:
         try:
             with SnapshotReader(self.disk, self.path(name)) as reader:
                 if reader.snapshot.file_name != name:
-                    raise DamagedSnapshot(f"The snapshot {name} says that it is {reader.snapshot.file_name}.")
+                    raise DamagedSnapshot(f"The snapshot {name} has the header of {reader.snapshot.file_name}.")
                 self.kept.append(reader.snapshot)
         except DamagedSnapshot as error:
             self._set_aside(name, error)

@@ -222,7 +222,7 @@ class SnapshotReceiver:
                 self._last = SnapshotAck(begin.transfer, begin.size_bytes, DONE)
                 return self._last
         if not 0 < begin.size_bytes <= SIZE_BYTES_MAX:
-            return self._refuse(begin.transfer, f"it cannot have {begin.size_bytes} bytes")
+            return self._refuse(begin.transfer, f"its size of {begin.size_bytes} bytes is invalid")
         disk = self._snapshots.disk
         self.cancel()
         self._require_room_to_install(begin.size_bytes)

@@ -296,7 +296,7 @@ class Machine:
         try:
             store.retire()
         except StorageError as error:
-            logger.warning("The store that was replaced could not be marked: %s", error)
+            logger.warning("The previous store could not be marked as retired: %s", error)
         store.end(_REPLACED.format(path=path), clean=False)
         forget_store(store)
 
