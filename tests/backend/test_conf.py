@@ -215,7 +215,7 @@ REMOTE = "keyspaces://127.0.0.1:1/0"
         ({"secret": "short"}, "must have 16 to 1,024"),
         ({"tls": "ca.pem"}, "must be a mapping"),
         ({"tls": {"cafile": "ca.pem"}}, "unknown keys: cafile"),
-        ({"tls": {"ca": 5}}, "are paths of files"),
+        ({"tls": {"ca": 5}}, "must be paths of files"),
         ({"tls": {"verify_hostname": "no"}}, "True or False"),
         ({"tls": {"cert": "c.pem"}}, "given together"),
         ({"tls": {"ca": "/no/such/file.pem"}}, "cannot be used"),
