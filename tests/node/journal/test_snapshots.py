@@ -132,7 +132,7 @@ def test_a_chunk_of_impossible_size_is_not_read() -> None:
     made = build(snapshots, 10)
     name = snapshots.path(made.file_name)
     disk.open(name).write_at(20, (2**31).to_bytes(4, "little"))
-    with pytest.raises(DamagedSnapshot, match="cannot have"):
+    with pytest.raises(DamagedSnapshot, match="invalid size"):
         SnapshotReader(disk, name)
 
 

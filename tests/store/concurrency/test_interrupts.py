@@ -219,5 +219,5 @@ def test_a_write_that_is_always_interrupted_ends(store: Store, monkeypatch: pyte
     store._opened().writes_plainly = False
     monkeypatch.setattr(store._admission, "admit", interrupted)
     put(store, b"outer")
-    assert "started over" in str(refused[0])
+    assert "already restarted" in str(refused[0])
     assert (got(store, b"outer"), got(store, b"inner")) == (b"v", b"1")
