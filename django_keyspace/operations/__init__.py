@@ -485,7 +485,7 @@ def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = 
         raise UnknownOperation(f"An operation must be a list that starts with its name, not {call!r:.80}.")
     operation = OPERATIONS.get(call[0]) or (None if nesting else CONTROLS.get(call[0]))
     if operation is None or (operation.name in _INTERNAL and not internal):
-        raise UnknownOperation(f"There is no operation {call[0]!r:.80}. The other side may run a newer release.")
+        raise UnknownOperation(f"There is no operation {call[0]!r:.80}. Is the other side a newer release?")
     if nesting and (operation.runs or operation.name in _NOT_INSIDE):
         raise InvalidArgument(f"The operation {operation.name} cannot be part of a batch.")
     # Not in blocks: these go into the log, which nodes of earlier releases apply too.

@@ -65,7 +65,7 @@ def test_other_entries_hold_no_operations(kind: int) -> None:
 
 @pytest.mark.parametrize("value", [2**64, object(), {1, 2}])
 def test_what_cannot_be_written_down_is_refused(value: Any) -> None:
-    with pytest.raises(InvalidArgument, match=r"cannot be written to the log.*Nothing was changed"):
+    with pytest.raises(InvalidArgument, match=r"cannot be encoded for the log.*Nothing was changed"):
         pack_calls(1, [("set", value)])
 
 
