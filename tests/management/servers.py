@@ -75,6 +75,8 @@ class FakeMemcached(socketserver.StreamRequestHandler):
             match line.split():
                 case [b"version"]:
                     self.wfile.write(b"VERSION 1.6.18\r\n")
+                case [b"lru_crawler", b"metadump", b"hash"]:  # as an old release; the real server is a current one
+                    self.wfile.write(b"BADCLASS invalid class id\r\n")
                 case [b"lru_crawler", b"metadump", b"all"]:
                     for key, (value, expires_s) in self.server.records.items():
                         quoted = quote_from_bytes(key).encode()

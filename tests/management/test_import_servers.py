@@ -141,6 +141,19 @@ def test_values_arrive_as_they_were_or_not_at_all(old: str, request: pytest.Fixt
     assert 500 < caches["new"].ttl("number") <= 600
 
 
+@pytest.mark.parametrize("old", ["pymemcache"], indirect=True)
+def test_keys_that_memcached_has_just_served_are_imported(old: str) -> None:
+    """Reads move items between memcached's LRU lists, and a listing of those lists misses them."""
+    for round_number in range(15):
+        values = {f"key{number}": round_number for number in range(14)}
+        caches["old"].set_many(values, 600)
+        for _ in range(2):
+            assert caches["old"].get_many(values) == values
+        caches["new"].clear()
+        import_all(old)
+        assert caches["new"].get_many(values) == values
+
+
 def test_large_values_and_many_keys(old: str) -> None:
     caches["old"].set_many({f"key{number}": number for number in range(3000)}, None)
     caches["old"].set_many({f"large{number}": "x" * 900_000 for number in range(12)}, None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import logging
 import re
 import zlib
 from collections.abc import Iterator
@@ -11,6 +12,8 @@ from urllib.parse import SplitResult, unquote_to_bytes
 
 from django_keyspace.exceptions import TransportError
 from django_keyspace.management.importers.base import KeyListingSource, Page, Row, Stream, address_of
+
+logger = logging.getLogger("django_keyspace.management")
 
 PORT: Final = 11211
 _KEY_BYTES_MAX: Final = 250
@@ -33,11 +36,20 @@ class MemcachedSource(KeyListingSource):
         self._deadlines_ms: dict[bytes, int | None] = {}
 
     def _all_keys(self) -> list[bytes]:
-        """List the keys over a connection of their own: the server may still be sending when this stops."""
+        """List the keys on a separate connection: the server may still be sending when this stops."""
         stream = Stream(self._address)
         try:
-            stream.send(b"lru_crawler metadump all\r\n")
-            while (line := stream.line()) != b"END":
+            # "all" walks the LRU lists and misses items that move between them, which are the ones in use.
+            stream.send(b"lru_crawler metadump hash\r\n")
+            line = stream.line()
+            if line.startswith(b"BADCLASS"):
+                logger.warning(
+                    "This memcached is too old to list its keys reliably, and may omit recently read ones. "
+                    "Stop its clients before you import, or import again."
+                )
+                stream.send(b"lru_crawler metadump all\r\n")
+                line = stream.line()
+            while line != b"END":
                 fields = dict(part.partition(b"=")[::2] for part in line.split(b" "))
                 if b"key" not in fields:
                     raise TransportError(
@@ -46,6 +58,7 @@ class MemcachedSource(KeyListingSource):
                     )
                 expires_s = int(fields[b"exp"])
                 self._deadlines_ms[unquote_to_bytes(fields[b"key"])] = expires_s * 1000 if expires_s > 0 else None
+                line = stream.line()
         finally:
             stream.close()
         return list(self._deadlines_ms)
