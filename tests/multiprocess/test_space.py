@@ -58,7 +58,7 @@ def test_idle_readers_do_not_grow_the_file(fleet, folder, make_cache):
 @pytest.mark.stress
 def test_full_cache_evicts_and_never_fails(fleet, folder, make_cache):
     options = {"max_bytes": 2 * MIB, "timeout_ms": 30_000}
-    actors = [fleet.start("storing.fill", folder=folder, name=name, seconds=4, options=options) for name in "abcd"]
+    actors = [fleet.start("storing.fill", folder=folder, name=name, count=5000, options=options) for name in "abcd"]
     told = [actor.result() for actor in actors]
 
     assert [each["errors"] for each in told] == [{}] * 4
@@ -75,7 +75,7 @@ def test_full_cache_evicts_and_never_fails(fleet, folder, make_cache):
 def test_full_key_value_store_answers_no_space_and_comes_back_after_deletes(fleet, folder, make_cache, map_bytes):
     options = {"max_bytes": 2 * MIB, "map_bytes": map_bytes, "value_bytes_max": 64 << 10, "evictable": False}
     options["timeout_ms"] = 30_000
-    actors = [fleet.start("storing.fill", folder=folder, name=name, seconds=3, options=options) for name in "abc"]
+    actors = [fleet.start("storing.fill", folder=folder, name=name, count=1000, options=options) for name in "abc"]
     told = [actor.result() for actor in actors]
     assert {word for each in told for word in each["errors"]} == {"NoSpace"}
 

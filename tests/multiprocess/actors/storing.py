@@ -32,14 +32,11 @@ def read_and_idle(folder: str) -> None:
     say(len(seen))
 
 
-def fill(folder: str, name: str, seconds: float, options: dict[str, Any]) -> None:
-    """Write values of many sizes for some time; tell the errors by class."""
+def fill(folder: str, name: str, count: int, options: dict[str, Any]) -> None:
+    """Write values of many sizes, and report the errors by class."""
     cache = make_cache(folder, **options)
     errors: dict[str, int] = {}
-    over = monotonic() + seconds
-    number = 0
-    while monotonic() < over:
-        number += 1
+    for number in range(1, count + 1):
         try:
             value = b"x" * (number * 7919 % 6000)
             cache.set(f"{name}{number}", value, timeout=None if number % 3 else 300)
