@@ -17,6 +17,7 @@ from django_keyspace.exceptions import KeyspaceError, LockTimeout, StorageError
 from django_keyspace.node.script_barrier import Granted, Hold, ScriptBarrier
 from django_keyspace.node.write_queue import BYTES_MAX, CALLS_MAX, Done, Proposal, WriteQueue, bytes_of, calls_of
 from django_keyspace.operations import Call
+from django_keyspace.operations.results import Members
 
 logger = logging.getLogger("django_keyspace.node")
 
@@ -70,7 +71,7 @@ class Reads(Protocol):
     def applied_index(self) -> int:
         """The last entry of the log that the local store holds."""
 
-    def members(self) -> dict[str, Any]:
+    def members(self) -> Members:
         """Return what the operation ``members`` answers, as far as this node knows."""
 
     def at_once(self, level: str, min_index: int = 0, max_staleness_ms: int | None = None) -> View | None:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, TooStale
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES, UNCHANGED
+from django_keyspace.operations.results import Members
 from django_keyspace.store import search
 from django_keyspace.store.record import HEADER_BYTES, deadline_of, revision_of, same_signature
 
@@ -258,7 +259,7 @@ def carry_out(read: Callable[..., Any], min_index: int, index: int, call: Sequen
     return results
 
 
-def members(txn: Any, store: Environment, now_ms: int) -> dict[str, Any]:
+def members(txn: Any, store: Environment, now_ms: int) -> Members:
     """No cluster, no leader, no nodes: a store by itself."""
     return {"cluster": None, "leader": None, "nodes": []}
 

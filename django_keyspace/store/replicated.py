@@ -18,7 +18,7 @@ from typing import Any, Final, NoReturn, Protocol
 import lmdb
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
-from django_keyspace.operations import Call
+from django_keyspace.operations import Call, is_retry
 from django_keyspace.store import clock, deduplication
 from django_keyspace.store.apply import apply
 from django_keyspace.store.concurrency.locking import LockClosed, WriterLock
@@ -267,7 +267,7 @@ class ReplicatedStore(Store):
 
         One that is sent again may have been done already, and its answer be in the log or here: it passes.
         """
-        growing = [grows(call) and not (call[0] == "once" and call[4]) for call in calls]
+        growing = [grows(call) and not is_retry(call) for call in calls]
         if not any(growing):
             return growing
         return self.look(

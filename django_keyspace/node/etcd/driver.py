@@ -43,6 +43,7 @@ from django_keyspace.node.replication.log_driver import LogDriver, Readers
 from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.node.replication.periodic_work import Upkeep
 from django_keyspace.operations import Call
+from django_keyspace.operations.results import MemberRow, Members
 
 logger = logging.getLogger("django_keyspace.node")
 
@@ -507,10 +508,10 @@ class EtcdDriver(LogDriver):
         """Whether the store has caught up with the log since it was opened."""
         return self._is_replayed and not self._snapshot_maker.is_installing and not self.is_over
 
-    def members(self) -> dict[str, Any]:
+    def members(self) -> Members:
         """Return the running nodes, as the result of the operation ``members``."""
         leader, nodes = self._leader, sorted(self.directory.nodes.items())
-        rows = [{"name": name, "address": facts.address, "role": NODE} for name, facts in nodes]
+        rows = [MemberRow(name=name, address=facts.address, role=NODE) for name, facts in nodes]
         return {"cluster": self.cluster, "leader": name_of(leader) if leader else None, "nodes": rows}
 
     def describe(

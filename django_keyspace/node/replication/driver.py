@@ -35,6 +35,7 @@ from django_keyspace.node.replication.snapshots import SnapshotKeeper
 from django_keyspace.node.replication.ticks import Ticks
 from django_keyspace.node.state.entries import log_time_of, readable_log_time_of
 from django_keyspace.operations import Call
+from django_keyspace.operations.results import Members
 from django_keyspace.protocol.arriving import LONG_BYTES
 
 logger = logging.getLogger("django_keyspace.node")
@@ -420,7 +421,7 @@ class RaftDriver(LogDriver):
         """Return whether the store is at a place in the log that this node may show."""
         return self.is_running and not self._persistence.is_installing and self.raft.replayed
 
-    def members(self) -> dict[str, Any]:
+    def members(self) -> Members:
         """See :meth:`LogDriver.members`."""
         return self._directory.members()
 

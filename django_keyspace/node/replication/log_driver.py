@@ -25,6 +25,7 @@ from django_keyspace.node.replication.proposals import Proposals
 from django_keyspace.node.script_barrier import Granted, Hold, ScriptBarrier
 from django_keyspace.node.write_queue import Done, Proposal
 from django_keyspace.operations import Call
+from django_keyspace.operations.results import Members
 
 
 class Readers(NamedTuple):
@@ -149,7 +150,7 @@ class LogDriver(ABC):
     # --- What operators ask -------------------------------------------------------------------------------------------
 
     @abstractmethod
-    def members(self) -> dict[str, Any]:
+    def members(self) -> Members:
         """The members, as the operation ``members`` answers it."""
 
     @abstractmethod

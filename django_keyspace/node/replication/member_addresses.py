@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from django_keyspace.exceptions import (
     ChangeRefused,
@@ -16,6 +16,7 @@ from django_keyspace.exceptions import (
 from django_keyspace.node import raft as consensus
 from django_keyspace.node.identity import address_of, name_of
 from django_keyspace.node.io.clock import NodeClock
+from django_keyspace.operations.results import MemberRow, Members
 
 logger = logging.getLogger("django_keyspace.node")
 
@@ -45,11 +46,17 @@ class MemberDirectory:
         self._patience_ms = patience_ms
         self._full_since_ms = 0
 
-    def members(self) -> dict[str, Any]:
+    def members(self) -> Members:
         """The members, as the operation ``members`` answers it."""
-        membership, nodes = self._core.raft.membership, []
-        for role, ids in (("voter", membership.voters), ("learner", membership.learners)):
-            nodes += [{"name": name_of(node), "address": self.address_of(node), "role": role} for node in ids]
+        membership = self._core.raft.membership
+        nodes = [
+            MemberRow(
+                name=name_of(node),
+                address=self.address_of(node),
+                role="voter" if node in membership.voters else "learner",
+            )
+            for node in (*membership.voters, *membership.learners)
+        ]
         leader = self._core.raft.leader
         return {"cluster": self._core.cluster, "leader": name_of(leader) if leader else None, "nodes": nodes}
 

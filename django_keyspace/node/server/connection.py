@@ -25,8 +25,8 @@ from django_keyspace.node.server.base_connection import (
 from django_keyspace.node.server.client_handshake import ClientHandshake
 from django_keyspace.node.server.interfaces import Service
 from django_keyspace.node.server.monitoring.metrics import GETS_PER_TIMED_ONE
-from django_keyspace.operations import CONTROLS, RUNS, WRITES, check_call
-from django_keyspace.operations.fast_check import is_ordinary
+from django_keyspace.operations import CONTROLS, RUNS, WRITES, check_call, unwrap_once
+from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.protocol.frames import (
     CONNECTION_ID,
     HELLO_BYTES_MAX,
@@ -134,11 +134,11 @@ class ClientConnection(BaseConnection):
             raise ProtocolError("A request's id must be a positive integer.")
         call = message[1:]
         try:
-            if not is_ordinary(call, self._limits):
+            if not passes_fast_check(call, self._limits):
                 check_call(call, self._limits)
             name = call[0]
             if name == "once":
-                name = call[5][0]
+                name = call[5][0]  # Fast path: unwrap_once(), without the call
             requests = self._requests
             requests[name] = number = requests[name] + 1
             if name == "get" and number & _UNTIMED_GETS != 1 and self._reads is None:
@@ -240,7 +240,7 @@ class ClientConnection(BaseConnection):
             return self._answer(request_id, OK, result)
         if isinstance(result, KeyspaceError):
             return self._refuse(request_id, result)
-        return self._answer_fault(request_id, call[5][0] if call[0] == "once" else call[0], result)
+        return self._answer_fault(request_id, unwrap_once(call)[0], result)
 
     def _refuse(self, request_id: int, error: KeyspaceError) -> bytes:
         """Encode an error reply."""

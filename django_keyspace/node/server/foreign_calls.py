@@ -17,7 +17,7 @@ from django_keyspace.exceptions import KeyspaceError, NotLeader, NotSupported
 from django_keyspace.node.commit_log import View
 from django_keyspace.node.server.interfaces import Client, Service
 from django_keyspace.operations import RUNS, WRITES, Call, check_call
-from django_keyspace.operations.fast_check import is_ordinary
+from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.operations.steps import Steps
 
 logger = logging.getLogger("django_keyspace.node")
@@ -75,7 +75,7 @@ class StepRunner:
         service, call, name = self._service, job.call, job.call[0]
         job.began_s, job.is_forwarded = perf_counter(), False
         try:
-            if not is_ordinary(call, service.limits):
+            if not passes_fast_check(call, service.limits):
                 check_call(call, service.limits)
             service.metrics.requests[name] += 1
             if self.note is not None:

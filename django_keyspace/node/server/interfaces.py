@@ -15,6 +15,7 @@ from django_keyspace.node.server.scripts import ScriptService
 from django_keyspace.node.server.unauthenticated import UnauthenticatedConnections
 from django_keyspace.node.write_queue import Done
 from django_keyspace.operations import Call, Limits
+from django_keyspace.operations.results import Members
 from django_keyspace.protocol.frames import ClientHello, NodeHello
 
 SPARE_CONNECTIONS: Final = 64
@@ -87,7 +88,7 @@ class Service(Protocol):
     def control(self) -> AdminHandler:
         """The handler of admin requests."""
 
-    def members(self) -> dict[str, Any]:
+    def members(self) -> Members:
         """Return the result of the operation ``members``."""
 
     def peer_link(self) -> PeerLink:

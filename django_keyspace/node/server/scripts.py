@@ -20,7 +20,7 @@ from django_keyspace.node.redis.isolation import RedisDatabase
 from django_keyspace.node.redis.scripts import LIBRARY
 from django_keyspace.node.script_barrier import Hold
 from django_keyspace.node.write_queue import Done
-from django_keyspace.operations import Call
+from django_keyspace.operations import Call, is_retry, unwrap_once
 from django_keyspace.store import Store
 from django_keyspace.store.retention.capacity import incoming_bytes
 from django_keyspace.store.retention.clearing import delete_evictable
@@ -124,7 +124,7 @@ class ScriptService:
             store = self._current()
             if store is not self._store:
                 self._runner, self._store = self._runner_for(store), store
-            if (call[5] if call[0] == "once" else call)[0] == "clear":
+            if unwrap_once(call)[0] == "clear":
                 return self._clear(call)
             return self._runner.run(call)
         except KeyspaceError as error:
@@ -136,9 +136,8 @@ class ScriptService:
     def _clear(self, call: Call) -> Any:
         """Delete evictable records in slices, so that other writes can interleave, then propose the ``clear`` itself."""
         orderer, deleted = _LogOrderer(self._log, self._loop), None
-        _, database, everything = call[5] if call[0] == "once" else call
-        is_done_perhaps = call[0] == "once" and call[4]  # it comes again: the log knows
-        if not everything and not is_done_perhaps:
+        _, database, everything = unwrap_once(call)
+        if not everything and not is_retry(call):  # a retry may have been applied already
             deleted = delete_evictable(self._store, orderer, database, CLEAR_WAIT_S)
         (answer,) = orderer.write_many([call])
         if isinstance(answer, NoSpace) and not everything:
@@ -228,7 +227,7 @@ class _LogOrderer:
 def _size_bytes(call: Call) -> int:
     """Estimate the memory that an operation takes."""
     if call[0] == "once":
-        return _size_bytes(call[5]) + len(call[6] or b"")
+        return _size_bytes(unwrap_once(call)) + len(call[6] or b"")
     parts = len(call[-1]) if isinstance(call[-1], Sized) else 0
     return incoming_bytes(call) + _CALL_BYTES * (1 + parts)
 

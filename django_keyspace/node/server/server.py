@@ -31,6 +31,7 @@ from django_keyspace.node.server.tls_listener import TlsListener
 from django_keyspace.node.server.unauthenticated import UnauthenticatedConnections
 from django_keyspace.node.tls import ServerTls
 from django_keyspace.operations import Limits
+from django_keyspace.operations.results import Members
 from django_keyspace.protocol.frames import PROTOCOL_VERSION, NodeHello, frame_bytes_max_for
 from django_keyspace.store.files.file_ownership import give_to_owner
 
@@ -155,7 +156,7 @@ class Server:
         name: Any = listening.getsockname()
         return format_address(name[0], name[1])
 
-    def members(self) -> dict[str, Any]:
+    def members(self) -> Members:
         """Return the result of the operation ``members``."""
         if self.log.reads is not None:
             return self.log.reads.members()

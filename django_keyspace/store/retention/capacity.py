@@ -13,7 +13,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
 from django_keyspace.exceptions import NoSpace
-from django_keyspace.operations import OPERATIONS, Call
+from django_keyspace.operations import OPERATIONS, Call, unwrap_once
 from django_keyspace.store.apply import apply, is_culling_write
 from django_keyspace.store.errors import free_disk_bytes
 from django_keyspace.store.record import unpack_header
@@ -328,7 +328,7 @@ def culls(call: Call) -> bool:
     """Return whether an operation is a write that culls, or has one inside of it."""
     name = call[0]
     if name == "once":
-        return culls(call[5])
+        return culls(unwrap_once(call))
     return name in _HOLD_CALLS and ((name == "batch" and is_culling_write(call[-1])) or any(map(culls, call[-1])))
 
 
@@ -337,7 +337,7 @@ def grows(call: Call) -> bool:
     if call[0] in ("batch", "atomic"):
         return any(grows(inner) for inner in call[-1])
     if call[0] == "once":
-        return grows(call[5])
+        return grows(unwrap_once(call))
     return OPERATIONS[call[0]].grows
 
 
@@ -351,7 +351,7 @@ def incoming_bytes(call: Call) -> int:
     if name in ("batch", "atomic"):
         return sum(incoming_bytes(inner) for inner in call[-1])
     if name == "once":
-        return incoming_bytes(call[5])
+        return incoming_bytes(unwrap_once(call))
     return 0
 
 
@@ -362,4 +362,4 @@ def written_keys(call: Call) -> int:
         return len(call[2])
     if name in ("batch", "atomic"):
         return sum(written_keys(inner) for inner in call[-1])
-    return written_keys(call[5]) if name == "once" else 1
+    return written_keys(unwrap_once(call)) if name == "once" else 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from django_keyspace.exceptions import KeyspaceError, TooStale
 from django_keyspace.node.commit_log import UNKNOWN_AGE_MS, Ready, View
@@ -11,6 +11,7 @@ from django_keyspace.node.io.clock import LogClock
 from django_keyspace.node.io.interfaces import Scheduler
 from django_keyspace.node.replication.reading.pending_reads import Batch, Readable, StoreView, WaitingReads
 from django_keyspace.node.runtime_settings import RuntimeSettings
+from django_keyspace.operations.results import Members
 
 SAFE: Final = "safe"
 LEASE: Final = "lease"
@@ -25,7 +26,7 @@ class ReadingCore(Protocol):
     def can_read(self) -> bool:
         """Return whether the store is at a place in the log that this node may show."""
 
-    def members(self) -> dict[str, Any]:
+    def members(self) -> Members:
         """The members, as the operation ``members`` answers it."""
 
     def hurry(self) -> None:
@@ -91,7 +92,7 @@ class LogReads(ABC):
         """The last entry that this node has applied."""
         return self._machine.applied_index
 
-    def members(self) -> dict[str, Any]:
+    def members(self) -> Members:
         """The members, as the operation ``members`` answers it."""
         return self._core.members()
 

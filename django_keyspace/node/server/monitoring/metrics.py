@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from django_keyspace import __version__
 from django_keyspace.node.server.monitoring.slow_calls import Client, SlowCalls
-from django_keyspace.operations import CONTROLS, Call
+from django_keyspace.operations import CONTROLS, Call, unwrap
 from django_keyspace.store.stats.slow_calls import SLOW_S
 
 BUCKETS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
@@ -26,8 +26,6 @@ DURATIONS_S: Final = (0.00001, 0.000025, 0.00005, *BUCKETS_S)
 """The same for single calls, which are short."""
 GETS_PER_TIMED_ONE: Final = 64
 """Of the gets that a node answers at once, one in so many is timed, and stands for the others. A power of two."""
-_WRAPPERS: Final = {"once": 5, "at": 4}
-"""Where operations that carry another one have it."""
 Sample = tuple[Mapping[str, str], float]
 """Labels and value."""
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
@@ -108,11 +106,9 @@ class Metrics:
             seconds: from its arrival to its answer.
             client: who has called.
         """
+        call = unwrap(call)
         name = call[0]
-        if name in _WRAPPERS:
-            call = call[_WRAPPERS[name]]
-            name = call[0]
-        elif name in CONTROLS:
+        if name in CONTROLS:
             return
         self.durations[name].observe(seconds)
         if seconds >= SLOW_S:
