@@ -23,7 +23,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import mmap
 import os
 import struct
 from collections import deque
@@ -34,6 +33,7 @@ from typing import Any, Final
 
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.operations.arguments import KEY_SCORES_MAX
+from django_keyspace.store.files.closed_descriptors import map_file
 from django_keyspace.store.files.file_ownership import create_file
 
 logger = logging.getLogger("django_keyspace.store")
@@ -72,7 +72,7 @@ _MARKS: Final = tuple(sum(1 << bit for bit in bits) for bits in combinations(ran
 _MARK_KINDS: Final = 557
 _MARKS_SENT_BELOW: Final = 32
 """A ``size`` below this announces marks, and is the logarithm of the table's size. Nodes without marks ignore such a part."""
-_GRACE_TICKS: Final = 3
+_GRACE_TICKS: Final = 2
 """A record counts as new for one to two times this long after its write."""
 _WRITTEN_MAX: Final = 48
 
@@ -163,13 +163,6 @@ class Usage:
                 marks[place] |= mark
             if table[place] < table[-1]:
                 _raise_score(table, place)
-
-    def mark(self, database: int, key: bytes) -> None:
-        """Give a key a read mark without raising its score."""
-        tables = self._tables
-        if tables is not None:
-            hashed = crc32(key, database)
-            tables[2][hashed & tables[1]] |= _MARKS[hashed % _MARK_KINDS]
 
     def was_read(self, database: int, key: bytes) -> bool:
         """Return whether a key has a read mark. Rarely true for an unread key, never false for a recently read one."""
@@ -367,7 +360,7 @@ class Usage:
         except FileNotFoundError:
             pass
         except (OSError, ValueError) as error:
-            logger.debug("The uses noted in %s are not known: %s", self._path, error)
+            logger.debug("The access statistics in %s cannot be read: %s", self._path, error)
 
     def _map(self) -> None:
         descriptor = os.open(self._path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
@@ -381,7 +374,7 @@ class Usage:
                 or stat.st_blocks * 512 < stat.st_size
             ):
                 raise ValueError("its size is wrong, or blocks are missing")
-            mapped = memoryview(mmap.mmap(descriptor, stat.st_size))
+            mapped = memoryview(map_file(descriptor, stat.st_size))
         finally:
             os.close(descriptor)
         table, figures = mapped.cast("I"), mapped[table_bytes:].cast("Q")
@@ -420,7 +413,11 @@ class Usage:
         except FileExistsError:
             pass  # another process was faster
         except OSError as error:
-            logger.info("Uses of %s cannot be noted, so eviction goes by age: %s", self._path, error)
+            logger.info(
+                "Access statistics of %s cannot be saved, so the oldest records are evicted first: %s",
+                self._path,
+                error,
+            )
         self._attach()
         if self._figures is None or (scores and self.scores is None):
             self._pause = _PAUSE

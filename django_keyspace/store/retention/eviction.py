@@ -1,9 +1,10 @@
 """Chooses the records to evict when a store is full. ``capacity.py`` decides when, and evicts them, before ``apply``.
 
-Expired records go first. Then a hand walks through the records in the order of their keys and takes those that are worth
-least: used seldom, or not for a long time, and large for what they bring. A record's worth is compared with that of a sample
-from all over the store, so a group of popular keys that lie together stays together. Records that are not evictable and
-leases (:attr:`Flag.LEASE`) are never taken.
+Expired records go first. The others fall into three tiers: idle, newly written, and recently read. A hand walks through the
+records in key order and takes the idle ones of the lowest worth: rarely used, not for a long time, and large. The threshold
+comes from a sample of the whole store. A higher tier loses records only after a search in many places has found too few of a
+lower one. So a recently read record stays while unread ones are plentiful, whatever the sizes and the key order. Records that
+are not evictable and leases (:attr:`Flag.LEASE`) are never taken.
 
 The choice is handed to the ``evict`` operation as a list of keys. ``MAX_ENTRIES`` is kept here, too: :meth:`Evictor.cull`.
 """
@@ -12,8 +13,8 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
-from itertools import islice, starmap
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
+from itertools import islice
 from math import log2
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -25,25 +26,26 @@ if TYPE_CHECKING:
     from django_keyspace.store.write_transaction import WriteContext
 
 Address = tuple[int, bytes]
-Worth = tuple[int, int, int]
-"""What a record is worth: from its score (``store/retention/access_frequency.py``) and its size, then its revision,
-which is compared with that of the store; and its size."""
+Worth = tuple[int, int, int, int]
+"""Tier, value per byte (from the score in ``access_frequency.py``), revision relative to the store's, and size in bytes."""
 
+_IDLE, _NEW, _READ = range(3)
+_RECENT_TICKS: Final = HALF_LIFE
+"""A read protects a record until at least this much time has passed: about half a turnover of the store."""
 ROUND_ADDRESSES_MAX: Final = 250
 _EXPIRED_MAX: Final = 250
-_STRETCHES_MAX: Final = 32
 _BARREN_MAX: Final = 128
-"""After so many records that stay, the hand goes on elsewhere, and so often in a round."""
-_SAMPLES: Final = 32
-_SAMPLE_ROWS: Final = 8
-"""The first time, so many records of so many random places are looked at."""
+"""A stretch ends after this many consecutive records that stay. The hand then jumps."""
+_STRETCHES: Final = {_IDLE: 6, _NEW: 6, _READ: 36}
+"""How many more stretches a round searches before it settles for the records of a tier that it has passed."""
+_PLACES_KEPT: Final = 16
 _WORTHS_KEPT: Final = 512
 _LOOK_ROUNDS: Final = 8
 """After so many rounds, what is known of the whole store is looked at anew."""
 _SCALE: Final = 256
 """Makes whole numbers of logarithms."""
-_SHARE: Final = 2
-"""Those that are worth least, up to one in so many bytes of the sample, are worth little enough to go."""
+_SHARE: Final = 4
+"""The threshold lies above the least valuable idle records, up to one in this many of their bytes."""
 _NARROWINGS_MAX: Final = 12
 _GOES = int(Flag.EVICTABLE)
 _STAYS = int(Flag.LEASE)
@@ -78,15 +80,16 @@ class Ahead:
 
 
 class Evictor:
-    """Chooses what goes from one store, and remembers how far it came."""
+    """Chooses the records to evict from one store, and remembers where its hand stands."""
 
     def __init__(self) -> None:
         self._database = 0
         self._key = b""
         self._numbers: list[int] = []
-        self._least: Worth = (UNKNOWN, 0, 0)
+        self._least: Worth = (_IDLE, UNKNOWN - 1, 0, 0)  # below all records: the first round takes a sample
         self._stride = self._entries = 1
-        self._looked_at = self._revision = self._rounds = 0
+        self._looked_at = self._revision = self._new_after = self._rounds = 0
+        self._places: deque[Address] = deque(maxlen=_PLACES_KEPT)  # where stretches last found victims
         self._worths: deque[Worth] = deque(maxlen=_WORTHS_KEPT)
 
     def choose(
@@ -160,7 +163,7 @@ class Evictor:
 
     def _ranked(self, context: WriteContext, database: int) -> list[bytes]:
         """Keys of all evictable records of a database: expired ones first, then by what they are worth."""
-        self._revision = context.store.read_meta(context.txn).revision
+        self._read_revisions(context, context.txn.stat(context.databases[database])["entries"])
         rows = []
         weigh = self._weigher(context, database)
         for key, record in context.txn.cursor(db=context.databases[database]):
@@ -172,73 +175,91 @@ class Evictor:
         return [key for _, _, key in rows]
 
     def _walk(self, context: WriteContext, generator: random.Random) -> Iterator[tuple[Address, int]]:
-        """The hand: records that are worth little, from where it stood last time."""
+        """Yield victims: those below the threshold first, then the least valuable of the records that the hand has passed."""
         if self._rounds % _LOOK_ROUNDS == 0 or not self._numbers:
-            self._look(context, generator)
+            self._look(context)
         self._rounds += 1
-        databases, numbers, least = context.store.databases, self._numbers, self._least
-        if not numbers:
+        if not self._numbers:
             return
-        self._revision = context.store.read_meta(context.txn).revision
-        seen: list[Worth] = []
-        for _ in range(_STRETCHES_MAX):
-            if self._database not in numbers:
-                self._database, self._key = numbers[0], b""
-            cursor = context.txn.cursor(db=databases[self._database])
-            weigh = self._weigher(context, self._database)
-            barren = 0
-            for key, record in cursor if cursor.set_range(self._key or b"\0") else ():
-                worth = weigh(key, record)
-                barren += 1
-                if worth is not None:
-                    self._looked_at += 1
-                    if self._looked_at % self._stride == 0:
-                        self._worths.append(worth)
-                    if worth <= least:
-                        barren = 0
-                        seen.clear()
-                        self._key = key
-                        yield (self._database, key), context.store.footprint(len(key) + len(record))
-                        continue
-                    seen.append(worth)
-                if barren >= _BARREN_MAX:
+        self._read_revisions(context, self._entries)
+        passed: dict[Address, Worth] = {}
+        for tier, stretches in _STRETCHES.items():
+            for stretch in range(stretches):
+                if len(passed) >= self._entries:
                     break
-            else:
-                self._database, self._key = min((n for n in numbers if n > self._database), default=numbers[0]), b""
-            if len(seen) >= min(_BARREN_MAX, self._entries):  # all of these are worth more than what was thought little
-                self._worths.extend(seen)
-                least = self._least = _quantile(seen if self._entries <= _BARREN_MAX else self._worths)
-                seen.clear()
-            if barren >= _BARREN_MAX:
-                self._database = generator.choice(numbers)
-                cursor = context.txn.cursor(db=databases[self._database])
-                self._key = cursor.key() if _seek_at_random(cursor, generator) else b""
+                is_barren = yield from self._stretch(context, passed)
+                if is_barren:
+                    self._jump(context, generator, stretch % 3)
+            ranked = sorted((worth, address) for address, worth in passed.items() if worth[0] <= tier)
+            if tier == _IDLE and ranked:  # the threshold is too low for what the store holds now
+                self._worths.clear()
+                self._worths.extend(worth for worth, _ in ranked[:_WORTHS_KEPT])
+                self._least = _quantile(self._worths)
+            for worth, address in ranked:
+                if tier != _IDLE or worth <= self._least:
+                    yield address, worth[3] if worth[3] >= len(_SPANS) else context.store.footprint(worth[3])
 
-    def _look(self, context: WriteContext, generator: random.Random) -> None:
-        """Look where there are evictable records, and what they may be worth at most to go."""
+    def _stretch(
+        self, context: WriteContext, passed: dict[Address, Worth]
+    ) -> Generator[tuple[Address, int], None, bool]:
+        """Move the hand on, yield the records below the threshold, and note all in ``passed``.
+
+        Returns:
+            True if the stretch has become barren, False at the end of a database.
+        """
+        if self._database not in self._numbers:
+            self._database, self._key = self._numbers[0], b""
+        database, least, barren, has_found = self._database, self._least, 0, False
+        cursor = context.txn.cursor(db=context.databases[database])
+        weigh = self._weigher(context, database)
+        for key, record in cursor if cursor.set_range(self._key or b"\0") else ():
+            worth = weigh(key, record)
+            barren += 1
+            if worth is not None:
+                address = database, key
+                passed[address] = worth
+                self._looked_at += 1
+                if self._looked_at % self._stride == 0 and worth[0] == _IDLE:
+                    self._worths.append(worth)
+                if worth <= least:
+                    if not has_found:
+                        self._places.append(address)
+                    barren, has_found, self._key = 0, True, key
+                    yield address, context.store.footprint(len(key) + len(record))
+            if barren >= _BARREN_MAX:
+                return True
+        self._database, self._key = min((n for n in self._numbers if n > database), default=self._numbers[0]), b""
+        return False
+
+    def _jump(self, context: WriteContext, generator: random.Random, kind: int) -> None:
+        """Move the hand to a random place (kind 0), to an earlier victim's (1), or to that of a recent write (2)."""
+        places = ((), self._places, context.store.usage.written)[kind]
+        if places:
+            self._database, self._key = generator.choice(places)
+        else:
+            self._database = generator.choice(self._numbers)
+            cursor = context.txn.cursor(db=context.databases[self._database])
+            self._key = cursor.key() if _seek_at_random(cursor, generator) else b""
+
+    def _read_revisions(self, context: WriteContext, records: int) -> None:
+        self._revision = context.store.read_meta(context.txn).revision
+        self._new_after = context.store.usage.new_after(self._revision, records)
+
+    def _look(self, context: WriteContext) -> None:
+        """Find the databases with evictable records, and compute the threshold from the sample."""
         databases = context.store.databases
         self._numbers = [number for number in databases if has_evictable(context, number)]
-        self._revision = context.store.read_meta(context.txn).revision
-        if not self._worths and self._numbers:
-            for _ in range(_SAMPLES):
-                self._sample(context, generator.choice(self._numbers), generator)
         self._entries = sum(context.txn.stat(databases[number])["entries"] for number in self._numbers)
-        self._stride = self._entries // _WORTHS_KEPT + 1  # so that the sample is of the whole last round
+        self._stride = self._entries // _WORTHS_KEPT + 1  # so that the sample covers the hand's whole last cycle
         if self._worths:
             self._least = _quantile(self._worths)
 
-    def _sample(self, context: WriteContext, database: int, generator: random.Random) -> None:
-        """Note what some records of a random place are worth."""
-        cursor = context.txn.cursor(db=context.store.databases[database])
-        if _seek_at_random(cursor, generator):
-            worths = starmap(self._weigher(context, database), islice(cursor, _SAMPLE_ROWS))
-            self._worths.extend(worth for worth in worths if worth is not None)
-
     def _weigher(self, context: WriteContext, database: int) -> Callable[[bytes, bytes], Worth | None]:
-        """What tells what a record of a database is worth; None: it must stay. Asked for several records for each that goes."""
-        score_of, footprint = context.store.usage.scorer(database), context.store.footprint
+        """Return a function that computes the worth of a database's record, or None if the record must stay."""
+        usage, footprint = context.store.usage, context.store.footprint
+        score_of, was_read = usage.scorer(database), usage.was_read
         large, oldest = len(_SPANS) - 1, -len(_RARITIES)
-        latest = self._revision
+        latest, new_after = self._revision, self._new_after
 
         def worth(key: bytes, record: bytes) -> Worth | None:
             flags, revision = flags_and_revision(record)
@@ -246,13 +267,17 @@ class Evictor:
                 return None
             score, size_bytes = score_of(key), len(key) + len(record)
             if score == UNKNOWN:
-                return score, revision - latest, size_bytes
+                return _IDLE, score, revision - latest, size_bytes
+            if score >= -_RECENT_TICKS and was_read(database, key):
+                tier = _READ
+            else:
+                tier = _NEW if new_after < revision else _IDLE
             # Uses for each byte and time: after one half-life a record may be used half as often, after three a quarter.
             rarity = _RARITIES[-score] if oldest < score <= 0 else _rarity(score)
             if size_bytes > large:  # LMDB gives it pages of its own
                 size_bytes = footprint(size_bytes)
-                return -rarity - int(_SCALE * log2(size_bytes)), revision - latest, size_bytes
-            return -rarity - _SPANS[size_bytes], revision - latest, size_bytes
+                return tier, -rarity - int(_SCALE * log2(size_bytes)), revision - latest, size_bytes
+            return tier, -rarity - _SPANS[size_bytes], revision - latest, size_bytes
 
         return worth
 
@@ -268,11 +293,11 @@ _SPANS: Final = tuple(int(_SCALE * log2(size_bytes or 1)) for size_bytes in rang
 
 
 def _quantile(worths: Collection[Worth]) -> Worth:
-    """Return what the part that may go is worth at most."""
+    """Return the threshold for a sample of idle records."""
     ranked = sorted(worths)
-    left = sum(size_bytes for _, _, size_bytes in ranked) // _SHARE
+    left = sum(worth[3] for worth in ranked) // _SHARE
     for worth in ranked:
-        left -= worth[2]
+        left -= worth[3]
         if left <= 0:
             return worth
     return ranked[-1]

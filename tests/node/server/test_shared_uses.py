@@ -52,16 +52,17 @@ def test_a_follower_tells_after_it_was_read(store_folder: Path) -> None:
         uses = SharedUses(node, lambda: store, node, interval_s=0.001)  # type: ignore[arg-type]
         assert await told(node, uses) == [], "nothing was read"
         assert got(store, b"page1") is not None
-        assert [(address, call[:3]) for address, call in await told(node, uses)] == [
-            ("127.0.0.1:7080", ("node_uses", 4_096, 0))
-        ], "once, since the table has one part"
+        assert sorted((address, call[:3]) for address, call in await told(node, uses)) == [
+            ("127.0.0.1:7080", ("node_uses", 12, 0)),
+            ("127.0.0.1:7080", ("node_uses", 4_096, 0)),
+        ], "the marks and the scores, once each"
         got(store, b"page1")
         node.leader = None
         assert await told(node, uses) == [], "nobody leads"
         node.leader, node.leads = "n1", True
         assert await told(node, uses) == [], "it leads itself"
         node.leads, node.answer = False, NoConnection("gone")
-        assert len(await told(node, uses)) == 1
+        assert len(await told(node, uses)) == 2
         got(store, b"page1")
         node.answer = UnknownOperation("What?")
         assert len(await told(node, uses)) == 1, "an error that passes ends nothing"

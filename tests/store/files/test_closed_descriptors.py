@@ -19,6 +19,7 @@ if how != "reads":
     put(store, b"before", kept=True)
     put(store, b"before", kept=True)
 got(store, b"before")
+store._opened().usage._make(0, 0)  # as in a store that has been used for a while
 store._maintenance.stop()
 os.closerange(3, int(end))
 logs = []

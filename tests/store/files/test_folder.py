@@ -111,7 +111,7 @@ def test_somebody_elses_lmdb_database_is_not_touched(tmp_path: Path) -> None:
     # ... nor with a state file that says it were ours.
     Folder(str(tmp_path)).save()
     change_state(tmp_path, boot_id=folder.boot_id())
-    with pytest.raises(ForeignStore, match="meta record"):
+    with pytest.raises(ForeignStore, match="did not create"):
         put(make(tmp_path), b"k")
     assert (tmp_path / DATA_FILE).read_bytes() == before
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import random
 import subprocess
 import sys
 from collections.abc import Callable
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -74,6 +76,37 @@ def test_where_sizes_differ_the_large_ones_of_little_use_make_room(make_store: M
         put(store, b"page%05d" % (number * 7919 % 10_000), b"x" * (20_000 if number % 4 == 0 else 200))
     small = sum(len(got(store, key) or b"") == 200 for key in (b"page%05d" % number for number in range(10_000)))
     assert small > 900, "of 1,500; were sizes not counted, 250 would be left"
+
+
+@pytest.mark.parametrize("in_order", [False, True], ids=["random keys", "ascending keys"])
+@pytest.mark.parametrize("prefix", [b"a", b"unread/8", b"z"])
+@pytest.mark.parametrize(("read_bytes", "unread_bytes"), [(200, 12_000), (20_000, 300), (1_500, 1_500)])
+def test_recently_read_records_outlast_unread_ones(
+    make_store: MakeStore, read_bytes: int, unread_bytes: int, prefix: bytes, in_order: bool
+) -> None:
+    store, draw, numbers = make_store(), random.Random(1), count()
+
+    def flood(share: float) -> None:
+        for _ in range(int(share * 2 * MIB) // 16_000):
+            names = [next(numbers) if in_order else draw.getrandbits(64) for _ in range(12_000 // unread_bytes)]
+            store.write("set_many", 0, [(b"unread/%016x" % name, val(bytes(unread_bytes))) for name in names], None)
+
+    flood(1.2)
+    keys = [prefix + b"%016x" % draw.getrandbits(64) for _ in range(MIB // 3 // read_bytes)]
+    for key in keys:
+        put(store, key, bytes(read_bytes))
+        assert got(store, key)
+    for _ in range(6):
+        flood(0.3)
+        assert None not in store.read("get_many", 0, keys)
+
+
+def test_a_store_of_recently_read_records_still_makes_room(make_store: MakeStore) -> None:
+    store = make_store(max_bytes=MIB)
+    for number in range(1_500):
+        put(store, b"page%07d" % number, PAGE)
+        assert got(store, b"page%07d" % number)
+    assert store.counters.no_space == 0 and store.read("status")["used_bytes"] < 1.1 * MIB
 
 
 def test_a_full_store_makes_room_for_many_writes_at_a_time(
@@ -153,7 +186,7 @@ def test_a_lease_stays_until_it_ends_and_clear_deletes_it(make_store: MakeStore)
 def test_a_store_full_of_leases_says_so(make_store: MakeStore) -> None:
     store = make_store(max_bytes=MIB)
     fill(store, 0, 1)
-    with pytest.raises(NoSpace, match="locks that are held"):
+    with pytest.raises(NoSpace, match="held locks"):
         for index in range(5_000):
             store.write("set", 0, b"%05d" % index + b"k" * 500, (int(Tag.TEXT), LEASE, b"me"), 600_000, "absent")
     assert counted(store, b"page") == 0
