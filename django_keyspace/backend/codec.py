@@ -266,7 +266,7 @@ class Codec:
         try:
             tag, payload = (_TEXT, value.encode()) if isinstance(value, str) else (_BYTES, value)
         except UnicodeEncodeError as error:
-            raise CannotSerialize(f"The text has no UTF-8 form: {error}. Nothing was changed.") from error
+            raise CannotSerialize(f"The text cannot be encoded as UTF-8: {error}. Nothing was changed.") from error
         if len(payload) > self._limit_bytes:
             raise value_too_large(len(payload), self._limit_bytes)
         return tag, self.flags, payload
@@ -342,7 +342,7 @@ class Codec:
         except Unreadable:
             raise
         except DamagedStore as error:
-            logger.error("A damaged record reads as a miss: %s", error)
+            logger.error("Treating a damaged record as a miss: %s", error)
             raise Unreadable(str(error)) from error
         except Exception as error:
             raise Unreadable(f"it cannot be loaded: {error!r}") from error
@@ -391,17 +391,20 @@ class Codec:
         """Decode several records as :meth:`decode` does. Returns a dict by key, without missing and unreadable records."""
         values: dict[Any, Any] = {}
         unpack, checksum_of, decode = content_of, crc32, self.decode
+        held, identity, loads = self._read_cache.payload, self._identity, pickle.loads
         for key, record, stored_key in zip(keys, records, stored_keys or repeat(b""), strict=False):
             if record is None:
                 continue
             tag, flags, checksum = unpack(record)
             try:
-                # Plain text, the most usual, without a call for each.
+                # Fast paths for plain text and for verified pickles: they save a call for each record.
                 if tag == _TEXT and not flags & _ENCLOSED and checksum_of(payload := record[HEADER_BYTES:]) == checksum:
                     values[key] = payload.decode()
+                elif tag == _PICKLE and (verified := held((identity, stored_key), record)) is not None:
+                    values[key] = loads(verified)
                 else:
                     values[key] = decode(record, stored_key)
-            except (Unreadable, UnicodeDecodeError):
+            except Exception:  # unreadable, as in decode()
                 continue
         return values
 

@@ -184,7 +184,7 @@ def _number_at(
     if live is None:
         if default is None:
             raise MissingKey(
-                "There is nothing to count under the key. Nothing was changed. Set it first, or give a default."
+                "The key does not exist, so it cannot be incremented. Nothing was changed. Set it first, or pass a default."
             )
         return default, flags, context.kept_deadline(expire, database, key, None), stored
     tag, flags, _, _, _, _ = unpack_header(live)
@@ -220,23 +220,24 @@ def incr(
         record = txn.get(key, None, handle)
         if record is not None:
             tag, old_flags, checksum, _, deadline_ms, bucket = unpack_header(record)
-            payload = record[HEADER_BYTES:]
-            is_live = not 0 < deadline_ms <= context.log_time_ms
-            if tag == _INTEGER and is_live and len(payload) < 20 and payload.isdigit() and crc32(payload) == checksum:
-                total: int = int(payload) + delta
+            payload, now_ms = record[HEADER_BYTES:], context.log_time_ms
+            if tag == _INTEGER and not 0 < deadline_ms <= now_ms and crc32(payload) == checksum:
+                try:
+                    total: int = int(payload) + delta
+                except ValueError:  # the general path reports it
+                    total = INT64_MAX + 1
                 if INT64_MIN <= total <= INT64_MAX:
                     payload = b"%d" % total
-                    record = (
-                        pack_header(tag, old_flags, crc32(payload), context.revision, deadline_ms, bucket) + payload
-                    )
-                    txn.put(key, record, True, True, False, handle)
+                    header = pack_header(tag, old_flags, crc32(payload), context.revision, deadline_ms, bucket)
+                    txn.put(key, header + payload, True, True, False, handle)
                     context.changed = True
-                    context.store.usage.note_read(database, key)
+                    if context.store.usage.scores is not None:
+                        context.store.usage.note_read(database, key)
                     return total
     base, flags, deadline_ms, stored = _number_at(context, database, key, default, expire, flags, _INTEGERS)
     number: int = base + delta
     if not INT64_MIN <= number <= INT64_MAX:
-        raise NumberOverflow("The sum leaves the signed 64-bit range. Nothing was changed.")
+        raise NumberOverflow("The result does not fit into a signed 64-bit integer. Nothing was changed.")
     context.put(database, key, Tag.INTEGER, flags, b"%d" % number, deadline_ms, stored)
     return number
 

@@ -92,28 +92,6 @@ class Session:
         """The session's record."""
         return b"".join((_HEAD.pack(self.used_ms, self.lowest), *self.small.values()))
 
-    def note_next(self, sequence: int, lowest: int, log_time_ms: int) -> bool:
-        """Fast path of :func:`once`: note a write that returns True and whose client has at most one more answer than before.
-
-        Returns:
-            False if that is not so, or the write may have been done before: nothing was changed.
-        """
-        small, is_later = self.small, lowest - self.lowest
-        if (
-            not 0 <= is_later <= 1
-            or not 0 <= sequence - lowest < SESSION_WINDOW
-            or sequence in small
-            or self.apart
-            or self.used_ms + EXPIRY_MS <= log_time_ms
-        ):
-            return False
-        if is_later:
-            small.pop(self.lowest, None)
-            self.lowest = lowest
-        small[sequence] = _SMALL.pack(sequence, 1) + b"T"
-        self.used_ms = max(self.used_ms, log_time_ms)
-        return True
-
     @classmethod
     def unpack(cls, record: bytes) -> Session:
         """The session in a record."""
@@ -165,8 +143,8 @@ def once(
     if session is not None:
         if sequence < session.lowest:
             raise StaleSequence(
-                f"Sequence {sequence} of this session is over: its client waits for {session.lowest} and later ones. Nothing "
-                "was changed by this copy of it."
+                f"Write {sequence} of this session is out of date: the client is waiting for {session.lowest} or later. "
+                "It was not applied again."
             )
         if sequence in session.small:
             return _kept_result(context, session_id, session, sequence)
@@ -213,6 +191,7 @@ def flush(context: WriteContext) -> None:
     put, handle = context.txn.put, context.store.sessions
     for session_id in sorted(context.used_sessions):  # in an order that is the same everywhere
         put(session_id, context.sessions[session_id].pack(), True, True, False, handle)
+    context.used_sessions.clear()
 
 
 def remembered(context: WriteContext) -> Sessions:
@@ -278,7 +257,7 @@ def _find(context: WriteContext, session_id: bytes) -> Session | None:
             raise Overloaded(
                 f"The store keeps the results of {SESSIONS_MAX:,} sessions already. Nothing was done. Try again later."
             )
-    raise SessionExpired("The session of this write has ended, or was never here. Nothing was changed by it.")
+    raise SessionExpired("The write's session has expired or is unknown. The write was not applied.")
 
 
 def _keep(
@@ -291,7 +270,7 @@ def _keep(
         session.used_ms = context.log_time_ms
     if lowest > session.lowest:
         _forget_below(context, session_id, session, lowest)
-    content = b"T" if result is True else encode(result)
+    content = b"T" if result is True else b"i%d" % result if type(result) is int else encode(result)
     if len(content) > SMALL_BYTES_MAX and not _has_room(context, session, len(content)):
         content = _LOST
     if len(content) <= SMALL_BYTES_MAX:
@@ -352,7 +331,7 @@ def _read_result(txn: Any, environment: Any, session_id: bytes, session: Session
         content = txn.get(session_id + _SEQUENCE.pack(sequence), db=environment.sessions)
     if content == _LOST:
         raise UnknownOutcome(
-            "The write was done, once. Its answer was lost, and was too large to be kept: read the keys to see what it did."
+            "The write was applied, but its reply was lost and is too large to be sent again. Read the keys to see the result."
         )
     return decode(content)
 

@@ -123,7 +123,6 @@ class Environment:
         usage: how often records are used.
         file_bytes: pages of the file, used or free, when :meth:`used_bytes` looked last.
         opened_ms: when it was opened, by the wall clock.
-        writes_plainly: the last general write found no flag in the meta record, so the next may try the fast path.
         outgrown_bytes: size from which another file should take the place of this one; see ``compaction.py``.
     """
 
@@ -169,7 +168,6 @@ class Environment:
         self.page_bytes = int(self.lmdb.stat()["psize"])
         self.usage = Usage(folder.path, options.max_bytes, makes_file=not read_only)
         self.file_bytes = 0
-        self.writes_plainly = False
         self._looked_in = 0  # number of the last write transaction in which the file's size was looked at
         self.outgrown_bytes = 2**63 if options.replicated else 2 * options.max_bytes + GROWTH_LEAST
 
@@ -277,7 +275,7 @@ class Environment:
             raise lmdb.CorruptedError("the file holds nothing")
         if record is None or len(record) != _META.size:
             raise ForeignStore(
-                f"{self.folder.path} holds an LMDB database without this package's meta record. It was not touched. Choose "
+                f"{self.folder.path} contains an LMDB database that django-keyspace did not create. It was not touched. Choose "
                 "another LOCATION."
             )
         version = _META.unpack(record)[0]

@@ -196,7 +196,6 @@ class ReplicatedStore(Store):
         if context.used_sessions:
             # With each entry, so that what an entry finds does not depend on the others of its transaction.
             deduplication.flush(context)
-            context.used_sessions.clear()
         return results
 
     # ------------------------------------------------------------------------------------------------ looking

@@ -31,7 +31,7 @@ from django_keyspace._utils.process_id import process_id
 from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoSpace, StorageError, UnsafeFork
 from django_keyspace.operations import Call
 from django_keyspace.store import clock, deduplication
-from django_keyspace.store.apply import apply
+from django_keyspace.store.apply import WRITES, apply
 from django_keyspace.store.concurrency.exclusive_writes import ExclusiveWrites
 from django_keyspace.store.concurrency.locking import LockClosed, WriterLock
 from django_keyspace.store.concurrency.signal_safe_thread import run_apart
@@ -66,7 +66,7 @@ from django_keyspace.store.maintenance import Maintenance
 from django_keyspace.store.options import Counters, StoreOptions
 from django_keyspace.store.queries import READS
 from django_keyspace.store.retention import expiry
-from django_keyspace.store.retention.capacity import COMMIT_FIRST, Admission, grows, incoming_bytes, written_keys
+from django_keyspace.store.retention.capacity import COMMIT_FIRST, Admission, grows, written_keys
 from django_keyspace.store.stats.call_counts import Reads, count_writes, reads_for
 from django_keyspace.store.stats.slow_calls import SLOW_S, note_in_folder
 from django_keyspace.store.write_transaction import WriteContext
@@ -84,8 +84,18 @@ T = TypeVar("T")
 LOOK_INTERVAL_MS: Final = 2000
 _FORK_WAIT_S: Final = 0.1
 _ATTEMPTS: Final = range(ATTEMPTS_MAX)
-_SINGLE_RECORD: Final = frozenset({"set", "incr", "incr_float", "touch", "delete", "remove", "append", "cas"})
+_WITH_VALUE: Final = frozenset({"set", "append", "cas"})
+_WITHOUT_VALUE: Final = frozenset({"incr", "incr_float", "touch", "delete", "remove"})
 _NOT_DONE: Final[Any] = object()
+
+
+def _single_bytes(name: str, arguments: Sequence[Any]) -> int:
+    """Return the size of the value that a single-record write stores; more than any store's room for other writes."""
+    if name == "once":
+        name, arguments = arguments[4][0], arguments[4][1:]
+    if name in _WITH_VALUE:
+        return 0 if arguments[2] is None else len(arguments[2][2])
+    return 0 if name in _WITHOUT_VALUE else 2**63
 
 
 def _outcome(context: WriteContext, call: Call) -> Any:
@@ -163,6 +173,8 @@ class Store:
         # LMDB's number of the next transaction, and the meta record.
         self._last_commit: tuple[int, tuple[int, ...]] = (0, ())
         self._sessions: deduplication.Sessions = {}  # as of that commit
+        # Reused by single writes, under the writer lock. None until a general write has found no flag in the meta record.
+        self._plain_context: WriteContext | None = None
         self._seen_clock = (0, 0)  # the log clock as this process last knew it, and the host's monotonic clock then
         self._writer = WriterThread(self)
         self._maintenance = Maintenance(self)
@@ -175,7 +187,9 @@ class Store:
         try:
             running = self.gate.shut(_QUIET_WAIT_S)
             if running:
-                raise StorageError(f"The map of {self.path} has grown, but transactions here do not end: {running}.")
+                raise StorageError(
+                    f"The store {self.path} cannot be remapped, because these transactions are still open: {running}."
+                )
             if self._environment is not None:
                 self._environment.lmdb.set_mapsize(map_bytes)
             self.gate.open()
@@ -196,7 +210,7 @@ class Store:
         if environment is None:
             if self._opening._is_owned():
                 raise StorageError(
-                    f"The store {self.path} is being opened by the call that this one came in the middle of. Nothing was done. "
+                    f"The store {self.path} is still being opened by an outer call in this thread. Nothing was done. "
                     "Try again."
                 )
             self.before_opening()
@@ -287,7 +301,7 @@ class Store:
             self._close(close_lock=lock is None)
         elif isinstance(error, lmdb.PanicError):
             # LMDB could not write a meta page. It refuses everything until the environment is opened again.
-            logger.error("LMDB has given up on %s after a failed write: opening it again.", self.path)
+            logger.error("Reopening %s after a failed write.", self.path)
             self._close(close_lock=lock is None)
         elif isinstance(error, DAMAGE):
             self._leave_damaged_file(error)
@@ -368,7 +382,7 @@ class Store:
         if environment is None:
             return False
         if self.folder.identities() != self._identities:
-            logger.warning("A file of the store %s was replaced or deleted: opening what is there now.", self.path)
+            logger.warning("A file of the store %s was replaced or deleted. Reopening the store.", self.path)
         elif not environment.readers.is_lost():
             return False
         self._close()
@@ -474,8 +488,8 @@ class Store:
             # Not closed: closing could wait for a thread that does not exist in this process.
             _abandoned.append(environment)
             self._refusal = (
-                f"This process was forked while {', '.join(running)} ran on {self.path} in another thread. Use the cache in "
-                "the child processes only after they were forked (uwsgi: lazy-apps), or fork through Python's os.fork()."
+                f"This process was forked while another thread ran {', '.join(running)} on {self.path}. Do not use the cache "
+                "before forking (uWSGI: set lazy-apps), or fork with os.fork()."
             )
         elif environment is not None:
             environment.close()
@@ -509,7 +523,7 @@ class Store:
         try:
             environment, self._environment = self._environment, None
             lock, self._lock = self._lock, None
-            self._begin, self._pid = None, 0
+            self._begin, self._pid, self._plain_context = None, 0, None
             presence, self._presence = self._presence, None
             if environment is not None:
                 environment.close()
@@ -534,11 +548,10 @@ class Store:
             LocalError: the state does not allow it.
             LockTimeout, NoSpace, StorageError: it could not be done. Nothing was changed.
         """
-        call = (name, *arguments)
-        result = self._write_one(call)
+        result = self._write_one(name, arguments)
         if result is _NOT_DONE:
-            result = self._write_calls((call,), self._lock_wait_s if wait_s is None else wait_s)[0]
-        if result is not True and isinstance(result, KeyspaceError):
+            result = self._write_calls(((name, *arguments),), self._lock_wait_s if wait_s is None else wait_s)[0]
+        if isinstance(result, KeyspaceError):
             raise result
         return result
 
@@ -553,32 +566,30 @@ class Store:
         Raises:
             LockTimeout, StorageError: nothing of it was done.
         """
-        if len(calls) == 1 and (result := self._write_one(calls[0])) is not _NOT_DONE:
+        if len(calls) == 1 and (result := self._write_one(calls[0][0], calls[0][1:])) is not _NOT_DONE:
             return [result]
         return self._write_calls(calls, self._lock_wait_s if wait_s is None else wait_s)
 
-    def _write_one(self, call: Call) -> Any:
+    def _write_one(self, name: str, arguments: Sequence[Any]) -> Any:
         """Fast path: apply a single-record write that needs no wait, no look at the fill and no checkpoint.
 
         Returns:
-            The operation's result, or ``_NOT_DONE`` if nothing was changed and :meth:`_write_calls` has to do it.
+            The operation's result or error; ``_NOT_DONE`` if nothing was changed and :meth:`_write_calls` has to do it.
         """
-        environment, lock, admission, active = self._environment, self._lock, self._admission, self._active
-        inner = call[5] if call[0] == "once" else call
-        if inner[0] not in _SINGLE_RECORD or environment is None or lock is None or not environment.writes_plainly:
+        context, lock, active, ident = self._plain_context, self._lock, self._active, get_ident()
+        if context is None or lock is None or ident in active or self._pid != process_id() or lock.is_mine():
+            return _NOT_DONE
+        if (0 if name == "incr" else _single_bytes(name, arguments)) >= self._admission.room_bytes:
             return _NOT_DONE
         if self._reads is not READS or not self._maintenance.is_running:
-            return _NOT_DONE
-        ident, size_bytes = get_ident(), len(inner[3][2]) if inner[0] == "set" else incoming_bytes(inner)
-        if self._pid != process_id() or ident in active or lock.is_mine() or size_bytes >= admission.room_bytes:
             return _NOT_DONE
         result, began_s = _NOT_DONE, monotonic()
         try:
             if not lock.try_acquire():
                 return _NOT_DONE
             active[ident] = "write"
-            if not self.gate.is_shut and environment is self._environment and not environment.readers.is_lost():
-                result = self._transact_one(environment, lock, call)
+            if context.store is self._environment and not self.gate.is_shut and not context.store.readers.is_lost():
+                result = self._transact_one(context, lock, name, arguments)
             active.pop(ident, None)
             lock.release()
         except BaseException:
@@ -586,25 +597,27 @@ class Store:
             lock.release()
             raise
         if monotonic() - began_s >= SLOW_S:
-            note_in_folder(self.path, (call,), monotonic() - began_s)
+            note_in_folder(self.path, ((name, *arguments),), monotonic() - began_s)
         return result
 
-    def _transact_one(self, environment: Environment, lock: WriterLock, call: Call) -> Any:
-        """Run the transaction of :meth:`_write_one`."""
+    def _transact_one(self, context: WriteContext, lock: WriterLock, name: str, arguments: Sequence[Any]) -> Any:
+        """Run the transaction of :meth:`_write_one`, which cleans up after an interrupt."""
         result = _NOT_DONE
         try:
-            txn = (lock.begin or lock.bind(environment.begin))()
+            txn = context.txn = (lock.begin or lock.bind(context.store.begin))()
             txn_id = txn.id()
             expected_id, meta = self._last_commit
-            version, flags, revision, log_ms, boot_ms = (
-                meta if expected_id == txn_id else unpack_meta(txn.get(META_KEY))
-            )
-            log_ms, boot_ms, now_ms = clock.log_time(log_ms, boot_ms)
-            context = WriteContext(txn, environment, now_ms, revision + 1, False)
+            if expected_id != txn_id:
+                meta, self._sessions = unpack_meta(txn.get(META_KEY)), {}
+            version, flags, revision, log_ms, boot_ms = meta
+            log_ms, boot_ms, context.log_time_ms = clock.log_time(log_ms, boot_ms)
+            context.revision, context.sessions = revision + 1, self._sessions
+            context.changed, context.written_bytes = False, 0
             if not (flags or lock.overtaken or log_ms < self._floor_ms):
-                if expected_id == txn_id:
-                    context.sessions = self._sessions
-                result = _outcome(context, call)
+                try:
+                    result = WRITES[name](context, *arguments)
+                except KeyspaceError as error:
+                    result = error
             if context.changed:
                 self._commit(context, txn_id, version, flags, boot_ms, log_ms)
                 self.counters.writes += 1
@@ -676,7 +689,7 @@ class Store:
     def _clean_up(self, lock: WriterLock, outer: str | None) -> None:
         """After an exception in a write: leave no transaction and no announcement."""
         if lock.is_mine():
-            self._sessions = {}  # may hold those of a transaction that was aborted
+            self._sessions, self._plain_context = {}, None  # both may hold changes of a transaction that was aborted
             self._cancel_copies()  # an abort waits for their end
             lock.abort()
         self.gate.leave(outer)
@@ -725,9 +738,10 @@ class Store:
         if expected_id != txn_id:
             meta = unpack_meta(txn.get(META_KEY))
             if meta[1] & META_RETIRED:
-                raise RetiredFile(f"Another file has taken the place of the one that is open of {self.path}.")
+                raise RetiredFile(f"The data file of {self.path} was replaced.")
         version, flags, revision, log_ms, boot_ms = meta
-        environment.writes_plainly = not flags
+        if flags or self._plain_context is None:
+            self._plain_context = None if flags else WriteContext(None, environment, 0, 0, False)
         log_ms, boot_ms, now_ms = clock.log_time(log_ms, boot_ms)
         if log_ms < self._floor_ms:
             # What a reader here saw expire must not come back.
@@ -805,13 +819,9 @@ class Store:
             deduplication.flush(context)
         if context.kept:
             self._note_kept_records(context, flags)
-        if flags & META_CLEAN and not context.store.checkpoints.cover(
-            txn, context.written_bytes, context.touched, context.needs_checkpoint
-        ):
-            self.folder.mark_dirty()
-            flags ^= META_CLEAN
-        if context.has_overlay is not (flags & META_OVERLAY != 0):
-            flags ^= META_OVERLAY
+            context.kept = {}
+        if flags or context.has_overlay:
+            flags = self._flags_after(context, flags)
         sessions = deduplication.remembered(context) if context.sessions else context.sessions
         meta = (version, flags, context.revision, log_ms, boot_ms)
         txn.put(META_KEY, pack_meta(*meta))
@@ -820,8 +830,17 @@ class Store:
         # After the sessions: what a reentrant call finds between the two is not taken for current.
         self._last_commit = txn_id + 1, meta
         self._floor_ms = log_ms
-        self._admission.unchecked_bytes += context.written_bytes
+        self._admission.room_bytes -= context.written_bytes
         self.counters.commits += 1
+
+    def _flags_after(self, context: WriteContext, flags: int) -> int:
+        """Return the flags of the meta record after a transaction. Marks the folder dirty if no checkpoint covers it."""
+        if flags & META_CLEAN and not context.store.checkpoints.cover(
+            context.txn, context.written_bytes, context.touched, context.needs_checkpoint
+        ):
+            self.folder.mark_dirty()
+            flags ^= META_CLEAN
+        return flags | META_OVERLAY if context.has_overlay else flags & ~META_OVERLAY
 
     def _note_kept_records(self, context: WriteContext, flags: int) -> None:
         """Before a commit: the state file must know that the store holds records which must not be dropped."""

@@ -157,7 +157,7 @@ def test_of_a_result_that_is_too_large_only_the_fact_is_kept(store: Store) -> No
         assert once(store, session, number, 1, ("remove", 0, b"k")) is not None
     put(store, b"k", b"newer")
     assert once(store, session, 1, 1, ("remove", 0, b"k"), again=True) is not None
-    with pytest.raises(UnknownOutcome, match="was done, once"):
+    with pytest.raises(UnknownOutcome, match="was applied, but"):
         once(store, session, 2, 1, ("remove", 0, b"k"), again=True)
     assert store.read("exists", 0, b"k") is True
 

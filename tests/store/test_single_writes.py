@@ -43,7 +43,7 @@ def content(store: Store) -> dict[Any, Any]:
         found: dict[Any, Any] = {number: list(txn.cursor(db=handle)) for number, handle in enumerate(handles)}
         found["meta"] = environment.read_meta(txn)
     found["sessions"] = {name: session.pack() for name, session in store._sessions.items()}
-    return found | {"unchecked": store._admission.unchecked_bytes, "commits": store.counters.commits}
+    return found | {"room": store._admission.room_bytes, "commits": store.counters.commits}
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -53,9 +53,9 @@ def test_both_paths_store_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(clock, "boot_ms", lambda: now_ms)
     monkeypatch.setattr(Maintenance, "start", lambda self: setattr(self, "is_running", True))
 
-    def counted(store: Store, call: Any, write_one: Any = Store._write_one) -> Any:
+    def counted(store: Store, name: str, arguments: Any, write_one: Any = Store._write_one) -> Any:
         nonlocal fast
-        result = write_one(store, call)
+        result = write_one(store, name, arguments)
         fast += result is not store_module._NOT_DONE
         return result
 

@@ -58,12 +58,11 @@ class Admission:
         counters: counts what was evicted and refused.
 
     Attributes:
-        unchecked_bytes: written by this process since the fill was last looked at.
+        room_bytes: how much this process may write before it looks at the fill again. Each commit lowers it.
     """
 
     def __init__(self, path: str, options: StoreOptions, counters: Counters) -> None:
-        self.unchecked_bytes = 0
-        self._unchecked_bytes_max = options.max_bytes >> 6
+        self.room_bytes = self._step_bytes = options.max_bytes >> 6
         self._evictor = Evictor()
         self._limit = self._goal = self._max_bytes = options.max_bytes
         self._file_bytes = 0
@@ -82,17 +81,12 @@ class Admission:
             limit_bytes: the new limit; ``max_bytes`` is never exceeded.
         """
         self._limit = self._goal = min(limit_bytes, self._max_bytes)
-        self._unchecked_bytes_max = 0
+        self.room_bytes = self._step_bytes = 0
 
     @property
     def limit_bytes(self) -> int:
         """How much data the store may hold: ``max_bytes``, or less on a small disk."""
         return self._limit
-
-    @property
-    def room_bytes(self) -> int:
-        """Return how much may be written before :meth:`admit` looks at the fill; 0 if it does so at each write."""
-        return 0 if self._is_full else self._unchecked_bytes_max - self.unchecked_bytes
 
     def admit(self, context: WriteContext, calls: Sequence[Call]) -> NoSpace | None:
         """Make room for growing operations, by eviction if need be.
@@ -107,7 +101,7 @@ class Admission:
         limit, incoming = self._limit, 0  # another thread may lower the limit meanwhile: that is for the next write
         for call in calls:
             incoming += len(call[3][2]) if call[0] == "set" else incoming_bytes(call)
-        if not self._is_full and self.unchecked_bytes + incoming < self._unchecked_bytes_max:
+        if incoming < self.room_bytes:
             return None  # nearly every write ends here; needs_plan() asks the same
         incoming = max(incoming, context.store.page_bytes)
         used = self._look(context, incoming)
@@ -149,7 +143,7 @@ class Admission:
 
     def needs_plan(self, calls: Sequence[Call]) -> bool:
         """Return whether :meth:`plan` has to look at the store. Nearly always it need not."""
-        return self._is_full or self.unchecked_bytes + sum(map(incoming_bytes, calls)) >= self._unchecked_bytes_max
+        return sum(map(incoming_bytes, calls)) >= self.room_bytes
 
     def plan(
         self, context: WriteContext, calls: Sequence[Call], generator: Random
@@ -193,14 +187,17 @@ class Admission:
 
     def _look(self, context: WriteContext, incoming: int) -> int:
         """The fill of the store in bytes; notes whether it leaves too little room."""
-        self.unchecked_bytes = 0
         used = context.store.used_bytes(context.txn, has_written=context.changed)
         self._watch_file(context.store.file_bytes)
-        self._is_full = used + incoming > self._goal
         # Others write, too: by a quarter of the room that is left, this process looks again.
-        self._unchecked_bytes_max = min(max((self._goal - used) >> 2, _STEP_BYTES), self._limit >> 6)
+        self._step_bytes = min(max((self._goal - used) >> 2, _STEP_BYTES), self._limit >> 6)
+        self._note_fill(used + incoming)
         context.store.usage.begin(used, context.log_time_ms)
         return used
+
+    def _note_fill(self, used: int) -> None:
+        self._is_full = used > self._goal
+        self.room_bytes = 0 if self._is_full else self._step_bytes
 
     def _watch_file(self, file_bytes: int) -> None:
         """Keep less data while the file grows beyond the limit.
@@ -234,16 +231,16 @@ class Admission:
 
     def _judge(self, context: WriteContext, used: int, incoming: int, limit: int, has_more: bool) -> NoSpace | None:
         """The answer to growing operations, after what was evicted; if there is more of that, the next write goes on with it."""
-        self._is_full = used + incoming > self._goal
+        self._note_fill(used + incoming)
         if used + incoming <= limit + (limit >> 5 if has_more else 0):
             return None
         self._counters.no_space += 1
-        what = "Nothing more may be evicted."
+        what = "No evictable records are left."
         if any(has_evictable(context, number) for number in context.store.databases):
-            what = "What it could evict are locks that are held, which stay until they are released or time out."
+            what = "The remaining evictable records are held locks, which are never evicted."
         if limit < self._max_bytes:
             return NoSpace(
-                f"The disk of {self._path} is full: it has room for {limit:,} bytes of the store, whose data takes "
+                f"The disk of {self._path} is full: the store has room for {limit:,} bytes and uses "
                 f"{used:,}. {what} Nothing was written. Delete records, or make room on the disk."
             )
         return NoSpace(
@@ -338,7 +335,7 @@ def grows(call: Call) -> bool:
         return any(grows(inner) for inner in call[-1])
     if call[0] == "once":
         return grows(unwrap_once(call))
-    return OPERATIONS[call[0]].grows
+    return OPERATIONS[call[0]].grows and not (call[0] == "cas" and call[3] is None)  # releasing a lock frees space
 
 
 def incoming_bytes(call: Call) -> int:

@@ -65,7 +65,7 @@ def index_deadline(context: WriteContext, database: int, key: bytes, deadline_ms
     bucket = bucket_of(deadline_ms)
     if not bucket:
         return 0
-    context.txn.put(_ENTRY.pack(bucket, database) + key, b"", db=context.store.deadlines)
+    context.txn.put(_ENTRY.pack(bucket, database) + key, b"", True, True, False, context.store.deadlines)
     return bucket
 
 

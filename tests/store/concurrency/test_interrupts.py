@@ -19,6 +19,7 @@ import pytest
 
 from django_keyspace.exceptions import LockTimeout, MissingKey
 from django_keyspace.store import Store
+from django_keyspace.store.store import _NOT_DONE
 from tests.store.helpers import got, put, small_options, val
 from tests.waiting import await_condition
 
@@ -197,7 +198,7 @@ def test_writes_within_a_write_are_done_first(store: Store, monkeypatch: pytest.
         return admit(context, calls)
 
     put(store, b"before")
-    store._opened().writes_plainly = False
+    monkeypatch.setattr(store, "_write_one", lambda *_: _NOT_DONE)
     monkeypatch.setattr(store._admission, "admit", interrupted)
     put(store, b"outer")
     assert told == [None, True, False, b"1"]
@@ -216,7 +217,7 @@ def test_a_write_that_is_always_interrupted_ends(store: Store, monkeypatch: pyte
         return admit(context, calls)
 
     put(store, b"before")
-    store._opened().writes_plainly = False
+    monkeypatch.setattr(store, "_write_one", lambda *_: _NOT_DONE)
     monkeypatch.setattr(store._admission, "admit", interrupted)
     put(store, b"outer")
     assert "already restarted" in str(refused[0])
