@@ -193,7 +193,7 @@ class LoopConnection(asyncio.Protocol):
             other.close()
             return self
         if self.usable:
-            reason = "nothing comes any more, and a new one stands: the network may have forgotten it"
+            reason = "it has gone silent; the network may have dropped it"
             self._end(connection_broke(self.link.endpoint, reason))
         return other
 

@@ -76,8 +76,8 @@ class Breaker:
         """
         if not self.lets_through(now_s):
             raise NoConnection(
-                f"The last {self.failures} calls got no answer, so this one was not tried; one will be in "
-                f"{self._open_until_s - now_s:.1f} s. Nothing was changed. The last error: {self._last}"
+                f"The last {self.failures} calls got no answer, so this call was not sent. The next attempt is in "
+                f"{self._open_until_s - now_s:.1f} s. Nothing was changed. Last error: {self._last}"
             )
 
     def lets_through(self, now_s: float) -> bool:

@@ -221,8 +221,8 @@ class Request:
         if self.again and not isinstance(error, LocalError | UnknownOutcome):
             # The node could not do this copy, and has not said what became of the one before.
             raise UnknownOutcome(
-                f"The write {self.name!r} was sent, its answer was lost, and the node could not do it again: {error} It may "
-                "have happened or not. Read the key before you do it again."
+                f"The write {self.name!r} was sent, its answer was lost, and the node could not repeat it: {error} It may "
+                "or may not have been applied. Check its effect before you repeat it."
             ) from error
         raise error
 

@@ -19,16 +19,16 @@ def unknown_outcome(name: str, where: object, error: object) -> UnknownOutcome:
     """Return the error of a write that was sent, and of which no node says what became of it."""
     return UnknownOutcome(
         f"The write {name!r} was sent to {where}, and its answer was lost: {error} "
-        "It may have happened or not. Read the key before you do it again."
+        "It may or may not have been applied. Check its effect before you repeat it."
     )
 
 
 def time_is_over(endpoint: Endpoint, timeout_ms: int, error: KeyspaceError | None = None) -> DeadlineExceeded:
     """Return the error of a call that got no answer in time."""
-    because = f" The last thing that happened: {error}" if error is not None else ""
+    because = f" Last error: {error}" if error is not None else ""
     return DeadlineExceeded(
         f"The node at {endpoint} did not answer within {timeout_ms:,} ms.{because} "
-        "Is it overloaded or stopped? The option timeout_ms sets the time of a call."
+        "Check that it is running and not overloaded, or raise the option timeout_ms."
     )
 
 
@@ -47,12 +47,12 @@ def connection_broke(endpoint: Endpoint, reason: object) -> NoConnection:
 
 def closed_before_hello(endpoint: Endpoint, *, uses_tls: bool) -> NoConnection:
     """The error for a new connection that a node closes without an answer, as it does if only the node uses TLS."""
-    question = (
-        "Does it want a certificate of this client? See cert and key in the option tls."
+    advice = (
+        "The node may require a client certificate: see cert and key in the option tls."
         if uses_tls
-        else "Does it use TLS? Then write keyspaces:// in LOCATION."
+        else "If the node uses TLS, write keyspaces:// in LOCATION."
     )
-    return NoConnection(f"The node at {endpoint} closed the connection before it said hello. {question}")
+    return NoConnection(f"The node at {endpoint} closed the connection during the handshake. {advice}")
 
 
 @contextmanager

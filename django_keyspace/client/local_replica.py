@@ -26,6 +26,7 @@ from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoConn
 from django_keyspace.protocol.addresses import SOCKET_FILE, Endpoint
 from django_keyspace.protocol.security import Security
 from django_keyspace.store import StoreOptions, clock, forget_store, open_store
+from django_keyspace.store.files.closed_descriptors import map_file
 from django_keyspace.store.files.folder import boot_id, process_space
 from django_keyspace.store.files.staleness_record import (
     ENDED,
@@ -42,7 +43,7 @@ logger = logging.getLogger("django_keyspace.replica")
 
 AUTO: Final = "auto"
 STALE_MS: Final = 2_000
-"""A node that has said nothing for so long is taken to be gone."""
+"""A node that has not updated its status for so long is taken to be gone."""
 ASK_TIMEOUT_MS: Final = 1_000
 CLOCKS_APART_MS: Final = 50
 """A node whose clock is further away than this, beyond the time that asking took, has another clock than this process."""
@@ -108,7 +109,7 @@ class LocalCopy:
         with open(self._path, "rb") as file:
             found = os.fstat(file.fileno())
             self._file = found.st_dev, found.st_ino
-            self._map = mmap.mmap(file.fileno(), RECORD_BYTES, access=mmap.ACCESS_READ)
+            self._map = map_file(file.fileno(), RECORD_BYTES, mmap.ACCESS_READ)
         self.fresh = (0, 0, 0)
         try:
             self.look(boot_ns() // 1_000_000)
@@ -195,7 +196,7 @@ class LocalCopy:
         if fresh.life != self._life or fresh.flags & ENDED:
             raise StorageError(f"Node {self.node} has ended.")
         if boot_ms - fresh.boot_ms > STALE_MS:
-            raise StorageError(f"Node {self.node} has said nothing for {boot_ms - fresh.boot_ms:,} ms.")
+            raise StorageError(f"Node {self.node} has not updated its status for {boot_ms - fresh.boot_ms:,} ms.")
         if not fresh.flags & READABLE:
             raise TooStale(f"Node {self.node} is catching up with its cluster.")
         if fresh.generation != self._generation:
@@ -209,20 +210,20 @@ class LocalCopy:
         try:
             found = os.stat(self._path)
         except OSError as error:
-            raise StorageError(f"What node {self.node} says of its store has gone: {error.strerror}.") from error
+            raise StorageError(f"The status file of node {self.node} is missing: {error.strerror}.") from error
         if (found.st_dev, found.st_ino) != self._file:
-            raise StorageError(f"Node {self.node} has ended, and another process has begun in its folder.")
+            raise StorageError(f"Node {self.node} has stopped, and another process is using its folder.")
 
     def _freshness(self) -> Freshness:
         for _ in range(_LOOKS):
             fresh = unpack(self._map[:])
             if fresh is not None:  # otherwise it was being written just then
                 return fresh
-        raise TooStale(f"What node {self.node} says of its store cannot be read.")
+        raise TooStale(f"The status file of node {self.node} cannot be read.")
 
     def end(self) -> None:
         """Close the store. Waits for reads that are under way."""
-        self.store.end(f"The store {self.store.path} is not read here any more.")
+        self.store.end(f"This process no longer reads the store {self.store.path}.")
         forget_store(self.store)
         self._map.close()
 
@@ -341,7 +342,7 @@ class Replica:
             if left is not None:
                 left.end()
             self.copy = copy = self.find()
-            logger.info("Reads beside node %s: %s", copy.node, copy.store.path)
+            logger.info("Local reads from node %s: %s", copy.node, copy.store.path)
             self._delay_s, self.last_error = SEEK_S_LEAST, None
         except Exception as error:
             self._log(error)
@@ -383,9 +384,7 @@ class Replica:
             if cluster is not None or not self._is_that_of(path, facts["life"]):
                 raise NoConnection(f"The node at {path} runs alone, and is not the one that LOCATION names.")
         elif (cluster is None or cluster.id is None) and not self._is_named(facts["addresses"]):
-            raise NoConnection(
-                f"Whether the node at {path} is of this location is not known before a node of it has answered."
-            )
+            raise NoConnection(f"No node in LOCATION has answered yet, so the node at {path} cannot be identified.")
         return LocalCopy(facts, self._is_foreign)
 
     def _is_foreign(self, cluster: str) -> bool:
@@ -426,7 +425,7 @@ class Replica:
     def _log(self, error: Exception) -> None:
         """Log why reads go over the network, each kind of reason at most once a minute."""
         self.last_error = str(error)
-        message = f"Reads go over the network, and not to the store of a node of this host: {error}"
+        message = f"Reads go over the network instead of to a local node's store: {error}"
         self._logged.say(self._level, (type(error),), message)
 
 

@@ -211,7 +211,7 @@ def meet_node(endpoint: Endpoint, *, timeout_ms: int, security: Security | None 
     )
     connection.close()
     if connection.link.node is None:
-        raise ProtocolError(f"The node at {endpoint} did not say who it is.")
+        raise ProtocolError(f"The node at {endpoint} did not identify itself.")
     return connection.link.node
 
 

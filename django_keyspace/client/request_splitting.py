@@ -78,8 +78,8 @@ def in_parts(call: Call, error: KeyspaceError, node: NodeHello | None) -> Steps[
             if division.is_read or not done:
                 raise
             raise UnknownOutcome(
-                f"{done:,} of {len(division.items):,} items of {call[0]!r} were done, in parts, and then no node answered: "
-                f"{failed} Do it again."
+                f"Only {done:,} of {len(division.items):,} items of {call[0]!r} were processed before the nodes stopped "
+                f"answering: {failed} Repeat the call."
             ) from failed
         done += len(part)
     return division.merge(answers)

@@ -452,8 +452,8 @@ class Route(RetryLimits):
         in_all = self._now_s >= self.deadline_at_s
         if in_all and self._reached and isinstance(last, DeadlineExceeded | Overloaded):
             return DeadlineExceeded(
-                f"The cluster did not answer within {self._timeout_ms:,} ms. The last thing that happened: {last} "
-                "The option timeout_ms sets the time of a call."
+                f"The cluster did not answer within {self._timeout_ms:,} ms. Last error: {last} "
+                "Check the nodes, or raise the option timeout_ms."
             )
         limit_ms = self._timeout_ms if in_all or self._leader_timeout_ms is None else self._leader_timeout_ms
         error = NoLeader(
@@ -468,7 +468,7 @@ class Route(RetryLimits):
     def _known(self) -> str:
         """Return the last answer or error of each node, as text."""
         if not self._told:
-            return "No node was asked: none has answered lately."
+            return "No node was asked, because none has answered recently."
         names = self._cluster.name_of
         return " ".join(
             f"{names(endpoint) or 'The node'} at {endpoint}: {error}" for endpoint, error in self._told.items()
@@ -476,7 +476,7 @@ class Route(RetryLimits):
 
     def _no_connection(self) -> NoConnection:
         nodes = ", ".join(map(str, self._cluster.endpoints))
-        return NoConnection(f"No node answers at {nodes}, and none has lately. Nothing was changed. Are they running?")
+        return NoConnection(f"No node answers at {nodes}. Nothing was changed. Check that the nodes are running.")
 
     def _unknown(self, last: KeyspaceError | None, cause: KeyspaceError | None = None) -> KeyspaceError:
         """Return the error of a write that may be done: what happened last, and why the client stopped asking."""

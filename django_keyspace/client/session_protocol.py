@@ -222,8 +222,8 @@ class Attempts(RetryLimits):
 
     def _no_leader(self, error: TransportError) -> NoLeader:
         return NoLeader(
-            f"No node that takes the call was found within {self._leader_timeout_ms:,} ms. Nothing was changed. The last "
-            f"thing that happened: {self._reason or error}"
+            f"No node accepted the call within {self._leader_timeout_ms:,} ms. Nothing was changed. "
+            f"Last error: {self._reason or error}"
         )
 
 
@@ -243,7 +243,7 @@ def shape_result(name: str, arguments: Sequence[Any], result: Any) -> Any:
     try:
         return shape(arguments, result)
     except (TypeError, ValueError, LookupError, AttributeError) as error:
-        raise ProtocolError(f"The node answered {name!r} with something else: {error}") from None
+        raise ProtocolError(f"The node sent an invalid reply to {name!r}: {error}") from None
 
 
 def _shape(call: Sequence[Any], result: Any) -> Any:

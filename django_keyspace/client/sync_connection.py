@@ -260,7 +260,7 @@ class BlockingConnection:
     def _forgotten(self) -> NoConnection:
         """The error of a connection that has been silent for too long."""
         self.is_silent = True
-        return connection_broke(self.link.endpoint, "nothing comes any more: the network may have forgotten it")
+        return connection_broke(self.link.endpoint, "it has gone silent; the network may have dropped it")
 
     def failure(self, error: BaseException) -> Failure:
         """Convert an error of :meth:`exchange` to a failure of the call. Raises anything but KeyspaceError and OSError again."""

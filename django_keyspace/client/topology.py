@@ -110,7 +110,7 @@ class Cluster:
             self.leader, self._members, self._names = None, (), {}
             self.learn_at_s = float("-inf")
             self.id = self._first["id"] = node.cluster
-            logger.warning("Cluster %s is gone; %s at its addresses takes its place", known, node.cluster)
+            logger.warning("Cluster %s was replaced by %s at the same addresses", known, node.cluster)
         self._names[endpoint] = node.node
         self._order()
 
@@ -124,7 +124,7 @@ class Cluster:
             members = tuple(_member(row) for row in facts["nodes"])
             leader = facts["leader"]
         except (KeyError, TypeError) as error:
-            raise ProtocolError(f"A node answered 'members' with something else: {error!r}") from None
+            raise ProtocolError(f"A node sent an invalid reply to 'members': {error!r}") from None
         self._members = members
         self._order()
         self.learn_at_s = now_s + LEARN_INTERVAL_S * (0.75 + self._jitter() / 2)

@@ -186,7 +186,7 @@ class NodeConfig:
                 )
             if not os.path.isdir(self.shared_snapshots):
                 raise ConfigurationError(
-                    f"There is no folder {self.shared_snapshots} for --shared-snapshots. Make it, or mount it."
+                    f"There is no folder {self.shared_snapshots} for --shared-snapshots. Create it, or mount it."
                 )
         if self.seeks_cluster:
             self.require_reachable()

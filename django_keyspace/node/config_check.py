@@ -35,5 +35,5 @@ def check(config: NodeConfig) -> list[str]:
             finally:
                 forget_store(store)
     address = format_address(config.host, config.port)
-    first = f"The configuration is right: node {config.node_id} at {address}, data in {config.data}."
+    first = f"The configuration is valid: node {config.node_id} at {address}, data in {config.data}."
     return [first, *(tls.warnings() if tls is not None else [])]

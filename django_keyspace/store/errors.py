@@ -24,12 +24,12 @@ _FULL_BELOW_BYTES: Final = 16 * 2**20
 OUT_OF_FILES: Final = (errno.EMFILE, errno.ENFILE)
 """Errors that say nothing about a file, but that no more can be opened now."""
 _ADVICE: Final = {
-    errno.EMFILE: "This process has as many files open as it may: raise its limit (ulimit -n, or LimitNOFILE of a systemd unit).",
-    errno.ENFILE: "This machine has as many files open as it may: raise fs.file-max.",
-    errno.EFBIG: "This process may write no larger files: raise its limit (ulimit -f, or LimitFSIZE of a systemd unit).",
-    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "Make room on its disk."),
+    errno.EMFILE: "This process has too many open files. Raise its limit (ulimit -n, or LimitNOFILE of a systemd unit).",
+    errno.ENFILE: "This machine has too many open files. Raise fs.file-max.",
+    errno.EFBIG: "This process has reached its file size limit. Raise its limit (ulimit -f, or LimitFSIZE of a systemd unit).",
+    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "Free some disk space."),
     **dict.fromkeys(
-        (errno.EACCES, errno.EPERM, errno.EROFS), "Mend the owner or the permissions of the store's files."
+        (errno.EACCES, errno.EPERM, errno.EROFS), "Correct the owner or the permissions of the store's files."
     ),
 }
 
@@ -86,7 +86,7 @@ def explain(error: lmdb.Error, path: str) -> KeyspaceError:
         return StorageError(_CONTAINER.format(path=path))
     if isinstance(error, lmdb.ReadersFullError):
         return StorageError(
-            f"All {2048} reader slots of {path} are taken by living processes. Use fewer processes and threads on one store."
+            f"All {2048} reader slots of {path} are taken by running processes. Use fewer processes and threads on one store."
         )
     code = getattr(error, "code", 0)  # the store's own errors have none
     # Whatever there is by now: somebody may have made room in between.

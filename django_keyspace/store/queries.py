@@ -245,8 +245,7 @@ def carry_out(read: Callable[..., Any], min_index: int, index: int, call: Sequen
     """
     if min_index > index:
         raise TooStale(
-            f"The store is at {index:,}, and this session has seen {min_index:,}: what it saw is gone from here, or has not "
-            "come yet. Nothing was read."
+            f"The store is at index {index:,}, but this session has already seen {min_index:,}. Nothing was read."
         )
     if call[0] != "batch":
         return read(*call)

@@ -156,9 +156,9 @@ class ReadOnlyStore(Store):
         if isinstance(error, DAMAGE):
             raise explain(error, self.path) from error  # what becomes of the file is its node's business
         if isinstance(error, lmdb.BadValsizeError):
-            raise ValueError(f"That is no key: {error}") from error
+            raise ValueError(f"Invalid key: {error}") from error
         super()._recover(error, lock)
 
     def _write_calls(self, calls: Sequence[Call], wait_s: float) -> NoReturn:
         """Refuse: only its node writes to the store."""
-        raise StorageError(f"The store {self.path} is written by its node alone. Nothing was changed.")
+        raise StorageError(f"The store {self.path} is read-only here; only its node writes to it. Nothing was changed.")

@@ -128,7 +128,7 @@ def payload_of(record: bytes) -> bytes:
     if crc32(payload) != unpack_header(record)[2]:
         raise DamagedStore(
             "A record's checksum does not match its payload: the file was changed by something else or the disk is "
-            "failing. The record was not used. Check the disk and restore the store from a backup."
+            "failing. The record was not used. Check the disk. If the store holds non-evictable records, restore a backup."
         )
     return payload
 

@@ -267,7 +267,7 @@ def _compile(re2: Any, pattern: bytes, *, never_nl: bool, captures: bool = False
         )
         raise InvalidArgument(
             f"The regular expression cannot be used: {reason}. Nothing was searched. It takes RE2's syntax, which has no "
-            "look-around and no references back, and repeats at most 1,000 times."
+            "look-around and no backreferences, and repeats at most 1,000 times."
         ) from error
     if compiled.programsize > _INSTRUCTIONS_MAX:
         raise InvalidArgument(

@@ -123,7 +123,7 @@ def test_calls_to_a_frozen_node_fail_at_once_after_a_while_and_go_on_when_it_is_
         finally:
             node.send_signal(signal.SIGCONT)
         assert all(isinstance(error, DeadlineExceeded) for error in errors[:FAILURES_MAX])
-        assert "was not tried" in str(errors[-1])
+        assert "was not sent" in str(errors[-1])
         while isinstance(call(engine, asynchronous), KeyspaceError):
             pass  # pytest's time limit ends this if it never comes back
         engine.close()
@@ -131,7 +131,7 @@ def test_calls_to_a_frozen_node_fail_at_once_after_a_while_and_go_on_when_it_is_
 
 def test_one_engine_does_not_close_the_way_to_another(tmp_path: Path) -> None:
     lost = RemoteEngine([Endpoint(path=str(tmp_path / "none.sock"))])
-    assert ["was not tried" in str(call(lost, False)) for _ in range(FAILURES_MAX + 1)] == [False] * FAILURES_MAX + [
+    assert ["was not sent" in str(call(lost, False)) for _ in range(FAILURES_MAX + 1)] == [False] * FAILURES_MAX + [
         True
     ]
     with running_node(data=tmp_path / "n1") as node:

@@ -130,7 +130,7 @@ def test_nodes_that_are_not_there_or_say_nothing_cost_no_error(make: Any, engine
 def test_a_lost_write_that_nobody_answers_for_has_an_unknown_outcome(make: Any, engine_of: Any, do: Do) -> None:
     cluster = make(a="silent")
     engine = engine_of(cluster.addresses, timeout_ms=2_500)
-    with pytest.raises(UnknownOutcome, match="may have happened or not"):
+    with pytest.raises(UnknownOutcome, match="may or may not have been applied"):
         do(engine, *SET)
     places = {call[1:3] for call in cluster["a"].calls}
     assert len(places) == 1 and len(cluster["a"].calls) >= 1

@@ -290,7 +290,7 @@ def test_a_store_that_was_replaced_is_left_at_the_next_read(site: Site) -> None:
     site.neighbour.tell()
     site.until(lambda: site.replica.copy is not None)
     assert site.got(b"a") == b"new" and site.replica.copy is not copy
-    with pytest.raises(StorageError, match="not read here any more"):
+    with pytest.raises(StorageError, match="no longer reads the store"):
         copy.store.visit(0, LOG_MS, "get", (0, b"a"))
 
 
@@ -325,7 +325,7 @@ def test_before_any_node_has_answered_the_addresses_tell_whose_it_is(site: Site)
     site.open()
     site.replica.close()
     site.changes = {"addresses": ("10.0.0.1:7080", None)}
-    with pytest.raises(NoConnection, match="not known before"):
+    with pytest.raises(NoConnection, match="cannot be identified"):
         site.replica.find()
 
 
@@ -429,7 +429,7 @@ def test_nothing_is_written_beside_the_node(site: Site) -> None:
     before = files()
     copy = site.open()
     assert site.got(b"a") == b"v"
-    with pytest.raises(StorageError, match="written by its node alone"):
+    with pytest.raises(StorageError, match="only its node writes"):
         copy.store.write("delete", 0, b"a")
     site.replica.close()
     assert files() == before

@@ -165,7 +165,7 @@ def test_single_node_among_several_addresses(do: Call, shared_node: RunningNode,
 @both_ways
 def test_errors_of_the_node_have_their_class_and_leave_the_connection_usable(do: Call, engine: RemoteEngine) -> None:
     for _ in range(3):
-        with pytest.raises(MissingKey, match=r"Nothing was changed|no "):
+        with pytest.raises(MissingKey, match=r"cannot be incremented"):
             do(engine, "incr", 0, b"none", 1, None, None, 0)
         with pytest.raises(InvalidKey):
             do(engine, "get", 0, b"")
@@ -199,7 +199,7 @@ async def test_node_that_is_stopped_in_mid_call(way: str, node: RunningNode) -> 
     ask = asking(engine_for(node, timeout_ms=300), way)
     assert await answer_of(ask, "exists", 0, b"k") is True
     node.send_signal(signal.SIGSTOP)
-    with pytest.raises(UnknownOutcome, match="may have happened"):
+    with pytest.raises(UnknownOutcome, match="may or may not have been applied"):
         await ask("delete", 0, b"k")
     with pytest.raises(DeadlineExceeded, match="300 ms"):
         await ask("get", 0, b"k")

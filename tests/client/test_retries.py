@@ -276,7 +276,7 @@ def test_nobody_is_there() -> None:
     for _ in range(5):
         with pytest.raises(NoConnection):
             world.run(*GET)
-    with pytest.raises(NoConnection, match="none has lately"):
+    with pytest.raises(NoConnection, match="Check that the nodes are running"):
         world.run(*GET)
     assert world.asks == [], "after some calls like that they fail at once"
     world.now_s += 2 * ASIDE_S_MOST
@@ -295,7 +295,7 @@ def test_nobody_is_there_for_a_patient_client() -> None:
 @pytest.mark.parametrize("script", ["frozen", "broken", "leadership-lost"])
 def test_a_write_that_may_be_done_is_sent_again_until_its_time_is_over(script: str) -> None:
     world = World(a=script, b="->a", c="->a")
-    with pytest.raises(UnknownOutcome, match="may have happened or not") as caught:
+    with pytest.raises(UnknownOutcome, match="may or may not have been applied") as caught:
         world.run(*SET)
     assert caught.value.__cause__ is not None
     assert world.now_s - START_S >= 4.9

@@ -222,7 +222,7 @@ BROKEN = Failure(connection_broke(HERE, "reset"), sent=True)
 
 def test_a_sent_write_is_sent_again_under_its_session_until_its_time_is_over() -> None:
     call, now_s, tries = attempts("set"), 100.0, 0
-    with pytest.raises(UnknownOutcome, match="may have happened or not") as caught:
+    with pytest.raises(UnknownOutcome, match="may or may not have been applied") as caught:
         while True:
             pause_s = call.after(BROKEN if tries % 2 == 0 else UNREACHABLE, now_s, has_session=True)
             assert now_s + pause_s < 105.0
@@ -244,7 +244,7 @@ def test_whatever_ends_the_attempts_of_a_write_that_was_sent_leaves_its_outcome_
 
 def test_a_sent_write_without_a_session_is_never_sent_again() -> None:
     for name in ("set", "incr", "batch", "clear"):
-        with pytest.raises(UnknownOutcome, match="may have happened or not") as caught:
+        with pytest.raises(UnknownOutcome, match="may or may not have been applied") as caught:
             attempts(name).after(BROKEN, 100.0)
         assert caught.value.__cause__ is BROKEN.error
 

@@ -99,7 +99,7 @@ def test_whatever_was_answered_is_read_at_once(alone: RunningNode, site: Site) -
     assert cache.has_key("c") and cache.count() >= 3 and cache.ttl("b") > 0
     assert far._runtime.replica is None
     if replica(cache).fallbacks == fallbacks:  # unless the machine held the node up for seconds
-        assert replica(cache).reads == reads + 205
+        assert replica(cache).reads == reads + 206
     assert cache.status()["replica"]["is_safe"] is True
 
 
@@ -343,7 +343,7 @@ def test_a_node_that_is_stopped_is_left_at_once(site: Site) -> None:
         cache.set("a", "1")
         copy = await_beside(cache)
         node.stop()
-        with pytest.raises(StorageError, match="has ended"):
+        with pytest.raises(StorageError, match=r"has (ended|stopped)"):
             copy._checked(module.clock.boot_ms())
         with pytest.raises(KeyspaceError):
             cache.get("a")
@@ -364,7 +364,7 @@ def test_a_node_that_hangs_is_left_after_a_while(site: Site) -> None:
                 try:
                     copy.read_now(0, "get", (0, b":1:a"))
                 except StorageError as error:
-                    return "has said nothing" in str(error)
+                    return "has not updated its status" in str(error)
                 return False
 
             await_true(is_left, cache)

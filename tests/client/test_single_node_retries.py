@@ -76,7 +76,7 @@ def test_the_breaker_counts_calls_and_an_answer_closes_it() -> None:
         with pytest.raises(NoConnection, match="refused"):
             node.call(*GET)
         assert len(node.asks) == ATTEMPTS_MAX
-    with pytest.raises(NoConnection, match="not tried"):
+    with pytest.raises(NoConnection, match="was not sent"):
         node.call(*GET)
     assert not node.asks
     node.outcomes, node.now_s = [(1, "missing-key", "there is none")], node.now_s + 10

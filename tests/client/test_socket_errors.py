@@ -81,5 +81,5 @@ def test_a_node_that_closes_a_new_connection_is_named_once(closing: Endpoint) ->
     with pytest.raises(NoConnection) as caught:
         meet_node(closing, timeout_ms=2_000)
     assert str(caught.value).count(str(closing)) == 1
-    with pytest.raises(NoConnection, match="before it said hello"):
+    with pytest.raises(NoConnection, match="during the handshake"):
         asyncio.run(RemoteEngine([closing], timeout_ms=2_000).aexecute("get", 0, b"k"))

@@ -13,7 +13,7 @@ def test_readers_table_full_of_dead_readers_is_cleared_and_the_read_done(fleet, 
     cache.set("key", "value")
     reader = fleet.start("storing.take_all_reader_slots", folder=folder)
     assert reader.hear() == 2048
-    with pytest.raises(StorageError, match=r"reader slots of .* are taken by living processes"):
+    with pytest.raises(StorageError, match=r"reader slots of .* are taken by running processes"):
         cache.get("key")
 
     reader.kill()

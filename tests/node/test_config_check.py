@@ -21,7 +21,7 @@ def test_a_right_configuration(tmp_path: Path, capsys: pytest.CaptureFixture[str
     file.write_text(f'id = "n1"\ndata = "{tmp_path}/data"\nscripts = ["{script}"]\n')
     assert main(["--config", str(file), "--check"]) == 0
     assert capsys.readouterr().out == (
-        f"The configuration is right: node n1 at 127.0.0.1:7080, data in {tmp_path}/data.\n"
+        f"The configuration is valid: node n1 at 127.0.0.1:7080, data in {tmp_path}/data.\n"
     )
     assert not (tmp_path / "data").exists()
 
@@ -53,6 +53,6 @@ def test_what_is_wrong_is_named(
 
 def test_the_site_s_command_has_it_too(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     call_command("keyspace_node", "--id", "n1", "--data", str(tmp_path), "--check")
-    assert capsys.readouterr().out.startswith("The configuration is right")
+    assert capsys.readouterr().out.startswith("The configuration is valid")
     with pytest.raises(CommandError, match="not a valid port"):
         call_command("keyspace_node", "--id", "n1", "--data", str(tmp_path), "--listen", "a:70800", "--check")

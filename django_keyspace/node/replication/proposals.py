@@ -132,6 +132,6 @@ class Proposals(WriteQueue):
 
 def _lost() -> LeadershipLost:
     return LeadershipLost(
-        "The node ceased to lead before it knew whether the write is committed. It may happen. Sent again under the same "
-        "session and sequence, it happens once."
+        "The node lost its leadership before the write was confirmed. The write may or may not be applied; a retry in the "
+        "same session is safe."
     )

@@ -262,7 +262,9 @@ class ClientConnection(BaseConnection):
 
     def _answer_fault(self, request_id: int, name: str, error: Exception | None = None) -> bytes:
         logger.error("Unexpected error in operation %.40s", name, exc_info=error or True)
-        return self._answer(request_id, KeyspaceError.code, f"The node failed to do {name:.40}. See its log.")
+        return self._answer(
+            request_id, KeyspaceError.code, f"The operation {name:.40} failed on the node. See its log."
+        )
 
     def watch(self, note: Callable[[Any], None] | None) -> None:
         """Pass each request to ``note``. None stops that, and leaves no overhead."""

@@ -121,7 +121,7 @@ class StepRunner:
                 return
             if not isinstance(result, KeyspaceError):
                 logger.error("Unexpected error in operation %.40s", job.call[0], exc_info=result)
-                result = KeyspaceError(f"The node failed to do {job.call[0]:.40}. See its log.")
+                result = KeyspaceError(f"The operation {job.call[0]:.40} failed on the node. See its log.")
             service.metrics.errors[result.code] += 1
         service.metrics.took(job.call, perf_counter() - job.began_s, self._client)
         if self._advance(job, result):

@@ -65,7 +65,7 @@ def test_flags(tmp_path: Path) -> None:
         ({"log": LOG, "etcd_ca": "ca.pem"}, "etcds://"),
         ({"log": "etcd://10.0.0.1"}, "name is missing"),
         ({"shared_snapshots": "/"}, "give its address with --log"),
-        ({"log": LOG, "shared_snapshots": "/nowhere"}, "Make it, or mount it"),
+        ({"log": LOG, "shared_snapshots": "/nowhere"}, "Create it, or mount it"),
     ],
 )
 def test_flags_that_do_not_go_together(options: dict[str, Any], words: str) -> None:
@@ -74,7 +74,7 @@ def test_flags_that_do_not_go_together(options: dict[str, Any], words: str) -> N
 
 
 def test_a_check_names_the_command_for_a_missing_package(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "is right" in check(config(log=LOG))[0]
+    assert "is valid" in check(config(log=LOG))[0]
     monkeypatch.setitem(sys.modules, "h2", None)
     with pytest.raises(ConfigurationError, match=r'python -m pip install "django-keyspace\[etcd\]"'):
         check(config(log=LOG))

@@ -50,7 +50,10 @@ def test_rule_29_the_leader_stamps_entries_and_followers_use_its_time(cluster: C
 
 
 def test_rule_29_log_time_never_goes_back_over_a_change_of_leader(cluster: Cluster) -> None:
-    """Each leader's wall clock is further behind than the one's before."""
+    """Each leader's wall clock is further behind than the one's before.
+
+    A new leader starts from the newest entry in its log, even if it is not applied and no heartbeat followed it.
+    """
     for node in list(cluster):
         leader = cluster.elect(node)
         leader.write(incr())

@@ -426,6 +426,7 @@ def test_rule_43_a_batch_without_room_while_a_store_takes_its_place_ends_nothing
 
 
 def test_a_leader_does_not_send_a_refused_snapshot_again_at_once(small: Cluster) -> None:
+    """It waits for `transfer_retry_ms`. Otherwise it would flood a peer whose disk is full."""
     leader, follower = small.leader(), small.followers()[0]
     leave_behind(small, follower)
     follower.disk.capacity_bytes = follower.disk.used_bytes

@@ -30,6 +30,7 @@ def test_rule_22_nobody_knows_before_a_leader_was_heard() -> None:
 
 
 def test_rule_22_a_copy_is_as_old_as_the_last_moment_at_which_it_had_everything() -> None:
+    """The last heartbeat does not give the age: a copy that is far behind still receives heartbeats."""
     clock = Clock()
     freshness = Freshness(clock)
     hear(freshness, clock, 10, 0, passed_ms=0)

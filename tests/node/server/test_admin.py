@@ -143,7 +143,7 @@ async def test_a_change_that_would_lose_the_quorum_is_refused(cluster: Cluster, 
     gone, other = cluster.followers()
     gone.end()
     cluster.run(1_500)
-    with pytest.raises(ChangeRefused, match=r"too few answer to decide anything. Nothing was changed"):
+    with pytest.raises(ChangeRefused, match=r"would not be a majority of .* Nothing was changed"):
         await ask(control_of(cluster.leader(), tmp_path), "change_member", "remove", other.name)
     assert cluster.leader() is leader
 

@@ -146,7 +146,7 @@ async def test_reads_wait_for_the_barrier_and_fail_with_it(setting: Setting) -> 
         await reads[0]
     setting.store.result = RuntimeError("a bug")
     setting.log.let_read(1, setting.store)
-    with pytest.raises(KeyspaceError, match="failed to do get"):
+    with pytest.raises(KeyspaceError, match="The operation get failed"):
         await reads[1]
 
 
@@ -170,12 +170,12 @@ async def test_a_bug_in_an_operation_is_an_answer_and_a_log_entry(
     setting: Setting, caplog: pytest.LogCaptureFixture
 ) -> None:
     setting.store.result = RuntimeError("a bug")
-    with pytest.raises(KeyspaceError, match="The node failed to do get"):
+    with pytest.raises(KeyspaceError, match="The operation get failed"):
         await setting.engine.aexecute(*GET)
     assert "a bug" in caplog.text
     write = asyncio.ensure_future(setting.engine.aexecute(*DELETE))
     await setting.log.answer(RuntimeError("another bug"))
-    with pytest.raises(KeyspaceError, match="The node failed to do delete"):
+    with pytest.raises(KeyspaceError, match="The operation delete failed"):
         await write
     assert "another bug" in caplog.text
     setting.store.result = object()  # cannot be sent
@@ -197,7 +197,7 @@ async def test_writes_that_are_done_at_once_are_answered_as_others(setting: Sett
     assert await setting.engine.aexecute(*DELETE) is True
     with pytest.raises(StorageError, match="the disk"):
         await setting.engine.aexecute(*DELETE)
-    with pytest.raises(KeyspaceError, match="The node failed to do delete"):
+    with pytest.raises(KeyspaceError, match="The operation delete failed"):
         await setting.engine.aexecute(*DELETE)
     assert setting.log.proposed == []
     write = asyncio.ensure_future(setting.engine.aexecute(*DELETE))

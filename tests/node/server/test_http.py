@@ -70,7 +70,7 @@ def test_metrics_count_what_happened(node: RunningNode) -> None:
     engine.execute("set", 0, b"k", (1, 0, b"v"), None, "always")
     for _ in range(3):
         engine.execute("get", 0, b"k")
-    with pytest.raises(Exception, match="nothing to count"):
+    with pytest.raises(Exception, match="cannot be incremented"):
         engine.execute("incr", 0, b"missing", 1, None, None, 0)
     with pytest.raises(AuthenticationFailed):
         stranger.execute("get", 0, b"k")

@@ -184,7 +184,7 @@ GAUGES: Final = {
     "pending_writes": "Writes that are queued or in progress.",
     "pending_write_bytes": "Size of the pending writes, in bytes.",
     "ready": "1 while the node takes requests.",
-    "oldest_reader_seconds": "For how long a process has been reading an old state of the store, which grows meanwhile.",
+    "oldest_reader_seconds": "Age of the oldest open read transaction; the data file grows while it is open.",
     "resident_bytes": "Memory of the process.",
     "cpu_seconds": "Processor time of the process. See process_cpu_seconds_total, which is a counter.",
 }
@@ -220,7 +220,7 @@ MORE_GAUGES: Final = {
 
 
 CLUSTER_FIGURES: Final = {
-    "term": "The term of the consensus.",
+    "term": "The current Raft term.",
     "commit": "The last entry that is known to be committed.",
     "applied": "The last entry that the store has applied.",
     "last_index": "The last entry of the log.",
@@ -252,7 +252,7 @@ def store_families(store: Mapping[str, Any], counters: Mapping[str, int] = Mappi
         yield Family(f"store_{name}_total", "counter", f"The store's counter {name}.", [({}, number)])
     idle_s = store.get("evicted_idle_s")
     idle: list[Sample] = [] if idle_s is None else [({}, idle_s)]
-    help_text = "For how long the records that were evicted lately had not been used."
+    help_text = "How long recently evicted records had been idle."
     yield Family("store_evicted_idle_seconds", "gauge", help_text, idle)
     for name, help_text in DATABASE_FIGURES.items():
         counts = enumerate(store.get(f"{name}_by_database", ()))
