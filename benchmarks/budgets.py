@@ -1,4 +1,4 @@
-"""The speed budgets as a table, and the comparison of a run with them.
+"""Compares a run with the speed budgets of its program.
 
 *Must* is what a release is held to, *aim* is what we are out for. Relative budgets are same-round ratios, so they mean
 the same on every machine; absolute ones (operations per second) were set on a machine with two cores.
@@ -11,9 +11,6 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from benchmarks.figures import Ratio, ratio
-
-#: A get of LocMem in microseconds on the machine for which the budgets in operations per second were set.
-REFERENCE_LOCMEM_GET_US = 4.3
 
 
 @dataclass(frozen=True)
@@ -46,51 +43,6 @@ class Budget:
     def unit(self) -> str:
         """``x`` for ratios, mostly ``ops/s`` for what is judged by itself."""
         return self.absolute_unit if self.to_backend is None else "x"
-
-
-def _times_locmem(measure: str, must: float, aim: float) -> Budget:
-    return Budget("embedded", measure, must, aim, to_backend="locmem")
-
-
-def _times_pylibmc(measure: str, must: float, aim: float) -> Budget:
-    return Budget("node", measure, must, aim, to_backend="pylibmc")
-
-
-EMBEDDED: tuple[Budget, ...] = (
-    _times_locmem("get", 1.0, 0.8),
-    _times_locmem("set", 3.0, 2.0),
-    _times_locmem("get_dict", 1.3, 1.0),
-    _times_locmem("set_dict", 4.0, 3.0),
-    _times_locmem("get_many", 0.5, 0.3),
-    _times_locmem("set_many", 0.5, 0.3),
-    Budget("embedded", "processes", 150_000, 250_000, at_least=True),
-    Budget("embedded", "set_large_store", 2.0, None, to_backend="embedded", to_measure="set_small_store"),
-    Budget("embedded", "agets", 80_000, 150_000, at_least=True),
-    Budget("embedded", "asets", 50_000, 80_000, at_least=True),
-)
-
-NODE: tuple[Budget, ...] = (
-    _times_pylibmc("get", 1.2, 1.0),
-    _times_pylibmc("set", 1.2, 1.0),
-    Budget("node-unix", "get", 1.0, 0.8, to_backend="pylibmc"),
-    Budget("node-unix-direct", "get", 1.0, 0.8, to_backend="pylibmc"),
-    _times_pylibmc("get_many", 0.5, 0.3),
-    _times_pylibmc("set_many", 0.5, 0.3),
-    Budget("node", "processes", 0.6, 1.0, to_backend="pylibmc", at_least=True),
-    Budget("node", "agets", 30_000, 50_000, at_least=True),
-)
-
-BESIDE: tuple[Budget, ...] = (
-    Budget("beside", "get", 1.5, 1.2, to_backend="embedded"),
-    Budget("beside", "get_many", 1.5, 1.2, to_backend="embedded"),
-)
-
-TABLES: dict[str, tuple[Budget, ...]] = {
-    "embedded": EMBEDDED,
-    "node": NODE,
-    "beside": BESIDE,
-    "all": EMBEDDED + NODE + BESIDE,
-}
 
 
 @dataclass(frozen=True)
@@ -139,12 +91,6 @@ def judge(budget: Budget, report: Mapping[str, Any]) -> Verdict:
 def judge_all(table: Sequence[Budget], report: Mapping[str, Any]) -> list[Verdict]:
     """Compare a whole table of budgets with a report."""
     return [judge(budget, report) for budget in table]
-
-
-def speed(report: Mapping[str, Any]) -> float | None:
-    """How fast this machine was in this run: 1.0 is the reference; None where LocMem was not measured."""
-    found = report["measures"].get("get", {}).get("results", {}).get("locmem", {}).get("median")
-    return REFERENCE_LOCMEM_GET_US / found if found else None
 
 
 def _why_missing(budget: Budget, report: Mapping[str, Any]) -> str:

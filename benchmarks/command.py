@@ -64,5 +64,5 @@ def publish(found: report.Report, options: argparse.Namespace, judged: Sequence[
         options.json.write_text(json.dumps(found, indent=1) + "\n")
     print(report.tables(found, options.markdown))
     if verdicts:
-        print("\n" + report.budget_table(verdicts, None, options.markdown))
+        print("\n" + report.budget_table(verdicts, options.markdown))
     return int(any(verdict.failed for verdict in verdicts))

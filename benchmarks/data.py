@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import argparse
 import base64
+import logging
+import pydoc
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -16,20 +19,20 @@ def text(size_bytes: int) -> str:
     return base64.b64encode(random.Random(SEED).randbytes(size_bytes)).decode()[:size_bytes]
 
 
-def nested_dict() -> dict[str, Any]:
-    """A nested dict such as a view caches it; its pickle takes about 1 KB."""
-    return {
-        "id": 48_213,
-        "title": "Benchmarks that mean something",
-        "slug": "benchmarks-that-mean-something",
-        "published": True,
-        "score": 0.8731,
-        "author": {"id": 17, "name": "Ada Lovelace", "groups": ["staff", "editors"]},
-        "tags": [{"id": number, "label": f"label {number}"} for number in range(12)],
-        "counts": {"views": 120_394, "comments": 88, "bookmarks": 1_207},
-        "excerpt": text(360),
-        "related": [4_711, 4_712, 4_713, 9_001],
-    }
+def html(size: int) -> str:
+    """Return this many characters of HTML, up to 60,000: the documentation of two standard modules."""
+    return "".join(pydoc.html.document(module) for module in (argparse, logging))[:size]
+
+
+SESSION = {
+    "_auth_user_id": "4711",
+    "_auth_user_backend": "django.contrib.auth.backends.ModelBackend",
+    "_auth_user_hash": text(64),
+    "cart": [3, 17],
+}
+ROWS: dict[str, Any] = {
+    f"row{n}": {"id": n, "title": text(60), "price": n * 1.5, "tags": ["a", "b"]} for n in range(20)
+}
 
 
 @dataclass(frozen=True)
@@ -42,12 +45,6 @@ class Plan:
     key_count: int = 1_000
     mix_seconds: float = 0.4
     process_count: int = 4
-    thread_count: int = 4
-    concurrent_count: int = 100
-    small_store_keys: int = 5_000
-    large_store_keys: int = 500_000
-    load_limit_seconds: float = 60.0
-    uvloop: bool = False
 
     @property
     def batch_ns(self) -> int:
@@ -61,9 +58,6 @@ QUICK = Plan(
     sample_count_max=500,
     key_count=100,
     mix_seconds=0.1,
-    small_store_keys=500,
-    large_store_keys=5_000,
-    load_limit_seconds=5.0,
 )
 
 
@@ -78,10 +72,3 @@ def chunks(items: list[str], size: int) -> Iterator[list[str]]:
     """The items in lists of this size; the last may be shorter."""
     for start in range(0, len(items), size):
         yield items[start : start + size]
-
-
-def mix(seed: int, key_count: int) -> list[tuple[bool, str]]:
-    """A pattern of 90 % reads and 10 % writes over shared keys: pairs of whether to write, and the key."""
-    dice = random.Random(seed)
-    population = keys(key_count, "mixed")
-    return [(dice.random() < 0.1, dice.choice(population)) for _ in range(2_000)]

@@ -25,8 +25,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from benchmarks.cluster_clients import KeyspaceClient
 from benchmarks.cluster_subjects import await_
 from benchmarks.django_setup import add_alias, configure
-from benchmarks.forms import used_ns
-from benchmarks.servers import ServerFailed, Workspace, free_port
+from benchmarks.servers import ServerFailed, Workspace, free_port, used_ns
 from django_keyspace.testing import RunningCluster, RunningNode, running_cluster
 
 MB = 1_000_000

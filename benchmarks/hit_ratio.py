@@ -7,12 +7,10 @@ share of requests that were answered is counted once a quarter of them has fille
 from __future__ import annotations
 
 import argparse
-import importlib.util
+import hashlib
 import itertools
 import json
-import os
 import random
-import shutil
 import string
 import sys
 import time
@@ -23,6 +21,9 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
+from django.core.cache import caches
+
+from benchmarks import peers
 from benchmarks.django_setup import add_alias, configure
 from benchmarks.servers import Workspace
 from django_keyspace.testing import running_node
@@ -33,14 +34,16 @@ PHASE = 5_000
 TIMEOUTS_S = (60, 300, 3_600, 86_400, None)
 BYTES = 1_000
 BYTES_LEAST, BYTES_MOST = 100, 100_000
+SESSIONS = 5_000
+"""Of the mixed site: the numbers below this are sessions, and the others pages."""
 PATTERNS = {
     "popular": "few pages are popular",
     "crawler": "the same, and a crawler reads others now and then",
     "changing": "the popular pages change four times",
     "sizes": f"popular pages of {BYTES_LEAST} bytes to {BYTES_MOST // 1000} kB",
+    "site": "sessions and pages of 4 to 40 kB, with crawlers",
 }
 SUBJECTS = ("folder", "node", "redis-lru", "redis-lfu", "memcached")
-KEYSPACE = "django_keyspace.backend.KeyspaceCache"
 
 
 @dataclass(frozen=True)
@@ -62,8 +65,10 @@ def requests(pattern: str, number: int) -> Iterator[int]:
     ranks = draw.choices(range(PAGES), cum_weights=weights, k=number)
     crawled = itertools.count(PAGES)
     for place, rank in enumerate(ranks):
-        if pattern == "crawler" and place // PHASE % 4 == 3:
+        if (pattern == "crawler" and place // PHASE % 4 == 3) or (pattern == "site" and place % 4 == 3):
             yield next(crawled)
+        elif pattern == "site":
+            yield rank % SESSIONS if place % 2 == 0 else SESSIONS + rank % 2_000
         elif pattern == "changing":
             yield pages[(rank + place * 5 // number * (PAGES // 20)) % PAGES]
         else:
@@ -88,8 +93,23 @@ def _lines(draw: random.Random, words: list[str], weights: list[float]) -> Itera
         yield draw.choices(words, weights, k=9)
 
 
+def is_session(page: int) -> bool:
+    """Return whether a number of the mixed site is a session. Every other request of a crawler starts one."""
+    return page < SESSIONS or (page >= PAGES and page % 2 == 0)
+
+
+def key_of(pattern: str, page: int) -> str:
+    """Return a page's key. Those of the mixed site are hashed, as Django's are."""
+    if pattern != "site":
+        return f"page:{page}"
+    prefix = "django.contrib.sessions.cache" if is_session(page) else "views.decorators.cache.cache_page..GET."
+    return prefix + hashlib.blake2b(b"%d" % page, digest_size=16).hexdigest()
+
+
 def page_bytes(pattern: str, page: int) -> int:
     """How long a page is: the same at each call."""
+    if pattern == "site":
+        return 200 if is_session(page) else random.Random(page).randint(4_000, 40_000)
     if pattern != "sizes":
         return BYTES
     return int(BYTES_LEAST * (BYTES_MOST / BYTES_LEAST) ** random.Random(page).random())
@@ -100,7 +120,7 @@ def measure(cache: Any, pattern: str, number: int, contents: str) -> tuple[float
     asked = found = 0
     began = time.process_time()
     for place, page in enumerate(requests(pattern, number)):
-        key = f"page:{page}"
+        key = key_of(pattern, page)
         is_there = cache.get(key) is not None
         if not is_there:
             size = page_bytes(pattern, page)
@@ -123,66 +143,37 @@ def resident_megabytes(process: int) -> float:
     return next((int(line.split()[1]) / 1000 for line in lines if line.startswith("VmRSS")), 0.0)
 
 
-def missing(subject: str) -> str | None:
-    """Why a subject cannot take part."""
-    program, package = {"redis": ("redis-server", "django_redis"), "memcached": ("memcached", "pylibmc")}.get(
-        subject.partition("-")[0], (sys.executable, "django_keyspace")
-    )
-    if shutil.which(program) is None:
-        return f"the program {program} is not installed"
-    return None if importlib.util.find_spec(package) else f"the package {package} is not installed"
-
-
 def run(subject: str, pattern: str, megabytes: int, number: int, contents: str, workspace: Workspace) -> Outcome:
     """Measure one cache, which is made for it and removed."""
     alias = f"{subject} {pattern}"
     folder = workspace.path / alias
     options = {"max_bytes": megabytes << 20}
     if subject == "folder":
-        add_alias(alias, {"BACKEND": KEYSPACE, "LOCATION": str(folder), "OPTIONS": options})
-        outcome = measure(_cache(alias), pattern, number, contents)
+        add_alias(alias, {"BACKEND": peers.KEYSPACE, "LOCATION": str(folder), "OPTIONS": options})
+        outcome = measure(caches[alias], pattern, number, contents)
         taken = sum(file.stat().st_blocks * 512 for file in folder.iterdir()) / 1e6
     elif subject == "node":
         with running_node(**options) as node:
-            add_alias(alias, {"BACKEND": KEYSPACE, "LOCATION": node.location})
-            cache = _cache(alias)
+            add_alias(alias, {"BACKEND": peers.KEYSPACE, "LOCATION": node.location})
+            cache = caches[alias]
             outcome = measure(cache, pattern, number, contents)
             taken = cache.status()["file_bytes"] / 1e6
     else:
-        server = workspace.start_server(alias.replace(" ", "-"), lambda port: _command(subject, megabytes, port))
+        if subject == "memcached":
+            server = peers.memcached_server(workspace, alias, megabytes)
+        else:
+            policy = "allkeys-" + subject.partition("-")[2]
+            server = peers.redis_server(workspace, alias, "--maxmemory", f"{megabytes}mb", "--maxmemory-policy", policy)
         place = f"127.0.0.1:{server.port}"
         if subject == "memcached":
             backend = {"BACKEND": "django.core.cache.backends.memcached.PyLibMCCache", "LOCATION": place}
         else:
             backend = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": f"redis://{place}/0"}
         add_alias(alias, backend)
-        outcome = measure(_cache(alias), pattern, number, contents)
+        outcome = measure(caches[alias], pattern, number, contents)
         taken = resident_megabytes(server.process.pid)
         workspace.stop(server)
     return Outcome(pattern, subject, round(outcome[0], 4), round(outcome[1], 1), round(taken, 1))
-
-
-def _cache(alias: str) -> Any:
-    from django.core.cache import caches
-
-    return caches[alias]
-
-
-def _command(subject: str, megabytes: int, port: int) -> list[str]:
-    if subject == "memcached":
-        return [
-            "memcached",
-            "-l",
-            "127.0.0.1",
-            "-p",
-            str(port),
-            "-m",
-            str(megabytes),
-            *(["-u", "nobody"] if os.geteuid() == 0 else []),
-        ]
-    policy = "allkeys-" + subject.partition("-")[2]
-    keeping = ["--save", "", "--maxmemory", f"{megabytes}mb", "--maxmemory-policy", policy]
-    return ["redis-server", "--bind", "127.0.0.1", "--port", str(port), *keeping]
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -199,7 +190,7 @@ def main(arguments: list[str] | None = None) -> None:
     if unknown:
         parser.error(f"unknown: {', '.join(sorted(unknown))}")
     for subject in list(subjects):
-        why = missing(subject)
+        why = peers.missing(subject.partition("-")[0])
         if why is not None:
             print(f"{subject} is absent: {why}", file=sys.stderr)
             subjects.remove(subject)

@@ -20,14 +20,8 @@ from benchmarks.rounds import Row
 
 SCHEMA = 1
 
-#: The backends that caches are compared with.
-REFERENCES = ("locmem", "pylibmc")
-
 GROUPS = {
     "operations": "Single operations, 100-byte strings",
-    "many": "100 keys at once; one get in a request; one get on a new backend object",
-    "values": "Other values",
-    "stores": "One set in stores of different sizes",
     "throughput": "Together: operations per second",
     "calls": "Single calls: operations per second",
     "bulk": "Many keys at once: keys per second",
@@ -62,9 +56,7 @@ def _processor() -> str:
     return found.group(1).strip() if found else platform.processor() or "unknown"
 
 
-def start(
-    plan: Plan, quick: bool, backends: dict[str, dict[str, Any]], references: Sequence[str] = REFERENCES
-) -> Report:
+def start(plan: Plan, quick: bool, backends: dict[str, dict[str, Any]], references: Sequence[str]) -> Report:
     """A report without figures yet. ``references`` are the backends that others are compared with."""
     return {
         "schema": SCHEMA,
@@ -129,10 +121,10 @@ def tables(report: Report, markdown: bool = False) -> str:
     return "\n\n".join(part for part in parts if part)
 
 
-def budget_table(verdicts: Sequence[Verdict], speed: float | None = None, markdown: bool = False) -> str:
+def budget_table(verdicts: Sequence[Verdict], markdown: bool = False) -> str:
     """The budgets and how they fared, one line each.
 
-    Arguments: the verdicts; the speed of this machine in this run, where it is known; whether to write Markdown.
+    Arguments: the verdicts; whether to write Markdown.
     """
     header = ["budget", "measured", "middle half", "must", "", "aim", ""]
     lines = []
@@ -153,18 +145,7 @@ def budget_table(verdicts: Sequence[Verdict], speed: float | None = None, markdo
                 aim_state,
             ]
         )
-    parts = [_title("Budgets", markdown), _grid(header, lines, markdown)]
-    absolute = [verdict for verdict in verdicts if verdict.figure is not None and verdict.budget.unit == "ops/s"]
-    if speed is not None and absolute:
-        # Said beside the verdicts and not used in them: LocMem's get is a weak measure of a whole machine.
-        scaled = ", ".join(
-            f"{verdict.budget.title} {_in_unit(verdict.figure / speed, 'ops/s')}" for verdict in absolute
-        )
-        parts.append(
-            f"LocMem's get ran at {speed:.2f} of its speed on the machine for which the ops/s were set. "
-            f"At that machine's speed they would be some: {scaled}."
-        )
-    return "\n\n".join(parts)
+    return _title("Budgets", markdown) + "\n\n" + _grid(header, lines, markdown)
 
 
 def _heading(report: Report) -> str:

@@ -119,6 +119,11 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
+def used_ns(pid: int) -> int:
+    """Return the processor time of all threads of a process so far. Linux only."""
+    return time.clock_gettime_ns(~pid << 3 | 2)  # the clock that clock_getcpuclockid returns
+
+
 def child_environment() -> dict[str, str]:
     """This process's environment, with the project importable whether or not it is installed."""
     paths = [str(ROOT), os.environ.get("PYTHONPATH", "")]

@@ -8,8 +8,6 @@ import pytest
 
 from benchmarks import budgets, report
 from benchmarks.budgets import Budget
-from benchmarks.measures import MEASURES_BY_NAME
-from benchmarks.peers import PEERS_BY_NAME
 
 GET = Budget("embedded", "get", must=1.0, aim=0.8, to_backend="locmem")
 AGETS = Budget("embedded", "agets", must=80_000, aim=150_000, at_least=True)
@@ -74,29 +72,8 @@ def test_what_was_left_out_does_not_fail(found: dict[str, Any]) -> None:
     assert (verdict.state, verdict.failed) == ("left-out", False)
 
 
-@pytest.mark.parametrize("budget", budgets.TABLES["all"], ids=lambda budget: budget.title)
-def test_every_budget_names_a_measure_and_backends_that_exist(budget: Budget) -> None:
-    measure = MEASURES_BY_NAME[budget.measure]
-    assert budget.backend in PEERS_BY_NAME
-    assert budget.to_backend is None or budget.to_backend in PEERS_BY_NAME
-    assert budget.to_measure is None or budget.to_measure in MEASURES_BY_NAME
-    assert budget.at_least is measure.more_is_better
-    if budget.aim is not None:
-        assert budget.aim >= budget.must if budget.at_least else budget.aim <= budget.must
-
-
 def test_the_budget_table_shows_each_row_with_its_verdict() -> None:
     found = a_report({"get": {"embedded": [2.0], "locmem": [4.0]}, "agets": {"embedded": [60_000.0]}})
     shown = report.budget_table(budgets.judge_all([GET, AGETS], found)).splitlines()
     assert any("embedded get / locmem" in line and "0.50x" in line and "pass" in line for line in shown)
     assert any("embedded agets" in line and "60 k" in line and "fall-short" in line for line in shown)
-
-
-def test_throughputs_are_also_shown_at_the_speed_of_the_reference() -> None:
-    found = a_report({"get": {"locmem": [8.6]}, "agets": {"embedded": [60_000.0]}})
-    found["measures"]["get"]["results"]["locmem"]["median"] = 8.6
-    assert budgets.speed(found) == pytest.approx(0.5)
-    shown = report.budget_table(budgets.judge_all([AGETS], found), budgets.speed(found))
-    assert "fall-short" in shown
-    assert "embedded agets 120 k" in shown
-    assert budgets.speed(a_report({})) is None

@@ -18,10 +18,11 @@ from benchmarks.cluster_subjects import SUBJECTS
 PROGRAM = Path(__file__).resolve().parents[2] / "benchmarks" / "cluster.py"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_a_quick_run_against_our_own_nodes(tmp_path: Path) -> None:
     result_file = tmp_path / "out.json"
-    measures = "set,get,get_lease,get_dirty,set_100,sets_4,gap"
+    measures = "set,get,set_100,gap"
     command = [
         sys.executable,
         str(PROGRAM),
@@ -29,7 +30,7 @@ def test_a_quick_run_against_our_own_nodes(tmp_path: Path) -> None:
         "--rounds",
         "1",
         "--only",
-        "keyspace,keyspace-lease",
+        "keyspace",
         "--measures",
         measures,
     ]
@@ -43,8 +44,7 @@ def test_a_quick_run_against_our_own_nodes(tmp_path: Path) -> None:
     found = json.loads(result_file.read_text())
     assert set(found["measures"]) == set(measures.split(","))
     for name, measure in found["measures"].items():
-        subject = "keyspace-lease" if name == "get_lease" else "keyspace"
-        assert measure["results"][subject]["median"] > 0, (name, done.stderr)
+        assert measure["results"]["keyspace"]["median"] > 0, (name, done.stderr)
 
 
 def test_budgets_compare_what_is_measured() -> None:

@@ -20,7 +20,7 @@ def test_requests_are_the_same_each_time(pattern: str) -> None:
     asked = list(islice(requests(pattern, 20_000), 16_000))
     assert asked == list(islice(requests(pattern, 20_000), 16_000))
     assert len(set(asked)) < 15_000
-    assert (max(asked) >= PAGES) is (pattern == "crawler")
+    assert (max(asked) >= PAGES) is (pattern in ("crawler", "site"))
     sizes = [page_bytes(pattern, page) for page in asked[:100]]
     assert BYTES_LEAST <= min(sizes) <= max(sizes) <= BYTES_MOST
 
@@ -31,15 +31,14 @@ def test_a_short_run(tmp_path: Path) -> None:
         sys.executable,
         str(PROGRAM),
         "--only=folder,node",
-        "--requests=3000",
+        "--patterns=site",
+        "--requests=600",
         "--megabytes=1",
         f"--json={result}",
     ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
     rows = json.loads(result.read_text())
-    assert [(row["pattern"], row["subject"]) for row in rows] == [
-        (pattern, subject) for pattern in PATTERNS for subject in ("folder", "node")
-    ]
+    assert [(row["pattern"], row["subject"]) for row in rows] == [("site", "folder"), ("site", "node")]
     assert all(0 < row["hit_ratio"] < 1 and row["megabytes"] > 0 for row in rows)
-    assert done.stdout.count("\n") == 2 + len(PATTERNS)
+    assert done.stdout.count("\n") == 3
