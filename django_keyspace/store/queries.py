@@ -7,9 +7,10 @@ change nothing and look at nothing else, so that embedded stores, nodes and simu
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b
-from itertools import repeat
+from itertools import islice, repeat
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, TooStale
@@ -17,6 +18,7 @@ from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES,
 from django_keyspace.operations.results import Members
 from django_keyspace.store import search
 from django_keyspace.store.record import HEADER_BYTES, deadline_of, revision_of, same_signature
+from django_keyspace.store.retention.expiry import may_have_expired
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
@@ -180,12 +182,28 @@ def count(
         ``(number, last)``: the next slice starts at ``last`` with ``skip`` "after"; None at the end.
     """
     slice_rows = min(limit or COUNT_SLICE_ROWS, COUNT_SLICE_ROWS)
-    number = 0
-    for key, _ in _live_rows(txn, store, now_ms, database, prefix, start_key, skip, forward):
-        number += 1
-        if number >= slice_rows:
-            return number, (None if limit and number >= limit else key)
-    return number, None
+    cursor, end = txn.cursor(db=store.databases[database]), end_of_prefix(prefix)
+    if forward and end and hasattr(cursor, "iternext") and _all_live(txn, store, now_ms, database):
+        # Fast path: no record is read, and the loop over the keys runs in C. A script's cursor has no such loop.
+        found = cursor.set_range(max(start_key, prefix))
+        if found and skip and (skip != AFTER or cursor.key() == start_key):
+            found = cursor.next()
+        keys: list[bytes] = []
+        following = islice(cursor.iternext(True, False), slice_rows if found else 0)
+        while (not keys or keys[-1] < end) and (more := list(islice(following, 16 + len(keys)))):
+            keys += more
+        del keys[bisect_left(keys, end) :]
+    else:
+        rows = _live_rows(txn, store, now_ms, database, prefix, start_key, skip, forward)
+        keys = [key for key, _ in islice(rows, slice_rows)]
+    return len(keys), keys[-1] if len(keys) == slice_rows != limit else None
+
+
+def _all_live(txn: Any, store: Environment, now_ms: int, database: int) -> bool:
+    """Return True if the indexes of deadlines prove that no record of a database has expired."""
+    return not (
+        txn.cursor(db=store.overlay).first() or may_have_expired(txn.cursor(db=store.deadlines), database, now_ms)
+    )
 
 
 def range_digest(txn: Any, store: Environment, now_ms: int, database: int, low: bytes, high: bytes) -> bytes:
