@@ -34,7 +34,7 @@ def test_a_file_that_is_half_written_leaves_the_last_good_ones_in_force(
     Path(paths[which]).write_bytes(whole[:40])
     with caplog.at_level(logging.WARNING, "django_keyspace"):
         assert security.context() is first
-    assert "stay in force" in caplog.text
+    assert "stay in use" in caplog.text
     Path(paths[which]).unlink()
     assert security.context() is first
     Path(paths[which]).write_bytes(whole + b"\n")

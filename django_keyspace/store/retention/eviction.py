@@ -38,6 +38,9 @@ _BARREN_MAX: Final = 128
 """A stretch ends after this many consecutive records that stay. The hand then jumps."""
 _STRETCHES: Final = {_IDLE: 6, _NEW: 6, _READ: 36}
 """How many more stretches a round searches before it settles for the records of a tier that it has passed."""
+_SHORT_STRETCHES: Final = {_IDLE: 3, _NEW: 0, _READ: 0}
+_SHORT_ROUNDS: Final = 32
+"""After a full search has found almost only recently read records, this many rounds search less."""
 _PLACES_KEPT: Final = 16
 _WORTHS_KEPT: Final = 512
 _LOOK_ROUNDS: Final = 8
@@ -88,7 +91,7 @@ class Evictor:
         self._numbers: list[int] = []
         self._least: Worth = (_IDLE, UNKNOWN - 1, 0, 0)  # below all records: the first round takes a sample
         self._stride = self._entries = 1
-        self._looked_at = self._revision = self._new_after = self._rounds = 0
+        self._looked_at = self._revision = self._new_after = self._rounds = self._short_until = 0
         self._places: deque[Address] = deque(maxlen=_PLACES_KEPT)  # where stretches last found victims
         self._worths: deque[Worth] = deque(maxlen=_WORTHS_KEPT)
 
@@ -183,7 +186,8 @@ class Evictor:
             return
         self._read_revisions(context, self._entries)
         passed: dict[Address, Worth] = {}
-        for tier, stretches in _STRETCHES.items():
+        is_short = self._rounds <= self._short_until
+        for tier, stretches in (_SHORT_STRETCHES if is_short else _STRETCHES).items():
             for stretch in range(stretches):
                 if len(passed) >= self._entries:
                     break
@@ -196,6 +200,8 @@ class Evictor:
                 self._worths.extend(worth for worth, _ in ranked[:_WORTHS_KEPT])
                 self._least = _quantile(self._worths)
             for worth, address in ranked:
+                if worth[0] == _READ and not is_short:
+                    self._short_until = self._rounds + _SHORT_ROUNDS
                 if tier != _IDLE or worth <= self._least:
                     yield address, worth[3] if worth[3] >= len(_SPANS) else context.store.footprint(worth[3])
 

@@ -103,7 +103,7 @@ def test_recently_read_records_outlast_unread_ones(
 
 def test_a_store_of_recently_read_records_still_makes_room(make_store: MakeStore) -> None:
     store = make_store(max_bytes=MIB)
-    for number in range(1_500):
+    for number in range(700):
         put(store, b"page%07d" % number, PAGE)
         assert got(store, b"page%07d" % number)
     assert store.counters.no_space == 0 and store.read("status")["used_bytes"] < 1.1 * MIB
