@@ -158,7 +158,7 @@ def test_remove(cluster: FakeCluster) -> None:
 
 
 def test_remove_that_would_lose_the_quorum_says_what_the_leader_said(cluster: FakeCluster) -> None:
-    sentence = "Of the voters that would remain (n1, n3), too few answer to decide anything. Nothing was changed."
+    sentence = "After this change, the reachable voters would not be a majority of n1, n3. Nothing was changed."
     cluster.refusals = [ChangeRefused(sentence)]
     assert run("remove", "n2")[2] == sentence
 

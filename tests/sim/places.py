@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from django_keyspace.node.cluster import relocation
 from django_keyspace.node.cluster.bootstrap import NotYet, State
-from django_keyspace.node.cluster.fencing import Fence, Place, StaleFolder
+from django_keyspace.node.cluster.fencing import Fence, StaleFolder, StartHistory
 from django_keyspace.node.identity import address_of, member_info
 from django_keyspace.node.raft import MOVE, Change, Membership
 from tests.sim.assembly import CLUSTER
@@ -35,7 +35,7 @@ class Folder:
     """
 
     root: Any
-    place: Place
+    place: StartHistory
 
 
 class Places:
@@ -60,7 +60,7 @@ class Places:
 
     def may_start(self, node: SimNode) -> bool:
         """What a node finds out before it takes part. If it may not, somebody sees to it."""
-        fence = self.fences.setdefault(node.id, Fence(None, Place(self.address_of(node))))
+        fence = self.fences.setdefault(node.id, Fence(None, StartHistory(self.address_of(node))))
         others = self.reachable(node)
         assert fence.place is not None
         if node.id in self.copies and not others:

@@ -31,8 +31,7 @@ from django_keyspace.management.cluster.node_client import (
 )
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import table
-from django_keyspace.node.cluster.fencing import Place as FolderPlace
-from django_keyspace.node.cluster.fencing import read_place, write_place
+from django_keyspace.node.cluster.fencing import StartHistory, read_place, write_place
 from django_keyspace.node.config import format_address, parse_listen
 from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.identity import read_identity
@@ -204,7 +203,7 @@ class Command(BaseCommand):
             folder = open_folder(options["data"], options["member"])
             with contextlib.ExitStack() as stack:
                 stack.callback(folder.release)
-                place = read_place(folder.disk) or FolderPlace(address)
+                place = read_place(folder.disk) or StartHistory(address)
                 write_place(folder.disk, replace(place, address=address, is_moved=True))
         except KeyspaceError as error:
             raise CommandError(str(error)) from error

@@ -41,7 +41,7 @@ def test_addresses(text: str, address: EtcdAddress) -> None:
         ("etcd://10.0.0.1:2379", "name is missing"),
         ("etcd:///shop", "is not HOST:PORT"),
         ("etcd://10.0.0.1,/shop", "is not HOST:PORT"),
-        ("etcd://10.0.0.1:0/shop", "is no port"),
+        ("etcd://10.0.0.1:0/shop", "is not a valid port"),
         ("etcd://10.0.0.1,10.0.0.1:2379/shop", "twice"),
         ("etcd://10.0.0.1/shop/cart", "is not a valid log name"),
         ("etcd://10.0.0.1/shop?tls=1", "nothing may follow"),
