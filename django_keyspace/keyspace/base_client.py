@@ -124,7 +124,7 @@ class BaseClient:
         if type(database) is not int or not 0 <= database < databases:
             raise ConfigurationError(f"There is no database {database!r}: there are {databases}, numbered from 0.")
         self.result: Result | None = None
-        self._executes = {
+        self._executes: dict[str, Callable[..., Any]] = {
             WRITE: functools.partial(execute_write, self._master.execute, self._master.limits.value_bytes_max),
             SAFE: self._master.execute,
             DIRTY: self._master.execute_dirty,
