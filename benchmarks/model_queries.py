@@ -9,6 +9,7 @@ measures the same queries by the wall clock, which includes waiting for the disk
 from __future__ import annotations
 
 import contextlib
+import itertools
 import statistics
 import sys
 import tempfile
@@ -27,6 +28,7 @@ if __name__ == "__main__":
 from benchmarks import django_setup
 
 CHANGED = 2_000
+_SERIALS = itertools.count()
 
 #: By name: a title, and a function of the manager and the number of players.
 QUERIES: dict[str, tuple[str, Callable[[Any, int], Any]]] = {
@@ -51,6 +53,23 @@ QUERIES: dict[str, tuple[str, Callable[[Any, int], Any]]] = {
 }
 
 
+def _save(players: Any, _: int) -> None:
+    player = players.get(pk=9)
+    player.score += 1
+    player.save()
+
+
+#: ``models.py`` measures these on another model.
+SINGLE_OBJECTS: dict[str, tuple[str, Callable[[Any, int], Any]]] = {
+    "get": ("get by key", lambda players, _: players.get(pk=9).name),
+    "save": ("get, change an indexed field, save", _save),
+    "create": (
+        "create",
+        lambda players, _: players.create(name=f"n{next(_SERIALS) // 2}", score=0, team=0, active=True).name,
+    ),
+}
+
+
 def _keys(players: Any) -> list[int]:
     return [player.pk for player in players]
 
@@ -69,7 +88,7 @@ def make_players(base: Any, alias: str) -> Any:
     if base is models.Model:
         with connections[alias].schema_editor() as editor:
             editor.create_model(model)
-    return model.objects.using(alias)
+    return model.objects.db_manager(alias)
 
 
 def fill(players: Any, number: int, first: int | None = None) -> None:
@@ -87,12 +106,13 @@ def fill(players: Any, number: int, first: int | None = None) -> None:
 
 def _medians_ms(name: str, subjects: list[Any], number: int) -> list[float]:
     """Run a query on the subjects in turn. Raises RuntimeError if their answers differ."""
+    _, query = (QUERIES | SINGLE_OBJECTS)[name]
     times: list[list[float]] = [[] for _ in subjects]
     for _ in range(7 if name in ("update", "delete") else 21):
         answers = []
         for players, taken in zip(subjects, times, strict=True):
             began_s = process_time()
-            answers.append(QUERIES[name][1](players, number))
+            answers.append(query(players, number))
             taken.append((process_time() - began_s) * 1000)
             if name == "delete":
                 fill(players, number, CHANGED)
@@ -119,7 +139,7 @@ def main(sizes: list[int]) -> None:
             for players in subjects:
                 fill(players, size)
             print(f"{f'{size:,} players, ms':40}{'models':>10}{'ORM':>10}{'ratio':>8}")
-            for name, (title, _) in QUERIES.items():
+            for name, (title, _) in (QUERIES | SINGLE_OBJECTS).items():
                 ours, theirs = _medians_ms(name, subjects, size)
                 print(f"{title:40}{ours:10.2f}{theirs:10.2f}{ours / theirs:8.1f}", flush=True)
 

@@ -10,7 +10,7 @@ from django.contrib import admin, messages
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.translation import gettext as _
 
-from django_keyspace.kv.errors import Conflict, DuplicateValue
+from django_keyspace.kv.errors import Conflict, DuplicateValue, InvalidValue
 from django_keyspace.kv.forms import REVISION_NAME, ModelForm
 
 
@@ -62,10 +62,10 @@ class ModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     def _reporting(
         self, view: Callable[..., HttpResponse], request: HttpRequest, *args: Any, **kwargs: Any
     ) -> HttpResponse:
-        """Turn a write that lost a race after validation into a message."""
+        """Turn a write that lost a race after validation, or a value that no form checked, into a message."""
         try:
             return view(request, *args, **kwargs)
-        except (Conflict, DuplicateValue) as error:
+        except (Conflict, DuplicateValue, InvalidValue) as error:
             if request.method != "POST":
                 raise
             changed = _("An object was not saved, because another user changed it at the same time. Please try again.")

@@ -1,4 +1,7 @@
-"""Everything that depends on names which Django does not document. Look here first when a new Django breaks models."""
+"""The code that depends on names which Django does not document. Look here first when a new Django breaks models.
+
+Three uses have to stay in their classes: ``ModelForm._post_clean``, a manager's ``_db``, and ``ModelState``.
+"""
 
 from __future__ import annotations
 

@@ -85,8 +85,9 @@ class ModelForm(forms.ModelForm):  # type: ignore[type-arg]
     def _note(self, error: Conflict | DuplicateValue) -> None:
         if isinstance(error, Conflict):
             self.conflict = error
-            gone = error.stored is None
-            sentence = _("This object has been deleted.") if gone else _("Another user has changed this object.")
+            sentence = _("Another user has changed this object. Reload the page to see the changes.")
+            if error.stored is None:
+                sentence = _("This object has been deleted.")
             self.add_error(None, ValidationError(sentence, code="conflict"))
         else:
             name = error.fields[0] if len(error.fields) == 1 and error.fields[0] in self.fields else None

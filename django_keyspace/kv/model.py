@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import functools
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, ClassVar, Self
@@ -199,7 +200,8 @@ class Model(ModelHooks, metaclass=ModelBase):
         self, using: str | None = None, fields: Collection[str] | None = None, from_queryset: Any = None
     ) -> Steps[None]:
         """Like :meth:`refresh`, with Django's arguments. The object must be in ``from_queryset``, if that is given."""
-        if from_queryset is None:
+        # An override of refresh() applies here, too. A site's own method of that name, such as that of a token, does not.
+        if from_queryset is None and _takes_fields(type(self).refresh):
             yield CALL, self, "refresh", {"fields": fields, "using": using}
         else:
             yield from self.__reload(using, fields, from_queryset)
@@ -419,3 +421,10 @@ class Model(ModelHooks, metaclass=ModelBase):
         if self.pk is None:
             raise TypeError("Objects without a key cannot be hashed.")
         return hash(self.pk)
+
+
+@functools.cache
+def _takes_fields(method: Callable[..., object]) -> bool:
+    return any(
+        each.name == "fields" or each.kind is each.VAR_KEYWORD for each in inspect.signature(method).parameters.values()
+    )

@@ -6,11 +6,30 @@ and ``post_delete``. The sender is the model's class. Async methods await async 
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from django.dispatch import Signal
 
-pre_save: Final = Signal()
-post_save: Final = Signal()
-pre_delete: Final = Signal()
-post_delete: Final = Signal()
+from django_keyspace.kv.registry import get_model
+
+
+class ModelSignal(Signal):
+    """A signal that also takes the label of a model as the sender, as Django's do. The model must be defined already."""
+
+    def connect(self, receiver: Any, sender: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Connect a receiver."""
+        super().connect(receiver, _model_of(sender), *args, **kwargs)
+
+    def disconnect(self, receiver: Any = None, sender: Any = None, *args: Any, **kwargs: Any) -> bool:
+        """Disconnect a receiver. Returns False if it was not connected."""
+        return super().disconnect(receiver, _model_of(sender), *args, **kwargs)
+
+
+def _model_of(sender: object) -> object:
+    return get_model(sender) if isinstance(sender, str) else sender
+
+
+pre_save: Final = ModelSignal()
+post_save: Final = ModelSignal()
+pre_delete: Final = ModelSignal()
+post_delete: Final = ModelSignal()

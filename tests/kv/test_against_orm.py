@@ -23,7 +23,7 @@ from django_keyspace.kv.queries import cursor
 from tests.kv.drift import drift
 from tests.kv.programs import generate
 
-SEEDS = int(os.environ.get("KEYSPACE_ORM_SEEDS", "6"))
+SEEDS = range(*map(int, os.environ.get("KEYSPACE_ORM_SEEDS", "6").split("-")))
 ERRORS = (IntegrityError, ObjectDoesNotExist, MultipleObjectsReturned, IndexError, ValueError, ValidationError)
 
 
@@ -108,7 +108,7 @@ def outcome(model: Any, statement: str, is_async: bool = False) -> Any:
         return next(kind for kind in ERRORS if isinstance(error, kind)).__name__.replace("Validation", "Value")
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_generated_programs(tables: None, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     if seed % 2:  # so that two dozen objects take the paths of large models
         for name, value in {"_FIRST_ROWS": 1, "_FEW": 1, "_PROBES": (2, 6), "PAGE_ROWS_MAX": 3}.items():

@@ -193,7 +193,7 @@ def test_files_that_are_no_marks(tmp_path: Path, text: str) -> None:
     book = define(meta={"indexes": ["pages"]})
     mark = tmp_path / "mark"
     mark.write_text(text)
-    with pytest.raises(CommandError, match="is no mark of keyspace_reindex"):
+    with pytest.raises(CommandError, match="of keyspace_reindex"):
         reindex(mark=str(mark))
     assert mark.read_text() == text and ready(book) == frozenset()
 

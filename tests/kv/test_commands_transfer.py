@@ -244,14 +244,14 @@ def test_signals_say_raw(written: Any) -> None:
 def test_bad_lines(written: Any, line: Any, words: str) -> None:
     Person(name="p00", email="p00@example.org").save()
     file = written(note(5), note(6), line, note(7))
-    with pytest.raises(CommandError, match=rf"objects.jsonl, line 3: .*({words}).* 2 objects before it are loaded\.$"):
+    with pytest.raises(CommandError, match=rf"objects.jsonl, line 3: .*({words}).* 2 objects were loaded before it\.$"):
         load(file)
     assert [obj.pk for obj in Note.objects.all()] == [5, 6]
     assert Person.objects.count() == 1
 
 
 def test_bad_input(tmp_path: Path, written: Any) -> None:
-    with pytest.raises(CommandError, match=r"can't be read: .*0 objects before it are loaded"):
+    with pytest.raises(CommandError, match=r"can't be read: .*0 objects were loaded before it"):
         load(tmp_path / "nothing")
     with pytest.raises(CommandError, match="There is no alias 'nowhere' in CACHES"):
         load(written(note(1)), using="nowhere")
@@ -273,9 +273,9 @@ def test_a_list_as_dumpdata_writes_it(written: Any) -> None:
         assert load(written(text.encode())) == "Loaded 1,200 objects.\n"
         assert Note.objects.count() == 1200 and Note.objects.get(pk=1200).text == "note 1200"
         Note.objects.all().delete()
-    with pytest.raises(CommandError, match=r"object 3: samples\.Note\.id cannot store 'x'.* 2 objects before it"):
+    with pytest.raises(CommandError, match=r"object 3: samples\.Note\.id cannot store 'x'.* 2 objects were loaded"):
         load(written(json.dumps([note(1), note(2), note("x"), note(4)], indent=1).encode()))
-    with pytest.raises(CommandError, match=r"object 3 is no JSON"):
+    with pytest.raises(CommandError, match=r"object 3 is not valid JSON"):
         load(written(json.dumps([note(1), note(2), note(3)], indent=1)[:-10].encode()))
 
 

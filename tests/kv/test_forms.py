@@ -145,7 +145,7 @@ def test_somebody_else_was_faster() -> None:
     form = BookForm(sent, instance=Book.objects.get())
     assert not form.is_valid()
     assert form.errors.as_data()["__all__"][0].code == "conflict"
-    assert form.non_field_errors() == ["Another user has changed this object."]
+    assert form.non_field_errors() == ["Another user has changed this object. Reload the page to see the changes."]
     assert (form.conflict.mine.pages, form.conflict.stored.pages, form.conflict.stored.tags) == (6, 7, ["theirs"])
     # Shown again as it is, it stays a conflict; only who goes on from the stored version may write.
     assert not BookForm(form.data, instance=Book.objects.get()).is_valid()
@@ -163,7 +163,9 @@ def test_somebody_else_is_faster_still() -> None:
     Book.objects.get().update(pages=7)
     with pytest.raises(kv.Conflict):
         form.save()
-    assert not form.is_valid() and form.non_field_errors() == ["Another user has changed this object."]
+    assert not form.is_valid() and form.non_field_errors() == [
+        "Another user has changed this object. Reload the page to see the changes."
+    ]
     assert form.conflict.stored.pages == 7
     form = form.on_top_of_stored()
     assert form.is_valid()
@@ -408,4 +410,7 @@ def test_updates(templates: None) -> None:
     assert page(ChangeBook, sent, pk="Emma").status_code == 302
     assert Book.objects.get().pages == 6
     response = page(ChangeBook, sent, pk="Emma")  # the same page, sent once more
-    assert response.status_code == 200 and b"Another user has changed this object." in response.content
+    assert (
+        response.status_code == 200
+        and b"Another user has changed this object. Reload the page to see the changes." in response.content
+    )

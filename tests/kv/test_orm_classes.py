@@ -138,6 +138,25 @@ def test_a_database_alias_does_not_lead_to_another_cache(define: Define) -> None
     assert model.objects.create() == model._base_manager.using("default").get()
 
 
+def test_an_unrelated_refresh_method_is_not_called(define: Define, ask: Any) -> None:
+    things = define(n=f.IntegerField(), refresh=lambda self: pytest.fail("called")).objects
+    thing = things.create(n=1)
+    things.update(n=2)
+    ask(thing, "refresh_from_db")
+    assert thing.n == things.defer("n").get().n == 2
+
+
+def test_a_sender_may_be_a_label(define: Define) -> None:
+    def receiver(instance: Any, **sent: Any) -> None:
+        saved.append(instance)
+
+    model, saved = define(), []
+    kv.post_save.connect(receiver, sender="like_orm.Thing")
+    assert [model.objects.create()] == saved and kv.post_save.disconnect(receiver, "like_orm.Thing")
+    with pytest.raises(ConfigurationError, match="no model"):
+        kv.post_save.connect(receiver, sender="like_orm.Other")
+
+
 def test_collations_are_reported(define: Define) -> None:
     field = define(name=f.TextField(db_collation="nocase"))._meta.get_field("name")
     assert [(message.id, message.obj) for message in checks.check_collations()] == [("keyspace.W113", field)]

@@ -17,7 +17,7 @@ from django_keyspace.kv.dump import EXPIRED, KEPT, LOADED
 from django_keyspace.management.models import check_alias
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import counted
-from django_keyspace.management.transfer.model_loading import Loader, Refused, entries_of
+from django_keyspace.management.transfer.model_loading import InvalidEntry, Loader, entries_of
 from django_keyspace.management.transfer.resume_files import NoteFile
 
 
@@ -70,7 +70,7 @@ class Command(BaseCommand):
         where = "the input" if name == "-" else name
         last = marks.last_of(name)
         if last:
-            self.stderr.write(f"Going on after entry {last:,} of {where}, as {marks.notes.path} says.", str)
+            self.stderr.write(f"Resuming after entry {last:,} of {where}, from {marks.notes.path}.", str)
         try:
             with _opened(name) as stream:
                 for entry in entries_of(stream):
@@ -81,7 +81,7 @@ class Command(BaseCommand):
             marks.note(name, sys.maxsize)
         except OSError as error:
             raise CommandError(f"{name} can't be read: {error}. {_before(loader)}") from error
-        except Refused as error:
+        except InvalidEntry as error:
             marks.note(name, error.entry.number - 1)
             text = str(error).removesuffix(" Nothing was changed.")
             raise CommandError(f"{where}, {error.entry.place}: {printable(text)} {_before(loader)}") from error
@@ -129,4 +129,4 @@ def _opened(name: str) -> Iterator[BinaryIO]:
 
 
 def _before(loader: Loader) -> str:
-    return f"{loader.tally[LOADED]:,} objects before it are loaded."
+    return f"{loader.tally[LOADED]:,} objects were loaded before it."

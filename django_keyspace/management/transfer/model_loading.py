@@ -77,14 +77,14 @@ def _listed(first: bytes, stream: BinaryIO) -> Iterator[Entry]:
             more = text.read(max(len(buffer) - position, _READ_CHARACTERS))
             if not more:
                 text.detach()
-                raise InvalidArgument(f"object {number + 1:,} is no JSON: {error}.") from error
+                raise InvalidArgument(f"object {number + 1:,} is not valid JSON: {error}.") from error
             buffer, position = buffer[position:] + more, 0
             continue
         number += 1
         yield Entry(number, f"object {number:,}", content)
 
 
-class Refused(Exception):
+class InvalidEntry(Exception):
     """An object cannot be stored. Those before it are.
 
     Arguments:
@@ -123,7 +123,7 @@ class Loader:
         """Take an object. Returns True if a block was stored thereby.
 
         Raises:
-            Refused: it cannot be stored, or one before it.
+            InvalidEntry: it cannot be stored, or one before it.
         """
         try:
             item = read_object(entry.content, using=self._using, ignore_unknown=self._ignore_unknown)
@@ -131,7 +131,7 @@ class Loader:
                 item.storage._run(item.storage.raise_sequence(item.last_id))
         except KeyspaceError as error:
             self.flush()
-            raise Refused(entry, error) from error
+            raise InvalidEntry(entry, error) from error
         stored = False
         if self._waiting and self._waiting[0][1].storage is not item.storage:
             stored = self.flush()
@@ -145,7 +145,7 @@ class Loader:
         """Store what waits. Returns False if nothing did.
 
         Raises:
-            Refused: one of the objects cannot be stored.
+            InvalidEntry: one of the objects cannot be stored.
         """
         waiting, self._waiting, self._bytes = self._waiting, [], 0
         if not waiting:
@@ -179,4 +179,4 @@ class Loader:
         try:
             self.tally[store(item, keep_existing=self._keep_existing)] += 1
         except KeyspaceError as error:
-            raise Refused(entry, error) from error
+            raise InvalidEntry(entry, error) from error

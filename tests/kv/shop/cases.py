@@ -57,6 +57,13 @@ class Tools(TestCase):
         self.client.post(ADMIN, {"action": "delete_selected", "_selected_action": [1, 3], "post": "yes"})
         self.assertEqual(Item.objects.get().name, "b")
 
+    def test_admin_permissions(self):
+        self.client.force_login(clerk := User.objects.create(username="clerk", is_staff=True))
+        self.assertEqual(self.client.get(ADMIN).status_code, 403)
+        clerk.user_permissions.add(Permission.objects.get(codename="view_item"))
+        codes = [self.client.get(ADMIN + page).status_code for page in ("", "1/change/", "add/", "1/delete/")]
+        self.assertEqual(codes, [200, 200, 403, 403])
+
     def test_admin_with_a_key_in_meta(self):
         url, data = "/admin/shop/shelf/", {"code": "a/b", "row": 1, "column": 1}
         self.assertEqual([self.client.post(url + "add/", data).status_code for _ in "12"], [302, 200])
@@ -145,6 +152,7 @@ class Tools(TestCase):
             for url, query in requests:
                 with self.subTest(url=url[:40], query=str(query)[:80]):
                     self.assertLess(self.client.get(url, query).status_code, 500)
+        self.assertRedirects(self.client.post(ADMIN, {"action": "delete_selected", "_selected_action": "x"}), ADMIN)
         for name in Item._meta.field_names:
             self.assertEqual(self.client.get("/items/", {"ordering": name}).status_code, 200)
         for wrong in (
