@@ -60,3 +60,15 @@ def test_every_write_counts_for_max_bytes(cache: KeyspaceCache, method: str) -> 
         else:
             getattr(cache, method)("k", *[None] * (method == "cas"), value)
     assert cache.keys() == []
+
+
+def test_a_lock_can_be_released_in_a_store_that_refuses_writes(cache: KeyspaceCache) -> None:
+    config = cache._runtime.config
+    options = {"evictable": False, **({} if config.is_remote else {"max_bytes": MAX_BYTES})}
+    durable = KeyspaceCache(config.location, {"OPTIONS": options})
+    with durable.lock("job", timeout=600) as lock:
+        for size_bytes in (100_000, 2_000):
+            with pytest.raises(NoSpace):
+                for number in range(1_000):
+                    durable.set(f"{size_bytes}:{number}", bytes(size_bytes))
+    assert not lock.locked()
