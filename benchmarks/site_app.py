@@ -20,12 +20,14 @@ KEYS = list(ROWS)
 
 def view(request: HttpRequest) -> HttpResponse:
     session, fragment, rows = cache.get("session"), cache.get("fragment"), cache.get_many(KEYS)
-    return HttpResponse(f"{fragment[:]} {session['cart']} {rows[KEYS[-1]]} {cache.incr('count')} {os.getpid()}")
+    return HttpResponse(f"{fragment[:]} {session['cart']} {rows[KEYS[-1]]} {cache.incr('count')} pid={os.getpid()};")
 
 
 async def async_view(request: HttpRequest) -> HttpResponse:
     session, fragment, rows = await cache.aget("session"), await cache.aget("fragment"), await cache.aget_many(KEYS)
-    return HttpResponse(f"{fragment[:]} {session['cart']} {rows[KEYS[-1]]} {await cache.aincr('count')} {os.getpid()}")
+    return HttpResponse(
+        f"{fragment[:]} {session['cart']} {rows[KEYS[-1]]} {await cache.aincr('count')} pid={os.getpid()};"
+    )
 
 
 urlpatterns = [path("gunicorn", view), path("uvicorn", async_view)]

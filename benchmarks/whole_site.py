@@ -88,7 +88,7 @@ def load(kind: str, site: Site, seconds: float) -> list[float]:
                 connection.close()
                 if response[9:12] != b"200":
                     raise ServerFailed(f"{site.server.name} answered {bytes(response[:100])!r}")
-                site.workers.add(int(response.rpartition(b" ")[2]))
+                site.workers.add(int(response.rpartition(b"pid=")[2].partition(b";")[0]))
                 latencies_ms.append((time.monotonic() - began_s) * 1000)
                 if time.monotonic() < ends_s:
                     send()
