@@ -72,7 +72,7 @@ _MARKS: Final = tuple(sum(1 << bit for bit in bits) for bits in combinations(ran
 _MARK_KINDS: Final = 557
 _MARKS_SENT_BELOW: Final = 32
 """A ``size`` below this announces marks, and is the logarithm of the table's size. Nodes without marks ignore such a part."""
-_GRACE_TICKS: Final = 2
+_GRACE_TICKS: Final = 1
 """A record counts as new for one to two times this long after its write."""
 _WRITTEN_MAX: Final = 48
 

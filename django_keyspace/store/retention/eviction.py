@@ -47,6 +47,8 @@ _LOOK_ROUNDS: Final = 8
 """After so many rounds, what is known of the whole store is looked at anew."""
 _SCALE: Final = 256
 """Makes whole numbers of logarithms."""
+_READ_BONUS: Final = 2 * _SCALE
+"""A read mark makes a record worth four times as much."""
 _SHARE: Final = 4
 """The threshold lies above the least valuable idle records, up to one in this many of their bytes."""
 _NARROWINGS_MAX: Final = 12
@@ -274,12 +276,12 @@ class Evictor:
             score, size_bytes = score_of(key), len(key) + len(record)
             if score == UNKNOWN:
                 return _IDLE, score, revision - latest, size_bytes
-            if score >= -_RECENT_TICKS and was_read(database, key):
-                tier = _READ
-            else:
-                tier = _NEW if new_after < revision else _IDLE
-            # Uses for each byte and time: after one half-life a record may be used half as often, after three a quarter.
+            tier = _NEW if new_after < revision else _IDLE
             rarity = _RARITIES[-score] if oldest < score <= 0 else _rarity(score)
+            if was_read(database, key):
+                rarity -= _READ_BONUS
+                if score >= -_RECENT_TICKS:
+                    tier = _READ
             if size_bytes > large:  # LMDB gives it pages of its own
                 size_bytes = footprint(size_bytes)
                 return tier, -rarity - int(_SCALE * log2(size_bytes)), revision - latest, size_bytes
@@ -289,8 +291,11 @@ class Evictor:
 
 
 def _rarity(score: int) -> int:
-    """Return how much less a record is worth for how seldom it is used, on the scale of what it is worth."""
-    return int(_SCALE * (log2(1 - score / HALF_LIFE) if score < 0 else -score / HALF_LIFE))
+    """Return how much less a record is worth for being rarely used.
+
+    An idle record loses value with the cube root of its age: most keys that are used once are rarely used at any age.
+    """
+    return int(_SCALE * (log2(1 - score / HALF_LIFE) / 3 if score < 0 else -score / HALF_LIFE))
 
 
 _RARITIES: Final = tuple(_rarity(-ticks) for ticks in range(1024))
