@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import resource
 import signal
 import socket
@@ -79,8 +80,9 @@ def many_files(wanted: int) -> Iterator[int]:
 @pytest.mark.timeout(600)
 def test_a_crowd() -> None:
     """Ten thousand, or as many as this machine lets one process have."""
-    with many_files(10_500) as limit:
-        full_house(limit - 500)
+    in_use = len(os.listdir("/dev/fd"))  # by earlier tests of this process
+    with many_files(10_500 + in_use) as limit:
+        full_house(limit - 500 - in_use)
 
 
 # --- Clients that dawdle or vanish
