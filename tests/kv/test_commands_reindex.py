@@ -201,7 +201,7 @@ def test_files_that_are_no_marks(tmp_path: Path, text: str) -> None:
 def test_a_mark_that_cannot_be_written(tmp_path: Path) -> None:
     books(15)
     define(meta={"indexes": ["pages"]})
-    with pytest.raises(CommandError, match="can't be written"):
+    with pytest.raises(CommandError, match="cannot be written"):
         reindex(mark=str(tmp_path / "no" / "mark"))
 
 

@@ -365,9 +365,17 @@ def _converted(term: Term, kind: type) -> Term:
     return term if kind in (term.kind, object) else Function(kind.__name__, partial(functions.cast, kind), kind, term)
 
 
+def _operand(term: Term, kind: type) -> Term:
+    """Convert an operand to the kind of the others. It still counts as its own kind for the result's ``output_field``."""
+    converted = _converted(term, kind)
+    if converted is not term and kind in NUMBERS and term.kind in NUMBERS:
+        converted.output_kind = _output_kind(term)
+    return converted
+
+
 def _combined(sign: str, left: Term, right: Term) -> Term:
     first, second, kind = functions.operand_kinds(sign, left.kind, right.kind)
-    both = _converted(left, first), _converted(right, second)
+    both = _operand(left, first), _operand(right, second)
     return _converted(Function(sign, functions.OPERATORS[sign], float if sign == "^" else kind, *both), kind)
 
 
