@@ -29,15 +29,16 @@ HOT = 10
 COLD = 1_000
 """Pages that are read in a cycle: almost four times what the read cache holds by default."""
 HOUR_S = 3_600
-Call = Callable[[Any, int], object]
+Calls = dict[str, tuple[Callable[[Any, int], object], int]]
+"""By title: a function of the cache and a serial number, and its repetitions in a turn."""
+Figures = dict[str, dict[str, float]]
 
 
-def make_calls(page: HttpResponse, cold: int) -> dict[str, tuple[Call, int]]:
-    """Return each call, which takes the cache and a serial number, with its repetitions in a turn. A miss raises an error."""
+def hot_calls(page: HttpResponse) -> Calls:
+    """Return the calls on popular and new keys. A miss raises an error."""
     rows = list(data.ROWS)
     return {
         "get a page of 60 kB": (lambda cache, n: cache.get(f"page{n % HOT}").content, 100),
-        "get a page beyond the read cache": (lambda cache, n: cache.get(f"cold{n % cold}").content, 100),
         "get a fragment of 4 kB": (lambda cache, n: cache.get(f"fragment{n % HOT}")[0], 300),
         "get a session": (lambda cache, n: cache.get(f"session{n % HOT}")["cart"], 300),
         "get_many of 20 dicts": (lambda cache, n: cache.get_many(rows)[rows[-1]], 100),
@@ -47,34 +48,41 @@ def make_calls(page: HttpResponse, cold: int) -> dict[str, tuple[Call, int]]:
     }
 
 
-def measure(running: dict[str, peers.Peer], rounds: int, share: float) -> dict[str, dict[str, float]]:
-    """Return the microseconds of each call by backend. ``share`` scales the amount of work."""
-    page, cold = HttpResponse(data.html(60_000)), max(int(COLD * share), 1)
-    kinds = {"page": page, "fragment": data.html(4_000), "session": data.SESSION, "count": 0}
-    hot = data.ROWS | {f"{kind}{n}": value for kind, value in kinds.items() for n in range(HOT)}
-    if "full" in running:
-        for number in range(peers.FULL_BYTES // 10_000):
-            caches["full"].set(f"old{number}", os.urandom(10_000), HOUR_S)
-    for name in running:
-        for number in range(cold):
-            caches[name].set(f"cold{number}", page, HOUR_S)
-            caches[name].get(f"cold{number}")
-    times: dict[str, dict[str, list[float]]] = {}
+def time_calls(calls: Calls, running: dict[str, peers.Peer], rounds: int, share: float) -> Figures:
+    """Return the median microseconds of each call by backend. ``share`` scales the repetitions."""
+    times: dict[str, dict[str, list[float]]] = {title: {name: [] for name in running} for title in calls}
     for turn in range(rounds + 1):  # the first one warms up
-        for name in running:
-            caches[name].set_many(hot, HOUR_S)
-        for number in range(cold if "full" in running else 0):
-            caches["full"].get(f"cold{number}")  # protects them from eviction
-        for title, (call, repetitions) in make_calls(page, cold).items():
+        for title, (call, repetitions) in calls.items():
             count = max(int(repetitions * share), 1)
             for name, peer in running.items():
                 cache, pids = caches[name], (os.getpid(), *peer.pids)
                 began_ns = sum(map(used_ns, pids))
                 for number in range(turn * count, (turn + 1) * count):
                     call(cache, number)
-                spent_us = (sum(map(used_ns, pids)) - began_ns) / count / 1000
-                times.setdefault(title, {}).setdefault(name, []).append(spent_us)
+                times[title][name].append((sum(map(used_ns, pids)) - began_ns) / count / 1000)
     return {title: {name: statistics.median(each[1:]) for name, each in row.items()} for title, row in times.items()}
+
+
+def measure(running: dict[str, peers.Peer], rounds: int, share: float) -> Figures:
+    """Fill the caches and time all calls."""
+    page, cold = HttpResponse(data.html(60_000)), max(int(COLD * share), 1)
+    kinds = {"page": page, "fragment": data.html(4_000), "session": data.SESSION, "count": 0}
+    if "full" in running:
+        for number in range(peers.FULL_BYTES // 10_000):
+            caches["full"].set(f"old{number}", os.urandom(10_000), HOUR_S)
+    for name in running:
+        caches[name].set_many(data.ROWS | {f"{k}{n}": value for k, value in kinds.items() for n in range(HOT)}, HOUR_S)
+    found = time_calls(hot_calls(page), running, rounds, share)
+    # Last, because these pages fill the read cache that all aliases share.
+    for name in running:
+        for number in range(cold):
+            caches[name].set(f"cold{number}", page, HOUR_S)
+            caches[name].get(f"cold{number}")
+    calls = {"get a page beyond the read cache": (lambda cache, n: cache.get(f"cold{n % cold}").content, 100)}
+    found |= time_calls(calls, running, rounds, share)
+    for name in {"folder", "full"} & set(running):
+        caches[name].shutdown()
+    return found
 
 
 def main() -> None:

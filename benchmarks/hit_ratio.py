@@ -151,6 +151,7 @@ def run(subject: str, pattern: str, megabytes: int, number: int, contents: str, 
     if subject == "folder":
         add_alias(alias, {"BACKEND": peers.KEYSPACE, "LOCATION": str(folder), "OPTIONS": options})
         outcome = measure(caches[alias], pattern, number, contents)
+        caches[alias].shutdown()
         taken = sum(file.stat().st_blocks * 512 for file in folder.iterdir()) / 1e6
     elif subject == "node":
         with running_node(**options) as node:

@@ -145,6 +145,8 @@ def main() -> None:
     with Workspace() as workspace, peers.running(peers.chosen(parser, options.only), workspace) as running:
         configure({name: peer.settings for name, peer in running.items()}, workspace.path / "unused.sqlite3")
         found = {kind: measure(kind, running, options, workspace) for kind in options.servers}
+        for name in {"folder", "full"} & set(running):
+            caches[name].shutdown()
     for kind, rows in found.items():
         print(f"\n| {kind} | Requests/s | p99, ms | MB per worker | Processor time, µs |\n|---|{'---:|' * 4}")
         for name, row in rows.items():

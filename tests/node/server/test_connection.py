@@ -179,7 +179,7 @@ async def test_a_bug_in_an_operation_is_an_answer_and_a_log_entry(
         await write
     assert "another bug" in caplog.text
     setting.store.result = object()  # cannot be sent
-    with pytest.raises(KeyspaceError, match="cannot be sent"):
+    with pytest.raises(KeyspaceError, match="cannot be encoded"):
         await setting.engine.aexecute(*GET)
     setting.store.result = b"fine"
     assert await setting.engine.aexecute(*GET) == b"fine"
