@@ -29,7 +29,7 @@ class Command(BaseCommand):
         parser.add_argument("models", nargs="*", metavar="app.Model", help="Models or apps (default: all models).")
         parser.add_argument("--using", help="Alias in CACHES (default: each model's own).")
         parser.add_argument(
-            "--output", "-o", metavar="FILE", default="-", help="File to write (default: -, standard output)."
+            "--output", "-o", metavar="FILE", default="-", help="File to write, or - for standard output (default: -)."
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
