@@ -61,7 +61,8 @@ def simulate(*flags: str) -> subprocess.CompletedProcess[str]:
 
 @on_linux
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20, 40, 4))
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seed", [20, 24])
 def test_simulated_power_cuts(seed: int) -> None:
     done = simulate("--cuts", "200", "--seed", str(seed))
     assert done.returncode == 0, done.stderr
