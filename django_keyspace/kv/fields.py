@@ -26,7 +26,6 @@ from __future__ import annotations
 
 import datetime
 import json
-import math
 import uuid
 from collections.abc import Callable
 from decimal import Decimal, InvalidOperation
@@ -71,7 +70,7 @@ def _is_json(value: Any) -> bool:
     """Return True if a value survives JSON unchanged: no tuples, no subclasses, text as keys."""
     kind = type(value)
     if kind in _PLAIN:
-        return kind is not float or math.isfinite(value)
+        return True
     if kind is list:
         return all(map(_is_json, value))
     return kind is dict and set(map(type, value)) <= {str} and all(map(_is_json, value.values()))
@@ -183,8 +182,10 @@ class FieldPlan:
         }
         self._refine = None if self.is_custom else refiners.get(self.kind)
         self._is_address = isinstance(field, models.GenericIPAddressField)
-        # Such a hook may encrypt, and cannot be called without a database connection.
-        hooks = () if _is_overridden(field, "get_prep_value") else _SQL_HOOKS
+        # Such a hook may encrypt, and cannot be called without a database connection. On a field that reads its
+        # values as Django does and holds no text, it only adapts them to a column type.
+        may_convert = self.is_custom or self.kind in (str, bytes, Json)
+        hooks = _SQL_HOOKS if may_convert and not _is_overridden(field, "get_prep_value") else ()
         self._sql_hook = next((hook for hook in hooks if _is_overridden(field, hook)), None)
 
     @property
@@ -335,7 +336,7 @@ class FieldPlan:
         try:
             if _is_json(value):
                 return value
-            return json.loads(json.dumps(value, cls=field.encoder, allow_nan=False), cls=field.decoder)
+            return json.loads(json.dumps(value, cls=field.encoder), cls=field.decoder)
         except (TypeError, ValueError, RecursionError) as error:
             raise self.refusal(value, str(error)) from error
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import uuid
 from collections.abc import Callable, Iterator
 from decimal import Decimal
 from typing import Any
@@ -41,6 +42,16 @@ def test_a_field_that_converts_only_for_sql_stores_nothing(define: Define) -> No
     with pytest.raises(kv.InvalidValue, match=r"get_db_prep_save\(\) needs SQL"):
         model.objects.create(secret="plain")
     assert not model.objects.exists()
+
+
+def test_a_field_that_only_adapts_to_a_column_type_works(define: Define) -> None:
+    class HexUUID(f.UUIDField):
+        def get_db_prep_value(self, value: uuid.UUID, connection: Any, prepared: bool = False) -> str:
+            return value.hex
+
+    things, token = define(token=HexUUID()).objects, uuid.uuid4()
+    things.create(token=token)
+    assert things.get(token=token).token == token
 
 
 def test_custom_fields_are_asked_about_none(define: Define) -> None:
@@ -87,8 +98,8 @@ def test_values_that_a_column_treats_specially(define: Define) -> None:
     things.bulk_create([things.model(ip=""), things.model(ip="")])
     assert list(things.values_list("ip", Power("price", 2) + Decimal("0.1"))) == [(None, Decimal("2.35"))] * 2
     assert not things.filter(ip="not:an:address").exists()
-    with pytest.raises(kv.InvalidValue, match="JSON"):
-        things.update(data={"mean": float("nan")})
+    things.update(data={"limit": float("inf")})
+    assert things.first().data == {"limit": float("inf")}
 
 
 def test_the_default_manager_is_the_first_own_one(define: Define) -> None:

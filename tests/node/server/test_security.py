@@ -73,9 +73,7 @@ def test_the_unix_socket_wants_the_secret_too(guarded: RunningNode) -> None:
         assert type(error) is AuthenticationFailed
 
 
-@pytest.mark.parametrize(
-    ("secret", "words"), [(OTHER, "differs from this client's"), (None, "this one has none")]
-)
+@pytest.mark.parametrize(("secret", "words"), [(OTHER, "differs from this client's"), (None, "this one has none")])
 @pytest.mark.parametrize("call", [("get", 0, b"k"), ("set", 0, b"stranger", VALUE, None, "always")])
 def test_who_does_not_know_it_is_told_so(guarded: RunningNode, secret: str | None, words: str, call: Any) -> None:
     for error in both_ways(engine(guarded, security(secret)), *call):
