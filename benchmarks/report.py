@@ -165,7 +165,7 @@ def _heading(report: Report) -> str:
 
 def _figures_table(report: Report, names: Sequence[str]) -> tuple[list[str], list[list[str]]]:
     unit = report["measures"][names[0]]["unit"]
-    header = ["µs" if unit == "us" else unit, *[_column(report, name) for name in names]]
+    header = ["µs" if unit == "us" else unit, *names]
     lines = []
     for backend in _present(report):
         cells = [_figure_cell(report["measures"][name]["results"].get(backend, {}), unit) for name in names]
@@ -175,7 +175,7 @@ def _figures_table(report: Report, names: Sequence[str]) -> tuple[list[str], lis
 
 
 def _ratio_table(report: Report, names: Sequence[str], reference: str) -> tuple[list[str], list[list[str]]]:
-    header = [f"x {reference}", *[_column(report, name) for name in names]]
+    header = [f"x {reference}", *names]
     lines = []
     for backend in _present(report):
         cells = []
@@ -185,12 +185,6 @@ def _ratio_table(report: Report, names: Sequence[str], reference: str) -> tuple[
         if backend != reference and any(cells):
             lines.append([backend, *cells])
     return header, lines
-
-
-def _column(report: Report, name: str) -> str:
-    plan = report["plan"]
-    sizes = {"set_small_store": plan["small_store_keys"], "set_large_store": plan["large_store_keys"]}
-    return f"set at {sizes[name]:,}" if name in sizes else name
 
 
 def _present(report: Report) -> list[str]:

@@ -12,9 +12,10 @@ The choice is handed to the ``evict`` operation as a list of keys. ``MAX_ENTRIES
 from __future__ import annotations
 
 import random
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
-from itertools import islice
+from itertools import accumulate, islice
 from math import log2
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -36,6 +37,8 @@ ROUND_ADDRESSES_MAX: Final = 250
 _EXPIRED_MAX: Final = 250
 _BARREN_MAX: Final = 128
 """A stretch ends after this many consecutive records that stay. The hand then jumps."""
+_STRETCH_ROWS_MAX: Final = 1536
+"""A longer stretch ends the round: sparse victims rewrite many pages, by which the file would grow."""
 _STRETCHES: Final = {_IDLE: 6, _NEW: 6, _READ: 36}
 """How many more stretches a round searches before it settles for the records of a tier that it has passed."""
 _SHORT_STRETCHES: Final = {_IDLE: 3, _NEW: 0, _READ: 0}
@@ -49,8 +52,8 @@ _SCALE: Final = 256
 """Makes whole numbers of logarithms."""
 _READ_BONUS: Final = 2 * _SCALE
 """A read mark makes a record worth four times as much."""
-_SHARE: Final = 4
-"""The threshold lies above the least valuable idle records, up to one in this many of their bytes."""
+_FEW: Final = 8
+"""Victims are few if they are at most one in this many idle records."""
 _NARROWINGS_MAX: Final = 12
 _GOES = int(Flag.EVICTABLE)
 _STAYS = int(Flag.LEASE)
@@ -193,7 +196,10 @@ class Evictor:
             for stretch in range(stretches):
                 if len(passed) >= self._entries:
                     break
+                rows = self._looked_at
                 is_barren = yield from self._stretch(context, passed)
+                if self._looked_at - rows >= _STRETCH_ROWS_MAX:
+                    return
                 if is_barren:
                     self._jump(context, generator, stretch % 3)
             ranked = sorted((worth, address) for address, worth in passed.items() if worth[0] <= tier)
@@ -213,13 +219,13 @@ class Evictor:
         """Move the hand on, yield the records below the threshold, and note all in ``passed``.
 
         Returns:
-            True if the stretch has become barren, False at the end of a database.
+            True if the stretch has become barren, False if it is too long or the database ends.
         """
         if self._database not in self._numbers:
             self._database, self._key = self._numbers[0], b""
         database, least, barren, has_found = self._database, self._least, 0, False
         cursor = context.txn.cursor(db=context.databases[database])
-        weigh = self._weigher(context, database)
+        weigh, last_row = self._weigher(context, database), self._looked_at + _STRETCH_ROWS_MAX
         for key, record in cursor if cursor.set_range(self._key or b"\0") else ():
             worth = weigh(key, record)
             barren += 1
@@ -234,6 +240,8 @@ class Evictor:
                         self._places.append(address)
                     barren, has_found, self._key = 0, True, key
                     yield address, context.store.footprint(len(key) + len(record))
+                    if self._looked_at >= last_row:
+                        return False
             if barren >= _BARREN_MAX:
                 return True
         self._database, self._key = min((n for n in self._numbers if n > database), default=self._numbers[0]), b""
@@ -304,14 +312,14 @@ _SPANS: Final = tuple(int(_SCALE * log2(size_bytes or 1)) for size_bytes in rang
 
 
 def _quantile(worths: Collection[Worth]) -> Worth:
-    """Return the threshold for a sample of idle records."""
+    """Return the threshold for a sample of idle records: above the least valuable half of its bytes.
+
+    A quarter is enough if a few large records make it up. Choosing more strictly among small ones would rewrite more pages.
+    """
     ranked = sorted(worths)
-    left = sum(worth[3] for worth in ranked) // _SHARE
-    for worth in ranked:
-        left -= worth[3]
-        if left <= 0:
-            return worth
-    return ranked[-1]
+    sums = list(accumulate(worth[3] for worth in ranked))
+    quarter = bisect_left(sums, sums[-1] // 4)
+    return ranked[quarter if _FEW * quarter <= len(ranked) else bisect_left(sums, sums[-1] // 2)]
 
 
 def has_evictable(context: WriteContext, database: int) -> bool:
