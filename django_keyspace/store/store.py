@@ -571,7 +571,7 @@ class Store:
         return self._write_calls(calls, self._lock_wait_s if wait_s is None else wait_s)
 
     def _write_one(self, name: str, arguments: Sequence[Any]) -> Any:
-        """Fast path: apply a single-record write that needs no wait, no look at the fill and no checkpoint.
+        """Fast path: apply a single-record write that needs no wait for the lock and no look at the fill.
 
         Returns:
             The operation's result or error; ``_NOT_DONE`` if nothing was changed and :meth:`_write_calls` has to do it.
@@ -602,7 +602,7 @@ class Store:
 
     def _transact_one(self, context: WriteContext, lock: WriterLock, name: str, arguments: Sequence[Any]) -> Any:
         """Run the transaction of :meth:`_write_one`, which cleans up after an interrupt."""
-        result = _NOT_DONE
+        result, pin = _NOT_DONE, None
         try:
             txn = context.txn = (lock.begin or lock.bind(context.store.begin))()
             txn_id = txn.id()
@@ -613,7 +613,10 @@ class Store:
             log_ms, boot_ms, context.log_time_ms = clock.log_time(log_ms, boot_ms)
             context.revision, context.sessions = revision + 1, self._sessions
             context.changed, context.written_bytes = False, 0
-            if not (flags or lock.overtaken or log_ms < self._floor_ms):
+            if not (flags & ~META_CLEAN or lock.overtaken or log_ms < self._floor_ms):
+                if flags:
+                    context.touched, context.needs_checkpoint = 1, False
+                    pin = context.store.checkpoints.pin(txn, self._admission.limit_bytes)
                 try:
                     result = WRITES[name](context, *arguments)
                 except KeyspaceError as error:
@@ -624,9 +627,17 @@ class Store:
             else:
                 txn.commit()
             lock.begin.cache_clear()
-        except lmdb.Error:
+            if pin is not None:
+                pin.abort()
+        except BaseException as error:
+            if pin is not None:
+                pin.abort()
+            if not isinstance(error, lmdb.Error):
+                raise
             self._clean_up(lock, None)
             return _NOT_DONE
+        if flags & META_CLEAN:
+            self._follow_up(context.store.checkpoints)
         return result
 
     def _write_calls(self, calls: Sequence[Call], wait_s: float) -> list[Any]:
@@ -740,8 +751,10 @@ class Store:
             if meta[1] & META_RETIRED:
                 raise RetiredFile(f"The data file of {self.path} was replaced.")
         version, flags, revision, log_ms, boot_ms = meta
-        if flags or self._plain_context is None:
-            self._plain_context = None if flags else WriteContext(None, environment, 0, 0, False)
+        if flags & ~META_CLEAN:
+            self._plain_context = None
+        elif self._plain_context is None:
+            self._plain_context = WriteContext(None, environment, 0, 0, False)
         log_ms, boot_ms, now_ms = clock.log_time(log_ms, boot_ms)
         if log_ms < self._floor_ms:
             # What a reader here saw expire must not come back.

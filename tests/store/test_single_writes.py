@@ -10,6 +10,7 @@ import pytest
 
 from django_keyspace.store import Store, clock
 from django_keyspace.store import store as store_module
+from django_keyspace.store.files.checkpoints import STAMP_KEY
 from django_keyspace.store.maintenance import Maintenance
 from django_keyspace.store.record import Flag, Tag
 
@@ -42,12 +43,14 @@ def content(store: Store) -> dict[Any, Any]:
         handles = [environment.sessions, environment.deadlines, environment.overlay, environment.databases[0]]
         found: dict[Any, Any] = {number: list(txn.cursor(db=handle)) for number, handle in enumerate(handles)}
         found["meta"] = environment.read_meta(txn)
+        found["checkpoint"] = txn.get(STAMP_KEY)
     found["sessions"] = {name: session.pack() for name, session in store._sessions.items()}
     return found | {"room": store._admission.room_bytes, "commits": store.counters.commits}
 
 
+@pytest.mark.parametrize("durability", ["none", "interval"])
 @pytest.mark.parametrize("seed", range(8))
-def test_both_paths_store_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_both_paths_store_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, durability: str) -> None:
     choose, now_ms, fast = random.Random(seed), 1_700_000_000_000, 0
     monkeypatch.setattr(clock, "wall_ms", lambda: now_ms)
     monkeypatch.setattr(clock, "boot_ms", lambda: now_ms)
@@ -59,7 +62,7 @@ def test_both_paths_store_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         fast += result is not store_module._NOT_DONE
         return result
 
-    stores = [Store(str(tmp_path / name), small_options()) for name in ("fast", "plain")]
+    stores = [Store(str(tmp_path / name), small_options(durability=durability)) for name in ("fast", "plain")]
     session, sequence, lowest = now_ms.to_bytes(8, "big") + bytes(16), 0, 1
     for _ in range(150):
         now_ms += choose.choice([0, 1, 700, 20_000])
