@@ -47,6 +47,7 @@ def cache(request: pytest.FixtureRequest, location: str) -> KeyspaceCache:
     return made
 
 
+@pytest.mark.slow
 def test_more_bytes_than_a_request_or_an_answer_takes(cache: KeyspaceCache) -> None:
     data = {f"k{number}": str(number) * MIB for number in range(10)} | {f"m{number}": "x" * MIB for number in range(15)}
     assert cache.set_many(data) == []
@@ -59,6 +60,7 @@ def test_more_bytes_than_a_request_or_an_answer_takes(cache: KeyspaceCache) -> N
     assert cache.get_many(data) == {}
 
 
+@pytest.mark.slow
 async def test_more_items_than_a_request_takes(cache: KeyspaceCache) -> None:
     data = {f"k{number}": number for number in range(MANY)}
     assert await cache.aset_many(data) == []
@@ -66,12 +68,14 @@ async def test_more_items_than_a_request_takes(cache: KeyspaceCache) -> None:
     assert await cache.aremove_bulk(data) == MANY
 
 
+@pytest.mark.slow
 def test_values_in_a_cache_that_culls(location: str) -> None:
     cache = KeyspaceCache(location, {"OPTIONS": {"timeout_ms": 60_000, "MAX_ENTRIES": 1000}})
     assert cache.set_many({f"k{number}": number for number in range(MANY)}) == []
     assert cache.get(f"k{MANY - 1}") == MANY - 1
 
 
+@pytest.mark.slow
 def test_bad_input_changes_nothing(cache: KeyspaceCache) -> None:
     data: dict[str, Any] = {f"k{number}": "x" * MIB for number in range(25)}
     with pytest.raises(ValueTooLarge):
@@ -86,10 +90,11 @@ def test_a_node_that_goes_away_between_two_parts() -> None:
     steps = in_parts(("set_many", 0, pairs, None), ValueTooLarge("too large"), HELLO)
     _, _, first, _ = next(steps)
     steps.send(len(first))
-    with pytest.raises(UnknownOutcome, match=f"{len(first)} of {len(pairs)} items of 'set_many' were done"):
+    with pytest.raises(UnknownOutcome, match=f"{len(first)} of {len(pairs)} items of 'set_many' were processed"):
         steps.throw(NoConnection("gone"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "call",
     [

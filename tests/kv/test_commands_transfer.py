@@ -255,7 +255,7 @@ def test_bad_input(tmp_path: Path, written: Any) -> None:
         load(tmp_path / "nothing")
     with pytest.raises(CommandError, match="There is no alias 'nowhere' in CACHES"):
         load(written(note(1)), using="nowhere")
-    with pytest.raises(CommandError, match="can't be written"):
+    with pytest.raises(CommandError, match="cannot be written"):
         call_command("keyspace_dump_models", "samples.note", output=str(tmp_path / "no" / "folder"))
     storage = Note._storage()
     Note(id=1).save()

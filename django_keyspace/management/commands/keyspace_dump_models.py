@@ -49,7 +49,7 @@ class Command(BaseCommand):
                             bar.advance(len(lines))
                         number += bar.done
         except OSError as error:
-            raise CommandError(f"{options['output']} can't be written: {error}.") from error
+            raise CommandError(f"{options['output']} cannot be written: {error}.") from error
         except KeyspaceError as error:
             raise CommandError(f"{error} The dump is not complete.") from error
         if options["verbosity"] >= 1 and options["output"] != "-":
