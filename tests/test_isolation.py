@@ -16,6 +16,7 @@ ROOT = Path(__file__).resolve().parent.parent
 BACKEND = "django_keyspace.backend.KeyspaceCache"
 
 
+@pytest.mark.slow
 def test_places_are_others_and_shared_ones_stay_shared(settings, tmp_path: Path) -> None:
     with running_node() as site:
         settings.CACHES = {
@@ -126,6 +127,7 @@ def assert_apart(site: Path, files: int) -> None:
     assert not (site / "site").exists()
 
 
+@pytest.mark.slow
 def test_djangos_runner_with_workers(site: Path) -> None:
     (site / "tests.py").write_text(CASES + DJANGO_CASES)
     said = run(site, "-m", "django", "test", "tests", "--parallel", "2")

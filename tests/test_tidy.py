@@ -117,6 +117,7 @@ def documents() -> list[Module]:
     return [read(path) for path in sorted(found)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", CODE_RULES, ids=lambda rule: rule.__name__.removeprefix("rule_"))
 def test_package_keeps(rule: Rule) -> None:
     modules = package_modules()
@@ -139,6 +140,7 @@ def test_documents_name_no_local_paths() -> None:
     assert not findings, "\n".join(["", *findings])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["", ".store", ".operations", ".protocol.frames", ".exceptions", ".node", ".client.remote"]
 )

@@ -114,6 +114,7 @@ def test_a_folder_that_is_not_there_yet_stops_no_command(
     assert (message.id, message.level) == ("keyspace.E003", ERROR)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("alias", "words"),
     [

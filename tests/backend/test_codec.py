@@ -73,6 +73,7 @@ VALUES = {"pickle": pickle_values, "json": json_values, "msgpack": msgpack_value
 OPTIONS = [{}, {"compressor": "zlib", "compress_min_bytes": 0}, {"signed": False}, {"evictable": False}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
 @pytest.mark.parametrize("serializer", VALUES)
 def test_values_come_back(serializer: str, options: dict[str, Any]) -> None:

@@ -34,6 +34,7 @@ def cache(request: pytest.FixtureRequest, store_folder: Path) -> Iterator[Keyspa
         yield cache
 
 
+@pytest.mark.slow
 def test_what_is_in_use_stays(cache: KeyspaceCache) -> None:
     sessions = [f"session:{number}" for number in range(20)]
     cache.set_many(dict.fromkeys(sessions, PAGE), 3_600)
@@ -51,6 +52,7 @@ def test_what_is_in_use_stays(cache: KeyspaceCache) -> None:
     assert 100 < cache.count("page:") < 1_000, "most of 4,000 pages went"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["set", "cas", "append", "single flight"])
 def test_every_write_counts_for_max_bytes(cache: KeyspaceCache, method: str) -> None:
     value = bytes(2 * MAX_BYTES)
@@ -62,6 +64,7 @@ def test_every_write_counts_for_max_bytes(cache: KeyspaceCache, method: str) -> 
     assert cache.keys() == []
 
 
+@pytest.mark.slow
 def test_a_lock_can_be_released_in_a_store_that_refuses_writes(cache: KeyspaceCache) -> None:
     config = cache._runtime.config
     options = {"evictable": False, **({} if config.is_remote else {"max_bytes": MAX_BYTES})}

@@ -68,6 +68,7 @@ def ask_until_answered(cache: KeyspaceCache) -> None:
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["safe", "session"])
 def test_deletes_are_carried_out_before_the_next_read(node: RunningNode, consistency: str) -> None:
     cache = cache_of(node, consistency=consistency)

@@ -110,6 +110,7 @@ def call(engine: RemoteEngine, asynchronous: bool) -> Any:
         return error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asynchronous", [False, True])
 def test_calls_to_a_frozen_node_fail_at_once_after_a_while_and_go_on_when_it_is_back(
     asynchronous: bool, tmp_path: Path

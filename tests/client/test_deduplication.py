@@ -183,6 +183,7 @@ def test_the_answer_is_lost_again_and_again(
     assert do(unlucky, "set", 0, b"k", value(b"v"), None, "absent") is True
 
 
+@pytest.mark.slow
 @both_ways
 def test_killed_between_commit_and_answer(do: Call, node: RunningNode, through: Any) -> None:
     proxy, cut = through(node)

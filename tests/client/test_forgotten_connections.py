@@ -49,6 +49,7 @@ CALLS: list[tuple[Any, ...]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", CALLS, ids=["read", "count", "write", "large write"])
 def test_the_next_call_succeeds_and_happens_once(call: tuple[Any, ...], proxy: ForgetfulProxy) -> None:
     engine = engine_at(proxy)
@@ -74,6 +75,7 @@ def test_the_next_call_succeeds_and_happens_once(call: tuple[Any, ...], proxy: F
     engine.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", CALLS[:3], ids=["read", "count", "write"])
 async def test_the_next_calls_of_a_loop_succeed_and_happen_once(call: tuple[Any, ...], proxy: ForgetfulProxy) -> None:
     engine = engine_at(proxy)

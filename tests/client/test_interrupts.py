@@ -60,6 +60,7 @@ CALLS: dict[str, Callable[[KeyspaceCache], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
 def test_an_interrupt_at_any_line_leaves_nothing_behind(name: str, cache: KeyspaceCache) -> None:
     counted = cache.get("count")
@@ -91,6 +92,7 @@ def test_a_call_within_a_call_at_any_line(name: str, cache: KeyspaceCache) -> No
             break
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("act", [interrupt, None], ids=["interrupted", "called again"])
 def test_the_first_call_of_a_process(act: Callable[[], None] | None, location: str) -> None:
     def make(number: int) -> KeyspaceCache:
@@ -112,6 +114,7 @@ def test_the_first_call_of_a_process(act: Callable[[], None] | None, location: s
     forget_runtimes()
 
 
+@pytest.mark.slow
 async def test_a_blocking_call_within_an_asynchronous_one(cache: KeyspaceCache) -> None:
     """What an object's ``__del__`` does when the garbage collector runs in an event loop."""
     counted = await cache.aget("count")
@@ -124,6 +127,7 @@ async def test_a_blocking_call_within_an_asynchronous_one(cache: KeyspaceCache) 
             break
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # interrupts while a generator is closed
 def test_a_loop_that_is_interrupted(cache: KeyspaceCache) -> None:
     async def use() -> list[int]:

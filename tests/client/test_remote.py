@@ -219,6 +219,7 @@ async def test_write_to_a_node_that_dies_and_stays_away_has_an_unknown_outcome(w
         await ask("set", 0, b"k", value(b"v"), None, "always")
 
 
+@pytest.mark.slow
 def test_reads_and_new_writes_survive_a_restart_of_the_node(node: RunningNode) -> None:
     engine = engine_for(node)
     put(engine, b"k")
@@ -231,6 +232,7 @@ def test_reads_and_new_writes_survive_a_restart_of_the_node(node: RunningNode) -
         assert engine.execute("exists", 0, b"k") is True  # seen by the read itself, which is done again
 
 
+@pytest.mark.slow
 async def test_restart_under_one_event_loop(node: RunningNode) -> None:
     engine = engine_for(node)
     assert await engine.aexecute("set", 0, b"k", value(b"v"), None, "always") is True
@@ -241,6 +243,7 @@ async def test_restart_under_one_event_loop(node: RunningNode) -> None:
         assert found == [True] * 50
 
 
+@pytest.mark.slow
 def test_orderly_restart_under_load_loses_and_doubles_nothing(node: RunningNode) -> None:
     """A goodbye tells which writes were not done: they are sent to the next process, so every call succeeds once."""
     engine = engine_for(node)
@@ -433,6 +436,7 @@ def test_a_thousand_loops_leak_no_descriptor(engine: RemoteEngine) -> None:
     assert len(engine._loops._connections) <= 1
 
 
+@pytest.mark.slow
 @needs_proc
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 def test_loops_that_are_only_closed_leak_no_descriptor(engine: RemoteEngine) -> None:
@@ -445,6 +449,7 @@ def test_loops_that_are_only_closed_leak_no_descriptor(engine: RemoteEngine) -> 
     assert open_descriptors() <= before + 3
 
 
+@pytest.mark.slow
 def test_uvloop_on_the_clients_side(engine: RemoteEngine) -> None:
     uvloop = pytest.importorskip("uvloop")
 
@@ -502,6 +507,7 @@ def test_close_and_go_on(engine: RemoteEngine) -> None:
     assert engine.execute("exists", 0, b"k") is False
 
 
+@pytest.mark.slow
 def test_running_node_leaves_no_process_behind() -> None:
     with pytest.raises(RuntimeError), running_node() as node:
         pid = node.pid

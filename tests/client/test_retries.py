@@ -535,6 +535,7 @@ SCRIPTS = st.lists(WORDS, min_size=1, max_size=4).map(" ".join)
 CALLS = st.sampled_from([GET, SET, DIRTY, SESSION, ("at", "lease", 0, 50, GET), ("delete", 0, b"k")])
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(SCRIPTS, SCRIPTS, SCRIPTS, st.lists(CALLS, min_size=1, max_size=4), st.sampled_from([None, 100, 2000]))
 def test_every_call_ends_in_time_with_an_answer_or_an_error_that_fits(

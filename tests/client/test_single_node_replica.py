@@ -140,6 +140,7 @@ def test_coroutines_and_long_reads(alone: RunningNode, site: Site) -> None:
     await_true(lambda: asyncio.run(main()), cache)
 
 
+@pytest.mark.slow
 def test_threads_and_forked_processes_see_what_was_acknowledged(alone: RunningNode, site: Site) -> None:
     cache = site(alone)
     cache.set("count", 0)
@@ -236,6 +237,7 @@ def test_another_node_than_that_of_the_location_is_never_read(alone: RunningNode
         assert "not the one that LOCATION names" in str(replica(cache).last_error) and replica(cache).reads == 0
 
 
+@pytest.mark.slow
 def test_a_member_of_a_cluster_never_says_that_it_is_alone(site: Site) -> None:
     with running_cluster(2) as cluster:
         node = cluster.leader()
@@ -321,6 +323,7 @@ def test_a_node_that_is_killed_and_started_again(site: Site) -> None:
         assert other.get("a") == "of the new one"
 
 
+@pytest.mark.slow
 def test_an_alias_that_reads_nothing_keeps_no_other_from_the_next_life(site: Site) -> None:
     with running_node(databases=3) as node:
         idle = site(node, timeout_ms=20_000)
@@ -337,6 +340,7 @@ def test_an_alias_that_reads_nothing_keeps_no_other_from_the_next_life(site: Sit
         assert cache.get("a") == idle.get("a") == "after"
 
 
+@pytest.mark.slow
 def test_a_node_that_is_stopped_is_left_at_once(site: Site) -> None:
     with running_node() as node:
         cache = site(node)
@@ -352,6 +356,7 @@ def test_a_node_that_is_stopped_is_left_at_once(site: Site) -> None:
         await_true(lambda: is_beside(cache) and cache.get("a") == "1", cache)
 
 
+@pytest.mark.slow
 def test_a_node_that_hangs_is_left_after_a_while(site: Site) -> None:
     with running_node() as node:
         cache, impatient = site(node), site(node, timeout_ms=300)
@@ -375,6 +380,7 @@ def test_a_node_that_hangs_is_left_after_a_while(site: Site) -> None:
         await_true(lambda: is_beside(cache) and cache.get("a") == "1", cache)
 
 
+@pytest.mark.slow
 def test_nothing_of_a_wiped_store_is_read_once_the_next_node_serves(site: Site) -> None:
     with running_node() as node:
         cache = site(node)

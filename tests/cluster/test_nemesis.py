@@ -50,17 +50,20 @@ def skip_for(reason: str | None) -> None:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.exhaustive
 def test_no_trouble_shows_in_an_answer(tmp_path: Path) -> None:
     trouble(tmp_path, 1, FAULTS)
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.exhaustive
 def test_full_disks_show_in_no_answer(tmp_path: Path) -> None:
     skip_for(why_no_small_disks())
     trouble(tmp_path, 2, NEED_DISKS, "small")
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.exhaustive
 def test_hanging_disks_show_in_no_answer(tmp_path: Path) -> None:
     skip_for(why_no_hanging_disks())
     trouble(
@@ -72,6 +75,7 @@ def test_hanging_disks_show_in_no_answer(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.exhaustive
 def test_wrong_clocks_show_in_no_answer(tmp_path: Path) -> None:
     trouble(tmp_path, 5, ("set_clock_of_leader", "set_clocks_apart"))
 
@@ -79,6 +83,7 @@ def test_wrong_clocks_show_in_no_answer(tmp_path: Path) -> None:
 @needs_etcd
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.exhaustive
 def test_trouble_for_etcd_shows_in_no_answer(tmp_path: Path) -> None:
     faults = ("kill_leader", "kill_leader_of_etcd", "cut_off_leader", "lose_lease", "compact_under_a_frozen_follower")
     trouble(tmp_path, 6, (*faults, "wipe_follower"), log="etcd")
@@ -100,6 +105,7 @@ def test_a_clock_can_be_set(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.exhaustive
 def test_lost_packets_show_in_no_answer() -> None:
     """In a process that has a network of its own."""
     skip_for(why_no_namespaces())

@@ -73,6 +73,7 @@ def status_of(address: str) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_check_passes_on_the_embedded_store(tmp_path):
     done = run_demo(tmp_path, "--check")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -83,6 +84,7 @@ def test_check_passes_on_the_embedded_store(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_check_passes_on_a_node(tmp_path):
     done = run_demo(tmp_path, "--node", "--check")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -93,6 +95,7 @@ def test_check_passes_on_a_node(tmp_path):
 @pytest.mark.slow
 @pytest.mark.node
 @pytest.mark.timeout(300)
+@pytest.mark.exhaustive
 def test_check_passes_on_a_cluster_whose_leader_is_killed(tmp_path):
     done = run_demo(tmp_path, "--cluster", "--check", timeout_s=280)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -76,6 +76,7 @@ def run_batch(client: Client, model: Model, end: str, commands: list[tuple[Any, 
     assert rows(client) == wanted
 
 
+@pytest.mark.slow
 @given(program=programs)
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_client_and_model_answer_alike(program: list[Any], place: Place) -> None:

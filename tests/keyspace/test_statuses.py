@@ -158,6 +158,7 @@ def test_the_first_address_that_answers_serves(shared_node: RunningNode, free_ad
     assert Client([shared_node.address]).remove("k") == "v"
 
 
+@pytest.mark.slow
 @pytest.mark.node
 def test_a_client_stays_with_the_single_node_that_it_has_found(shared_node: RunningNode) -> None:
     with running_node() as first:
@@ -220,6 +221,7 @@ def test_a_batch_of_which_a_part_was_answered(proxy: Proxy) -> None:
     assert len(client.result.key_values()) == PIECE_CALLS
 
 
+@pytest.mark.slow
 @pytest.mark.node
 def test_a_node_that_is_killed_and_started_again(free_address: str) -> None:
     with running_node() as node:
@@ -348,6 +350,7 @@ def test_outages_are_raised_where_that_was_asked_for(
 # --- A node that wants to be shown a secret
 
 
+@pytest.mark.slow
 @pytest.mark.node
 def test_a_node_with_a_secret(tmp_path: Path) -> None:
     secret = "correct horse battery staple"

@@ -212,6 +212,7 @@ def test_checks_of_places(tmp_path: Any) -> None:
     assert checks.check_models(app_configs=[]) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "words"),
     [

@@ -214,6 +214,7 @@ class Things(RuleBasedStateMachine):
         assert not more and all(any(key.startswith(prefix) for prefix in prefixes) for key in rows)
 
 
+@pytest.mark.slow
 def test_random_operations(place: Place) -> None:
     is_local = place.orders_writes
     machine = type("Things", (Things,), {"place": place})

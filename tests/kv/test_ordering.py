@@ -47,6 +47,7 @@ KINDS: dict[str, st.SearchStrategy[Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_bytes_sort_as_values_and_read_back(kind: str) -> None:
     @given(first=KINDS[kind] | st.none(), second=KINDS[kind] | st.none(), tail=st.binary(max_size=3))

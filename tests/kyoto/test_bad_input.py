@@ -156,6 +156,7 @@ def test_clients_that_make_no_sense(client_class: Any, arguments: dict[str, Any]
     assert isinstance(raised.value, ImproperlyConfigured | ProtocolError | ConfigurationError)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("serializer", SERIALIZERS)
 def test_nested_too_deeply(serializer: str, tycoon: Make) -> None:
     nested: list[Any] = []

@@ -69,6 +69,7 @@ def server() -> Iterator[Make]:
     assert not monitors()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cls", "client_class", "answer"),
     [(EmbeddedServer, KyotoTycoon, 1), (EmbeddedTokyoTyrantServer, TokyoTyrant, True)],
@@ -103,6 +104,7 @@ def test_running_twice_and_stopping_twice(server: Make, caplog: pytest.LogCaptur
     assert embedded.stop() is True and embedded.stop() is False
 
 
+@pytest.mark.slow
 def test_memory_is_gone_after_a_stop_and_the_port_is_kept(server: Make) -> None:
     embedded = server(database="%")
     embedded.run()
@@ -114,6 +116,7 @@ def test_memory_is_gone_after_a_stop_and_the_port_is_kept(server: Make) -> None:
     assert embedded.port == port and len(embedded.client) == 0
 
 
+@pytest.mark.slow
 def test_a_folder_stays(server: Make, tmp_path: Path) -> None:
     embedded = server(database=tmp_path / "data.kct#bnum=1000", server_args=["--durability=commit"])
     embedded.run()
@@ -138,6 +141,7 @@ def test_several_databases(server: Make) -> None:
         embedded.client.set("k", 1, db=21)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cls", [EmbeddedServer, EmbeddedTokyoTyrantServer])
 def test_a_server_that_dies_is_started_again(cls: Any, server: Make, caplog: pytest.LogCaptureFixture) -> None:
     embedded = server(cls)
@@ -162,6 +166,7 @@ def test_a_server_that_dies_is_started_again(cls: Any, server: Make, caplog: pyt
     assert embedded.stop() is True and not is_alive(second)
 
 
+@pytest.mark.slow
 def test_a_run_right_after_a_stop_has_one_process(server: Make, caplog: pytest.LogCaptureFixture) -> None:
     """The ancestor's old monitor woke up and started a second one, which nobody ever stopped."""
     embedded = server()
@@ -176,6 +181,7 @@ def test_a_run_right_after_a_stop_has_one_process(server: Make, caplog: pytest.L
     assert not monitors() and "being restarted" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_server_that_always_dies_stays_down(server: Make, caplog: pytest.LogCaptureFixture) -> None:
     embedded = server()
     embedded.run()
@@ -189,6 +195,7 @@ def test_a_server_that_always_dies_stays_down(server: Make, caplog: pytest.LogCa
     assert embedded.run() is True and embedded.client.set("k", "v") == 1
 
 
+@pytest.mark.slow
 def test_a_server_that_cannot_be_started_again(server: Make, caplog: pytest.LogCaptureFixture) -> None:
     embedded = server()
     embedded.run()
@@ -211,6 +218,7 @@ def test_a_port_that_is_taken(server: Make) -> None:
         assert embedded.pid is None and not monitors()
 
 
+@pytest.mark.slow
 def test_a_random_port_that_somebody_else_takes_first(server: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
@@ -276,6 +284,7 @@ def test_it_does_not_outlive_a_process_that_is_killed() -> None:
     await_condition(lambda: not is_alive(int(done.stdout)), what="the server did not end")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="forks")
 def test_a_forked_child_leaves_it_alone() -> None:
     done = run_program("""

@@ -108,6 +108,7 @@ function deep() return {a = {1}} end
 """
 
 
+@pytest.mark.slow
 @pytest.mark.node
 def test_scripts_of_a_server(tmp_path: Path) -> None:
     """``server_args=["-scr", path]``, and every form of an answer."""
@@ -174,6 +175,7 @@ end
 """
 
 
+@pytest.mark.slow
 @pytest.mark.node
 def test_files_of_the_originals_run_unchanged(tmp_path: Path) -> None:
     kyotos, tokyos = tmp_path / "kyoto.lua", tmp_path / "tokyo.lua"

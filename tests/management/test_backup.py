@@ -148,6 +148,7 @@ def test_what_was_acknowledged_before_is_in_it(place: Place, tmp_path: Path) -> 
         forget_store(store)
 
 
+@pytest.mark.slow
 def test_a_node_serves_what_was_restored(place: Place, tmp_path: Path) -> None:
     fill(place)
     backed_up(place, tmp_path / "backup")
@@ -157,6 +158,7 @@ def test_a_node_serves_what_was_restored(place: Place, tmp_path: Path) -> None:
         assert ran.json["records"] == 304 and ran.json["source"] == "node"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["folder", CLUSTER], indirect=True)
 def test_a_new_cluster_out_of_a_backup(place: Place, tmp_path: Path) -> None:
     fill(place)
@@ -339,6 +341,7 @@ def test_what_root_restores_belongs_to_the_folder_s_owner(backup: Path, tmp_path
     assert not found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["keyspace_backup", "keyspace_top", "keyspace_clients", "keyspace_slowlog"])
 def test_older_nodes_are_named(name: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def refuse(*arguments: Any, **options: Any) -> None:

@@ -146,6 +146,7 @@ def test_bad_input_changes_nothing(place: Place) -> None:
     assert run("keyspace_count", *at).out == "0\n"
 
 
+@pytest.mark.slow
 def test_without_a_site(tmp_path: Path) -> None:
     def manage(*words: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "django_keyspace.management", *words]

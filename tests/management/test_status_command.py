@@ -141,6 +141,7 @@ def test_places_that_are_none(entry: Any, arguments: list[str], sentence: str) -
     assert out == "" and error is not None and sentence in error
 
 
+@pytest.mark.slow
 @pytest.mark.node
 def test_a_real_node_with_a_secret_and_without_a_project(tmp_path: Path) -> None:
     secret = "a secret of the test"

@@ -26,6 +26,7 @@ def store(folder):
     forget_store(store)
 
 
+@pytest.mark.exhaustive
 def test_8_processes_count_and_append_20000_times_each_with_exact_totals(fleet, store, folder):
     # Two of the eight work from an event loop.
     for key in range(KEYS):
@@ -60,6 +61,7 @@ def test_8_processes_count_and_append_20000_times_each_with_exact_totals(fleet, 
     assert appended == 20_000
 
 
+@pytest.mark.exhaustive
 def test_64_processes_open_a_new_store_at_once_and_one_creates_it(fleet, store, folder):
     actors = [fleet.start("counting.open_new", folder=folder, times=8) for _ in range(8)]
     for actor in actors:

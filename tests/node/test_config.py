@@ -310,6 +310,7 @@ def test_a_flag_to_join_wins_over_the_peers_of_a_file(tmp_path: Path) -> None:
     assert (found.peers, found.join) == ((), ("127.0.0.1:7082",))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_merged", [True, False])
 def test_every_line_of_a_json_log_is_an_object(is_merged: bool, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "django_keyspace.node", "--log-format", "json", "--attended", "--id", "n1"]

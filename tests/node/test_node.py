@@ -48,6 +48,7 @@ def until(condition: Callable[[], Any], timeout_s: float = 20.0) -> Any:
 # --- Start and end
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("durability", ["commit", "interval", "none"])
 def test_killed_node_keeps_what_it_has_answered(durability: str) -> None:
     with running_node(durability=durability) as node:
@@ -67,6 +68,7 @@ def test_start_prints_one_block_and_the_folder_says_where_the_node_is(node: Runn
     assert f'"pid": {node.pid}' in (node.data / "node.lock").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_orderly_end(node: RunningNode, number: int) -> None:
     engine = engine_for(node)
@@ -81,6 +83,7 @@ def test_orderly_end(node: RunningNode, number: int) -> None:
     assert engine.execute("get", 0, b"k").endswith(b"v")
 
 
+@pytest.mark.slow
 def test_orderly_end_answers_what_is_under_way_and_says_goodbye(node: RunningNode) -> None:
     client = RawClient(node.address)
     for number in range(1, 501):
@@ -107,6 +110,7 @@ def test_second_start_on_the_folder_names_the_holder(shared_node: RunningNode) -
     assert "Traceback" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_folder_of_another_node(tmp_path: Path) -> None:
     with running_node(data=tmp_path, node_id="n1"):
         pass
@@ -188,6 +192,7 @@ def test_bad_requests_are_refused_and_change_nothing(engine: RemoteEngine, call:
     assert engine.execute("count", 0, b"", b"", False, True, 0) == (0, None)
 
 
+@pytest.mark.slow
 def test_values_and_frames_above_the_limit() -> None:
     with running_node(value_bytes_max=1000) as node:
         engine = engine_for(node)
@@ -223,6 +228,7 @@ GARBAGE = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", GARBAGE)
 def test_garbage_before_the_hello_ends_that_connection_with_a_reason(raw: Any, data: bytes) -> None:
     neighbour, client = raw(), raw(hello=False)
@@ -312,6 +318,7 @@ def test_client_that_never_reads_costs_no_memory_and_holds_up_nobody(
         assert client.receive()[:2] == (number, "ok")
 
 
+@pytest.mark.slow
 def test_more_writes_in_flight_than_one_connection_may_have(raw: Any) -> None:
     client = raw()
     total = 5000
@@ -338,6 +345,7 @@ def test_clients_that_go_leave_nothing_behind(shared_node: RunningNode, raw: Any
     assert until(lambda: len(os.listdir(folder)) <= before)
 
 
+@pytest.mark.slow
 def test_management_command_runs_the_same_node(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "django", "keyspace_node", "--settings=tests.settings"]
     command += ["--id", "n7", "--listen", "127.0.0.1:0", "--data", str(tmp_path / "n7"), "--durability", "commit"]

@@ -333,6 +333,7 @@ anything = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None, database=None)
 @given(st.sampled_from(list(OPERATIONS)), st.lists(anything, max_size=7))
 def test_garbage_gets_an_error_of_ours_or_passes(name: str, garbage: list[Any]) -> None:

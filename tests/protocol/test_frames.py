@@ -63,6 +63,7 @@ def read_all(data: bytes, cuts: list[int], limit: int = LIMIT) -> list:
     return found
 
 
+@pytest.mark.slow
 @given(st.lists(messages, max_size=6), st.lists(st.integers(0, 2**20), max_size=12))
 def test_round_trip_in_any_pieces(items: list, cuts: list[int]) -> None:
     assert read_all(frames_of(items), cuts) == items
@@ -227,6 +228,7 @@ def over_the_wire(message: object) -> object:
     return Decoder().decode(Encoder(HELLO_BYTES_MAX).encode(message)[4:])
 
 
+@pytest.mark.slow
 @given(node_hellos)
 def test_node_hello_round_trip(hello: NodeHello) -> None:
     assert NodeHello.parse(over_the_wire(hello.message())) == hello
@@ -237,6 +239,7 @@ def test_client_hello_round_trip(hello: ClientHello) -> None:
     assert ClientHello.parse(over_the_wire(hello.message())) == hello
 
 
+@pytest.mark.slow
 @given(messages)
 def test_anything_else_is_no_hello(message: object) -> None:
     for kind in (ClientHello, NodeHello):
@@ -283,6 +286,7 @@ def test_msgpack_of_others_is_understood() -> None:
     assert Decoder().decode(msgpack.packb([1, "get", 0, b"k"])) == (1, "get", 0, b"k")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", [b"\x90", b"\x80", b"\x91\x00", b"\xa2\xc4\x80", b"\xec", b"\xcd\x7f\xff"])
 def test_a_frame_of_very_many_tiny_parts_is_refused_before_it_takes_memory(
     part: bytes, monkeypatch: pytest.MonkeyPatch

@@ -24,6 +24,7 @@ def test_seeds(chunk: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.exhaustive
 def test_every_kind_of_fault_happens() -> None:
     totals = Totals(KINDS)
     for seed in RICH_SEEDS:

@@ -35,6 +35,7 @@ def test_seeds(chunk: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.exhaustive
 def test_every_kind_of_fault_happens() -> None:
     totals = Totals()
     for seed in RICH_SEEDS:

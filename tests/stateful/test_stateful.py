@@ -30,6 +30,7 @@ def test_every_public_method_is_covered_or_exempt() -> None:
     assert public_names(KeyspaceCache) - known - {f"a{name}" for name in known} == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
 def test_folder(seed: int) -> None:
     run(seed, on_node=False)

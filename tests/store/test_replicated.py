@@ -137,6 +137,7 @@ groups = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(program=groups, cut=st.integers(0, 3))
 @settings(max_examples=60)
 def test_rule_29_however_entries_come_together_the_store_is_the_same(program: Any, cut: int) -> None:

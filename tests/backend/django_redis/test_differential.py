@@ -109,6 +109,7 @@ def cache_call(random: Random):
     return name, args, kwargs | pick([{}, {}, {}, {"version": 2}])
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error::django.core.cache.CacheKeyWarning")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_keys_values_and_expiries(seed, make_cache, redis_url, runner):
@@ -124,6 +125,7 @@ def test_keys_values_and_expiries(seed, make_cache, redis_url, runner):
             assert_same("ttl", ours.ttl(key), theirs.ttl(key), history)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_locks(seed, make_cache, redis_url, runner):
     random, history = Random(seed), []
@@ -151,6 +153,7 @@ def test_locks(seed, make_cache, redis_url, runner):
         assert_same("ttl", ours.ttl("job"), theirs.ttl("job"), history)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_patterns(seed, redis_url):
     random, client = Random(seed), redis.Redis.from_url(redis_url)

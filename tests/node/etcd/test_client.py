@@ -188,6 +188,7 @@ async def test_tls_with_an_etcd_without(one_server: RealEtcd, client_of: Connect
     assert isinstance(error, EtcdError) and "etcd:// if not" in str(error)
 
 
+@pytest.mark.slow
 async def test_users(tmp_path: Path, client_of: Connect) -> None:
     servers = RealEtcd(tmp_path)
     root = ("--user", "root:secret")

@@ -92,6 +92,7 @@ def status_of(cluster: RunningCluster) -> tuple[str, str]:
     return out.getvalue(), ""
 
 
+@pytest.mark.slow
 @needs_etcd
 @pytest.mark.node
 def test_nodes_are_not_ready_while_etcd_is_away(cluster: RunningCluster, etcd: RealEtcd) -> None:
@@ -109,6 +110,7 @@ def test_nodes_are_not_ready_while_etcd_is_away(cluster: RunningCluster, etcd: R
             await_readiness(node, 200)
 
 
+@pytest.mark.slow
 @needs_etcd
 @pytest.mark.node
 def test_a_full_quota_is_not_called_a_full_disk(cluster: RunningCluster, etcd: RealEtcd) -> None:

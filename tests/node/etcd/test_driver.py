@@ -293,6 +293,7 @@ def test_a_power_cut_costs_nothing(fleet: Fleet) -> None:
 # --- Faults -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_whatever_fails_counters_are_exact_and_stores_equal(make: Make, seed: int) -> None:
     fleet = make(seed=seed, snapshot_entries=30, tail_entries=10)
@@ -344,6 +345,7 @@ def test_whatever_fails_counters_are_exact_and_stores_equal(make: Make, seed: in
 # --- Releases ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_node_that_is_away_during_an_upgrade_can_read_the_log_later(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:

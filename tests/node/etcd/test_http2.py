@@ -117,6 +117,7 @@ async def test_a_call(wire: Wire) -> None:
     assert caller.ended == [None]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.integers(0, 40_000), max_size=6), st.lists(st.integers(1, 60_000), max_size=8), st.integers(1, 16_384)
 )
@@ -155,6 +156,7 @@ async def test_the_other_side_may_always_go_on(wire: Wire) -> None:
     assert len(caller.found[0]) == 3 * WINDOW_BYTES
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.integers(0, 1), st.integers(0, 30), st.none() | st.integers(0, 9)), max_size=12),
     st.integers(1, 50),

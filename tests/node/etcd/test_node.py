@@ -151,6 +151,7 @@ def says(words: str, *arguments: str) -> bool | None:
     return await_found(look)
 
 
+@pytest.mark.slow
 @pytest.mark.node
 def test_a_folder_belongs_to_one_log(make: Make, tmp_path: Path) -> None:
     node = start(make("n1"))
@@ -177,6 +178,7 @@ def test_a_folder_of_another_kind_is_refused(make: Make, tmp_path: Path) -> None
         make("n1").start()
 
 
+@pytest.mark.slow
 @pytest.mark.node
 def test_a_new_node_copies_the_store_when_the_log_begins_later(
     make: Make, tmp_path: Path, one_server: RealEtcd
@@ -197,6 +199,7 @@ def test_a_new_node_copies_the_store_when_the_log_begins_later(
     assert "the store of the node at" in late.errors()
 
 
+@pytest.mark.slow
 @pytest.mark.node
 def test_a_new_node_takes_a_snapshot_from_the_shared_folder_when_no_other_runs(
     make: Make, tmp_path: Path, one_server: RealEtcd
@@ -216,6 +219,7 @@ def test_a_new_node_takes_a_snapshot_from_the_shared_folder_when_no_other_runs(
     assert all(ask(late, "get_many", 0, [b"%d" % number for number in range(130)]))
 
 
+@pytest.mark.slow
 @pytest.mark.node
 def test_the_commands_for_operators(make: Make) -> None:
     nodes = [start(make("n1")), start(make("n2"))]
@@ -230,6 +234,7 @@ def test_the_commands_for_operators(make: Make) -> None:
     assert "n2" in listed and "n1" not in listed, "who has stopped is no member"
 
 
+@pytest.mark.slow
 @pytest.mark.node
 def test_data_moves_from_a_bundled_cluster_and_back(make: Make, tmp_path: Path) -> None:
     node = start(make("n1"))

@@ -39,6 +39,7 @@ def test_requests_are_split_to_fit_lower_limits(fleet: Fleet, caplog: pytest.Log
     assert is_healthy(fleet) and "--max-request-bytes" in caplog.text and "--max-txn-ops" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "value", "remedy"),
     [
@@ -138,6 +139,7 @@ def etcd(tmp_path: Path) -> Iterator[RealEtcd]:
     server.stop()
 
 
+@pytest.mark.slow
 @needs_etcd
 @pytest.mark.node
 def test_a_real_node_with_a_user_and_low_limits(tmp_path: Path, etcd: RealEtcd) -> None:

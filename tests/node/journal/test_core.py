@@ -68,6 +68,7 @@ class Cluster:
         return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_what_was_committed_survives_every_power_cut(seed: int) -> None:
     cluster = Cluster(seed)

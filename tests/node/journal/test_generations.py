@@ -177,6 +177,7 @@ def node_with_a_store(disk: SimDisk) -> tuple[Any, SnapshotStore, Generations]:
     return journal, snapshots, generations
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("received", [snapshot(50, 3), snapshot(12, 1)], ids=["beyond the log", "within the log"])
 def test_rule_35_power_may_go_out_anywhere_while_one_is_installed(received: Snapshot) -> None:
     """Received, made the store, and made the beginning of the log, in this order: at each step the node can go on."""

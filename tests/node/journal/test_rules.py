@@ -81,6 +81,7 @@ def test_rule_45_every_way_in_which_a_batch_can_tear(fill: bytes) -> None:
         assert log_of(reopen(torn)) == expected
 
 
+@pytest.mark.slow
 def test_rule_45_a_changed_bit_anywhere_is_noticed_or_changes_nothing() -> None:
     """Also in the last batch, and in what a full file has behind its end."""
     disk = sim_disk()

@@ -64,6 +64,7 @@ TestJournal = JournalMachine.TestCase
 TestJournal.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
 
 
+@pytest.mark.slow
 def test_rule_16_and_45_over_many_seeds() -> None:
     """And every kind of fault came up that the ordeal orders."""
     counts: Counter[str] = Counter()

@@ -270,6 +270,7 @@ def test_too_many_clients_are_refused() -> None:
         assert stack.enter_context(socket.create_connection(place(node), timeout=20)).recv(100) == b"\xbf"
 
 
+@pytest.mark.slow
 def test_a_node_with_a_secret_warns_and_ends_with_clients_connected() -> None:
     with running_node(kyoto="127.0.0.1:0", secret="a secret of sixteen letters") as node:
         assert "not protected by the secret" in node.errors()

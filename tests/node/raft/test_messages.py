@@ -82,6 +82,7 @@ def as_lists(value: Any) -> Any:
     return [as_lists(item) for item in value] if isinstance(value, tuple) else value
 
 
+@pytest.mark.slow
 @STEADY
 @given(message=MESSAGES)
 def test_rule_51_messages_arrive_as_they_were_sent(message: Message) -> None:
@@ -113,6 +114,7 @@ def test_rule_51_a_wrong_field_is_refused_or_harmless(message: Message, position
     assert is_plain(to_wire(received))
 
 
+@pytest.mark.slow
 @STEADY
 @given(value=GARBAGE)
 def test_rule_51_garbage_is_refused(value: Any) -> None:
@@ -164,6 +166,7 @@ def test_rule_51_a_membership_is_checked_where_it_arrives(data: bytes) -> None:
         entry_from_wire((1, 1, CHANGE, data))
 
 
+@pytest.mark.slow
 @STEADY
 @given(membership=memberships())
 def test_a_membership_survives_its_entry(membership: Membership) -> None:

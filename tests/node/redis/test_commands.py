@@ -186,6 +186,7 @@ def test_pcall_does_not_hide_an_unsupported_command(client: Any) -> None:
     assert client.dbsize() == 0
 
 
+@pytest.mark.slow
 def test_transactions_and_scripts_evict_in_a_full_store() -> None:
     with (
         running_node(redis="127.0.0.1:0", max_bytes=2**21) as node,
@@ -199,6 +200,7 @@ def test_transactions_and_scripts_evict_in_a_full_store() -> None:
         assert 0 < client.dbsize() < 150
 
 
+@pytest.mark.slow
 def test_a_client_above_the_limit_changes_nothing() -> None:
     with running_node(redis="127.0.0.1:0", connections_max=1) as node:
         with redis.Redis.from_url(node.facts["redis"]) as first:
@@ -300,6 +302,7 @@ def test_off_loopback_the_node_needs_a_secret() -> None:
         NodeConfig("n1", "127.0.0.1", 0, "data", redis=("0.0.0.0", 6379))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("redis-cli") is None, reason="redis-cli is not installed")
 def test_redis_cli(redis_node: RunningNode) -> None:
     def run(*words: str) -> str:
@@ -345,6 +348,7 @@ def test_locks_of_redis_py(client: Any) -> None:
         lock.release()
 
 
+@pytest.mark.slow
 def test_django_redis(redis_node: RunningNode, client: Any) -> None:
     cache = pytest.importorskip("django_redis.cache").RedisCache(redis_node.facts["redis"], {})
     assert cache.set("a", {"b": [1]}, timeout=90) and cache.get("a") == {"b": [1]}

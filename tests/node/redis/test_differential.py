@@ -198,6 +198,7 @@ def test_every_command_on_data_is_generated() -> None:
     assert on_data - set(FORMS) == {"MEMORY", "TIME"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [alone, pipelined, in_transaction, in_script])
 def test_generated_programs(real: Client, ours: Client, run: Callable[[Client, list[Words]], Any]) -> None:
     for seed in range(SEEDS):

@@ -146,6 +146,7 @@ def test_rule_30_without_a_leader_nothing_is_deleted(cluster: Cluster) -> None:
     cluster.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_rule_30_what_one_safe_read_saw_expire_does_not_come_back_under_the_next_leader(
     make_cluster: Make, seed: int

@@ -133,6 +133,7 @@ assert kinds == {"done", "refused"}, kinds
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts descriptors in /proc")
 @pytest.mark.parametrize("durability", ["none", "interval", "commit"])
 def test_a_store_that_can_open_no_file_loses_nothing_and_is_not_called_damaged(tmp_path: Path, durability: str) -> None:

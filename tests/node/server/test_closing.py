@@ -38,6 +38,7 @@ def connect(address: str) -> socket.socket:
     return stream
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["half-close", "shutdown", "shutdown with TLS"])
 def test_a_slow_client_gets_its_whole_reply(cause: str, tmp_path: Path) -> None:
     certificates = Certificates(tmp_path) if "TLS" in cause else None

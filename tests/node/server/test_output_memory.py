@@ -99,6 +99,7 @@ def test_clients_find_a_node_whose_connections_strangers_hold() -> None:
                 connection.close()
 
 
+@pytest.mark.slow
 def test_clients_that_never_read_do_not_fill_the_memory_of_a_node() -> None:
     with running_node() as node:
         writer = RawClient(node.address)

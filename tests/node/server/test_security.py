@@ -227,6 +227,7 @@ def test_a_client_without_tls_learns_that_the_node_uses_it(encrypted: RunningNod
         assert "write keyspaces://" in str(error)
 
 
+@pytest.mark.slow
 def test_clients_that_must_show_a_certificate(certificates: Certificates) -> None:
     cert, key = certificates.issue("client", "client")
     foreign_cert, foreign_key = certificates.issue("foreign", "client", certificates.strangers)
@@ -250,6 +251,7 @@ def serial_number(node: RunningNode, ca: str) -> int:
         return int(tls.getpeercert()["serialNumber"], 16)
 
 
+@pytest.mark.slow
 def test_sighup_reads_the_certificate_again(certificates: Certificates, tmp_path: Path) -> None:
     own = Certificates(tmp_path)
     with running_node(**own.node_options()) as node:
@@ -268,6 +270,7 @@ def test_sighup_reads_the_certificate_again(certificates: Certificates, tmp_path
         found.close()
 
 
+@pytest.mark.slow
 def test_who_stops_in_the_middle_of_the_tls_handshake_holds_no_place(certificates: Certificates) -> None:
     """More of them than a node takes: the oldest are disconnected, and a client is served."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()

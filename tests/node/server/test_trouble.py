@@ -59,6 +59,7 @@ def _is_served(engine: RemoteEngine) -> bool:
         return False
 
 
+@pytest.mark.slow
 def test_a_full_house() -> None:
     full_house(500)
 
@@ -219,6 +220,7 @@ def test_a_client_of_a_version_that_is_no_more(shared_node: RunningNode) -> None
     client.close()
 
 
+@pytest.mark.slow
 def test_a_node_of_a_version_that_this_client_does_not_know() -> None:
     fields = {"node": "n1", "cluster": None, "databases": 1, "value_bytes_max": 1, "frame_bytes_max": 1, "release": "9"}
     answer = Encoder(2**14).encode(("keyspace", PROTOCOL_VERSION + 1, fields))
@@ -255,6 +257,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "-l", str(disk)], check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("durability", ["commit", "interval"])
 def test_a_full_disk_refuses_writes_serves_reads_and_comes_back(small_disk: Path, durability: str) -> None:
     ballast = small_disk / "ballast"

@@ -120,6 +120,7 @@ CALLS: dict[str, Callable[[Store], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
 def test_an_exception_at_any_line_leaves_nothing_behind(store: Store, name: str) -> None:
     call = CALLS[name]
@@ -148,6 +149,7 @@ def test_an_exception_at_any_line_leaves_nothing_behind(store: Store, name: str)
     assert number > 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
 def test_a_call_at_any_line_of_another_one_is_done_and_so_is_the_other(store: Store, name: str) -> None:
     call = CALLS[name]

@@ -70,6 +70,7 @@ def test_simulated_power_cuts(seed: int) -> None:
     assert min(counts[name] for name in ("rolled back", "cuts during recovery", "kills", "freezes")) > 10
 
 
+@pytest.mark.slow
 @on_linux
 def test_the_simulation_fails_without_pins() -> None:
     assert "AssertionError" in simulate("--cuts", "50", "--without-pins").stderr

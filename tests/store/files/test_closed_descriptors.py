@@ -39,6 +39,7 @@ print("done", flush=True)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["200", "4096"])
 @pytest.mark.parametrize("how", ["writes", "ends", "reads"])
 def test_a_daemon_that_closes_all_descriptors(tmp_path: Path, how: str, end: str) -> None:

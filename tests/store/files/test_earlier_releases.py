@@ -63,6 +63,7 @@ def test_compaction_waits_until_the_earlier_release_has_left(old: subprocess.Pop
     store.shutdown()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_left", [False, True])
 def test_an_earlier_release_suspends_checkpoints(old: subprocess.Popen[str], tmp_path: Path, has_left: bool) -> None:
     store = make(tmp_path)

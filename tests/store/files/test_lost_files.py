@@ -96,6 +96,7 @@ class Counter:
         self.process.stdout.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", [(LOCK_FILE,), (READERS_FILE,), SMALL_FILES], ids="+".join)
 def test_processes_share_one_lock_after_its_file_was_deleted(tmp_path: Path, names: tuple[str, ...]) -> None:
     old = Counter(tmp_path)

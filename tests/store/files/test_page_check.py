@@ -68,6 +68,7 @@ def fill(path: Path, lib_version: int) -> None:
             txn.delete(b"last", db=databases[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lib_version", [0, 1])
 def test_each_cut_of_a_file_is_judged_by_what_it_takes_away(tmp_path: Path, lib_version: int) -> None:
     path = tmp_path / "whole"
@@ -132,6 +133,7 @@ def damage(path: Path, page: int, data: bytes) -> None:
         file.write(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [b"some words that another program has written " * 4, bytes(200), b"\xff" * 24])
 def test_damage_of_any_page_is_either_noticed_or_harmless_at_the_first_start(tmp_path: Path, data: bytes) -> None:
     """A cache works after it, whichever page it is: with what is left, or empty."""

@@ -68,6 +68,7 @@ def test_long_timeouts_and_ever_new_keys_do_not_fill_the_store_with_its_own_inde
         assert txn.stat(store._opened().deadlines)["entries"] == figures["records"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("expire", [None, 7 * 86_400_000])
 def test_kept_records_are_never_evicted_and_deletes_make_room_again(make_store: MakeStore, expire: int | None) -> None:
     store = make_store(max_bytes=2 * MIB)
@@ -160,6 +161,7 @@ def test_groups_of_similar_keys_all_have_their_turn(make_store: MakeStore) -> No
     assert store.counters.no_space == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("records", "size_bytes"), [(1, 400_000), (5, 200_000), (100, 5_000), (500, 1_000), (2_000, 100), (2_500, 1_000)]
 )
@@ -177,6 +179,7 @@ def test_large_writes_do_not_let_the_file_outgrow_the_limit(
     assert sum(file.stat().st_blocks * 512 for file in store_folder.iterdir()) < FILE_SHARE_MAX * 8 * MIB
 
 
+@pytest.mark.slow
 def test_the_first_evictions_of_a_larger_store_stay_small(make_store: MakeStore, store_folder: Path) -> None:
     """They write pages, and the file grows by them. Nothing must follow from that: more of them would let it grow further."""
     store, value = make_store(max_bytes=32 * MIB), Random(1).randbytes(1_000)

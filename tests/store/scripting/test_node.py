@@ -62,6 +62,7 @@ def test_a_nodes_own_scripts_are_there_for_every_client(node: RunningNode) -> No
     assert cache.script("shared", time_ms=LONG_MS) == "mine"
 
 
+@pytest.mark.slow
 def test_a_node_does_not_start_with_scripts_that_are_not_right(tmp_path: Path) -> None:
     (tmp_path / "bad.lua").write_text("function f(")
     for path, message in ((tmp_path / "bad.lua", r"bad\.lua:1"), (tmp_path / "none.lua", "cannot be read")):
@@ -233,6 +234,7 @@ async def test_a_script_that_comes_again_is_not_run_again(store: Store, log: Loc
     assert await ran(service, COUNT) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sequence", [None, 1])
 async def test_others_write_while_a_large_database_is_cleared(
     store: Store, log: LocalLog, monkeypatch: pytest.MonkeyPatch, sequence: int | None
@@ -259,6 +261,7 @@ async def test_others_write_while_a_large_database_is_cleared(
         assert store.read("exists", 0, b"new"), "it came again, and was done before"
 
 
+@pytest.mark.slow
 async def test_clearing_everything_is_one_operation(store: Store, log: LocalLog) -> None:
     service = ScriptService(store, log, asyncio.get_running_loop())
     for n in range(30):

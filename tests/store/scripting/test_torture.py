@@ -82,6 +82,7 @@ def test_there_are_enough_of_them() -> None:
     assert sum(map(len, (ENDLESS, GREEDY, REFUSED, NOT_LUA, TAMPERING))) >= 150
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scripts", batches(ENDLESS))
 def test_endless(run: Callable[..., Any], kept: Callable[[], Any], scripts: dict[str, str]) -> None:
     for name, body in scripts.items():
@@ -90,6 +91,7 @@ def test_endless(run: Callable[..., Any], kept: Callable[[], Any], scripts: dict
         assert "Nothing was changed" in str(caught.value), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scripts", batches(GREEDY))
 def test_greedy(run: Callable[..., Any], kept: Callable[[], Any], small_limits: None, scripts: dict[str, str]) -> None:
     for name, body in scripts.items():

@@ -139,6 +139,7 @@ def test_a_blind_write_is_overtaken_by_nobody(store: Store) -> None:
         assert view.conditions(snapshot.environment, 0, snapshot.now_ms) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "result", "steps_max"),
     [
