@@ -77,6 +77,9 @@ def measure(running: dict[str, peers.Peer], rounds: int, share: float) -> Figure
     for name in running:
         for number in range(cold):
             caches[name].set(f"cold{number}", page, HOUR_S)
+            caches[name].get(f"cold{number}")  # protects it from eviction
+    for name in reversed(running):  # the kernel may have dropped pages while the other caches were filled
+        for number in range(cold):
             caches[name].get(f"cold{number}")
     calls = {"get a page beyond the read cache": (lambda cache, n: cache.get(f"cold{n % cold}").content, 100)}
     found |= time_calls(calls, running, rounds, share)
