@@ -21,7 +21,7 @@ from django_keyspace.operations import SESSION_WINDOW
 from django_keyspace.protocol.addresses import Endpoint, parse_location
 from django_keyspace.testing import RunningNode
 from tests.node.conftest import engine_for
-from tests.node.test_node import until, value
+from tests.node.helpers import until, value
 
 pytestmark = pytest.mark.node
 

@@ -37,7 +37,7 @@ from django_keyspace.exceptions import (
 from django_keyspace.protocol.addresses import Endpoint, parse_location
 from django_keyspace.testing import RunningNode, running_node
 from tests.node.conftest import engine_for
-from tests.node.test_node import put, until, value
+from tests.node.helpers import put, until, value
 
 pytestmark = pytest.mark.node
 

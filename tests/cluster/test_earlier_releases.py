@@ -12,12 +12,12 @@ import pytest
 from django_keyspace import __version__, node_process
 from django_keyspace.testing import running_cluster
 from django_keyspace.testing.cluster import await_found
+from tests.cluster.upgrading import digests, hand_over, restart, writing
 from tests.earlier_releases import RELEASES, release_source
 from tests.management.conftest import run
 
 from .conftest import SECRET
 from .releases import OURS
-from .test_releases import digests, hand_over, restart, writing
 
 pytestmark = [pytest.mark.node, pytest.mark.slow, pytest.mark.timeout(300)]
 

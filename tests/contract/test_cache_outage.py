@@ -16,7 +16,7 @@ from django_keyspace.exceptions import MissingKey, NoConnection, NoSpace, Storag
 from django_keyspace.operations import OPERATIONS
 from django_keyspace.status_codes import Status
 from tests.contract.faces import AsyncFace, Face
-from tests.contract.test_coverage import NOT_OPERATIONS, public_names
+from tests.contract.public_api import NOT_OPERATIONS, public_names
 
 pytestmark = pytest.mark.contract
 

@@ -11,11 +11,11 @@ import pytest
 from django.core.cache.backends.base import BaseCache
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.backend.mixins.django_redis_names import REPLACED
 from django_keyspace.operations import CHANGES, OPERATIONS, WRITES
 from django_keyspace.store import apply, queries
 from tests import contract
 from tests.contract.faces import NO_TWIN
+from tests.contract.public_api import NOT_OPERATIONS, public_names
 
 pytestmark = pytest.mark.contract
 
@@ -37,10 +37,6 @@ def covered() -> dict[str, set[str]]:
     return found
 
 
-def public_names(cls: type) -> set[str]:
-    return {name for name in dir(cls) if not name.startswith("_")} - REPLACED.keys()
-
-
 def test_every_operation_has_a_contract_test() -> None:
     assert set(OPERATIONS) - covered()["do"] == set()
 
@@ -48,9 +44,6 @@ def test_every_operation_has_a_contract_test() -> None:
 def test_every_operation_has_a_function_and_every_function_an_operation() -> None:
     assert set(apply.WRITES) == WRITES
     assert set(queries.READS) == set(OPERATIONS) - CHANGES
-
-
-NOT_OPERATIONS = {"make_key", "make_and_validate_key", "validate_key", "get_backend_timeout", "cull_num"}
 
 
 def test_every_public_method_of_the_cache_has_a_contract_test() -> None:

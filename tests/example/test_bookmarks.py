@@ -7,7 +7,7 @@ import re
 import pytest
 from django.test import Client
 
-from tests.example.test_pages import Balance, text_of
+from tests.example.markup import Balance, text_of
 
 
 def fields(**changed: str) -> dict[str, str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from datetime import timedelta
-from html.parser import HTMLParser
 
 import pytest
 from django.conf import settings
@@ -12,29 +11,7 @@ from django.core.cache import cache
 from django.test import Client
 from django.utils import timezone
 
-VOID = {"meta", "link", "input", "rect", "br", "img", "path"}
-
-
-class Balance(HTMLParser):
-    """Checks that elements are closed in the order in which they were opened."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.open: list[str] = []
-        self.ids: list[str] = []
-
-    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.ids += [value or "" for key, value in attrs if key == "id"]
-        if tag not in VOID:
-            self.open.append(tag)
-
-    def handle_endtag(self, tag: str) -> None:
-        if tag not in VOID:
-            assert self.open.pop() == tag
-
-
-def text_of(response) -> str:
-    return response.content.decode()
+from tests.example.markup import Balance, text_of
 
 
 def test_a_page_is_rendered_once_and_its_views_count(browser):

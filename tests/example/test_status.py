@@ -12,7 +12,7 @@ from django.test import Client
 
 from django_keyspace.backend import KeyspaceCache
 from tests.example.conftest import PROJECT
-from tests.example.test_pages import Balance
+from tests.example.markup import Balance
 from tests.management.fakes import LOCATION, FakeCluster, alone, answers_of, status
 
 SCRIPT = PROJECT / "reader" / "static" / "status.js"

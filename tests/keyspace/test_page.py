@@ -12,7 +12,7 @@ import pytest
 from django_keyspace import keyspace
 from django_keyspace.keyspace import Client
 from tests.contract.engines import EmbeddedPlace, Place
-from tests.test_docs import blocks, codes, read, run_block, table_rows
+from tests.doc_pages import blocks, codes, read, run_block, table_rows
 
 PAGE = "docs/keyspace-api.md"
 SEED_EXAMPLES = """

@@ -98,7 +98,7 @@ ELSEWHERE = {"script"}
 
 @pytest.mark.parametrize("client", ["db", "tt"])
 def test_every_documented_method_has_rows(client: str) -> None:
-    from tests.kyoto.test_signatures import DOCUMENTED
+    from tests.kyoto.signatures import DOCUMENTED
 
     called = {name.partition(".")[2] for row in EXPECTATIONS for name in methods_called(row) if name.startswith(client)}
     special = {"__setitem__", "__delitem__"}

@@ -13,8 +13,8 @@ from django_keyspace.kyoto import cursor, queue
 from django_keyspace.kyoto.embedded_server import EmbeddedServer
 from django_keyspace.store.kyoto.misc import COMMANDS
 from tests.contract.engines import Place
-from tests.kyoto.test_signatures import CONSTRUCTORS, DOCUMENTED, KYOTO, TOKYO
-from tests.test_docs import blocks, codes, read, run_block, table_rows
+from tests.doc_pages import blocks, codes, read, run_block, table_rows
+from tests.kyoto.signatures import CONSTRUCTORS, DOCUMENTED, KYOTO, TOKYO
 
 PAGE = "docs/kyoto-api.md"
 KYOTO_SECTION, TOKYO_SECTION = "## KyotoTycoon", "## TokyoTyrant"

@@ -12,52 +12,24 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.exceptions import StorageError, UnknownOperation
 from django_keyspace.management.cluster import node_reports
 from django_keyspace.management.targets import target_from
 from django_keyspace.management.transfer import backup as backup_module
 from django_keyspace.management.transfer.backup import make_backup, source_of
 from django_keyspace.store import Store, forget_store, open_store
-from django_keyspace.store.record import Flag
 from django_keyspace.testing import RunningNode, running_cluster, running_node
 from django_keyspace.testing.cluster import _free_ports, await_found
 from tests.management.conftest import CLUSTER, Place, run
+from tests.management.samples import MODELS, contents, fill
 
 pytestmark = pytest.mark.node
-
-MODELS = 1024
-
-
-def fill(place: Place) -> None:
-    """Something of every kind that a store holds."""
-    for number in range(300):
-        place.put(f"key {number:03}", f"value {number}")
-    place.put("other", "database", database=2)
-    place.put("short", "life", expire=3_600_000)
-    place.put("cached", "x", flags=4)
-    place.engine.execute("set", MODELS, b"object", (1, 0, b"1"), None, "always")
-    place.put("named", "x", expire=7_200_000)
-    place.engine.execute("set_expiry", 0, b"named", 3_600_000)
-    place.engine.execute("set_expiry", 0, b"to come", 3_600_000)
 
 
 def backed_up(place: Place, file: Path, *flags: str) -> dict[str, Any]:
     ran = run("keyspace_backup", "--location", place.location, "--to", file, "--json", *flags)
     found: dict[str, Any] = ran.json
     return found
-
-
-def contents(store: Any) -> dict[int, list[tuple[bytes, bytes]]]:
-    """Keys with tags, flags and payloads of a few databases; not whether a deadline hangs on the name."""
-    return {
-        database: [
-            (key, record[:1] + bytes([record[1] & ~Flag.OVERLAID]) + record[26:])
-            for key, record in store.read("list", database, b"", b"", False, True, 1000, True)[0]
-            if (database, key) != TOKEN_COUNTER
-        ]
-        for database in (0, 2, MODELS)
-    }
 
 
 def opened(folder: Path) -> Store:

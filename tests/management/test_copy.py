@@ -12,7 +12,7 @@ from django_keyspace.exceptions import NoConnection
 from django_keyspace.management.transfer import record_pages
 from django_keyspace.store import forget_store, open_store
 from tests.management.conftest import Place, place_of, run
-from tests.management.test_backup import MODELS, contents, fill
+from tests.management.samples import MODELS, contents, fill
 
 pytestmark = pytest.mark.node
 

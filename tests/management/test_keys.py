@@ -17,10 +17,9 @@ from django.test import override_settings
 
 from django_keyspace.management.output.tables import csv_line, plain, table
 from tests.management.conftest import Place, run
+from tests.management.samples import HOSTILE
 
 pytestmark = pytest.mark.node
-
-HOSTILE = "\x1b]0;owned\x07\x1b[2J\x9b31m\u202egnp.exe\r\nroot# <script>alert(1)</script>"
 
 
 def test_the_life_of_a_record(place: Place) -> None:

@@ -16,7 +16,7 @@ from django_keyspace.node.server.monitoring.reports import count_keys
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.store.stats import slow_calls
 from tests.management.conftest import Place, run
-from tests.management.test_keys import HOSTILE
+from tests.management.samples import HOSTILE
 
 pytestmark = pytest.mark.node
 

@@ -8,8 +8,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -20,29 +18,13 @@ from django_keyspace.exceptions import InvalidArgument, InvalidKey, KeyTooLong, 
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.testing import NodeDidNotStart, RunningNode, running_node
 from tests.node.conftest import RawClient, engine_for
+from tests.node.helpers import put, until, value
 
 pytestmark = pytest.mark.node
 
 
-def value(payload: bytes) -> tuple[int, int, bytes]:
-    return (1, 0, payload)
-
-
-def put(engine: RemoteEngine, key: bytes, payload: bytes = b"v") -> None:
-    assert engine.execute("set", 0, key, value(payload), None, "always") is True
-
-
 def resident_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-
-
-def until(condition: Callable[[], Any], timeout_s: float = 20.0) -> Any:
-    """Wait for something that another process does."""
-    deadline_at_s = time.monotonic() + timeout_s
-    while not (found := condition()):
-        assert time.monotonic() < deadline_at_s, "it did not happen in time"
-        time.sleep(0.005)
-    return found
 
 
 # --- Start and end

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.complaints import complain
 from tests.sim.etcd.faults import EtcdSpirit
 from tests.sim.etcd.profiles import FAULTS, KINDS
 from tests.sim.run import Totals, run_many, run_seed
-from tests.sim.test_sim import complain
 
 CHUNK = 10
 CHUNKS = 4

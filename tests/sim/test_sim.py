@@ -10,6 +10,7 @@ from collections import Counter
 import pytest
 
 from tests.sim import network
+from tests.sim.complaints import complain
 from tests.sim.profiles import PROFILES
 from tests.sim.run import KINDS, Outcome, Totals, run_many, run_seed
 from tests.sim.world import Life, Violated, World
@@ -19,11 +20,6 @@ CHUNKS = 6
 """So many times so many seeds, of all profiles."""
 RICH_SEEDS = range(1000, 1600)
 """Seeds of the full mix. They are run until every kind of fault has happened."""
-
-
-def complain(outcome: Outcome) -> None:
-    if outcome.failure:
-        pytest.fail(f"python -m tests.sim --log {outcome.log} --seed {outcome.seed}\n{outcome.failure}", pytrace=False)
 
 
 @pytest.mark.slow

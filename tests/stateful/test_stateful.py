@@ -9,7 +9,7 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache, pending_deletes
 from django_keyspace.backend.planner import Planner
-from tests.contract.test_coverage import public_names
+from tests.contract.public_api import public_names
 from tests.stateful.run import METHODS, run
 
 EXPAND = Planner._expand

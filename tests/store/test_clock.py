@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from django_keyspace.store import Store, clock
+from tests.store.clocks import Clocks
 from tests.store.helpers import got, put, small_options
-from tests.store.test_units import Clocks
 
 HOUR_MS = 3_600_000
 

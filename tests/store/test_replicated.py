@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import shutil
-import struct
 import tempfile
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from random import Random
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -25,7 +24,7 @@ from django_keyspace.exceptions import (
     StorageError,
     UnknownOutcome,
 )
-from django_keyspace.operations import MODELS_BASE, SESSION_ID_BYTES
+from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store, StoreOptions, clock, deduplication, replicated
 from django_keyspace.store import store as store_module
 from django_keyspace.store.apply import apply
@@ -36,59 +35,12 @@ from django_keyspace.store.record import HEADER_BYTES, unpack_header
 from django_keyspace.store.replicated import ReplicatedStore
 from django_keyspace.store.retention import capacity, expiry
 from tests.store.helpers import MIB, val
-from tests.store.test_stateful import START_MS, blocks, databases, keys, writes
+from tests.store.logged import Logged, Make, once, options, session_id, set_call, write
+from tests.store.logged import make as make
+from tests.store.strategies import START_MS, blocks, databases, keys, writes
 from tests.waiting import await_condition
 
 WAIT_S = 30
-
-
-class Logged(NamedTuple):
-    """An entry."""
-
-    index: int  # type: ignore[assignment]
-    log_ms: int
-    calls: Sequence[Any]
-
-
-def options(**more: Any) -> StoreOptions:
-    return StoreOptions(
-        **{"durability": "none", "databases": 2, "map_bytes": 64 * MIB, "replicated": True, **more},
-    )
-
-
-def set_call(key: bytes, payload: bytes = b"v", expire: Any = None, *, kept: bool = False, database: int = 0) -> Any:
-    return ("set", database, key, val(payload, kept=kept), expire, "always")
-
-
-def session_id(number: int = 1, birth_ms: int = START_MS) -> bytes:
-    return struct.pack(">Q", birth_ms) + bytes([number]) * (SESSION_ID_BYTES - 8)
-
-
-def once(call: Any, sequence: int = 1, session: bytes | None = None, *, again: bool = False) -> Any:
-    return ("once", session or session_id(), sequence, 1, again, call, None)
-
-
-Make = Callable[..., ReplicatedStore]
-
-
-@pytest.fixture
-def make(tmp_path: Path) -> Iterator[Make]:
-    """Makes stores, each in a folder of its own unless it is given one."""
-    made: list[ReplicatedStore] = []
-
-    def make_store(name: str = "", **more: Any) -> ReplicatedStore:
-        store = ReplicatedStore(str(tmp_path / (name or f"s{len(made)}")), options(**more), boot="boot-1")
-        made.append(store)
-        return store
-
-    yield make_store
-    for store in made:
-        store.end("the test is over", clean=False)
-
-
-def write(store: ReplicatedStore, *calls: Any, log_ms: int = START_MS) -> list[Any]:
-    """Apply one entry; its results."""
-    return store.apply_entries([Logged(store.applied_index + 1, log_ms, calls)])[0]
 
 
 def copied(store: ReplicatedStore, make: Make, **more: Any) -> ReplicatedStore:

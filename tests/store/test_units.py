@@ -11,7 +11,6 @@ import pytest
 
 from django_keyspace.exceptions import ConfigurationError, DamagedStore
 from django_keyspace.store import Store, StoreOptions, clock
-from django_keyspace.store import store as store_module
 from django_keyspace.store.concurrency.transaction_gate import TransactionGate
 from django_keyspace.store.queries import end_of_prefix
 from django_keyspace.store.record import (
@@ -24,6 +23,7 @@ from django_keyspace.store.record import (
     unpack_header,
     with_deadline,
 )
+from tests.store.clocks import Clocks
 from tests.store.helpers import got, put, small_options
 from tests.waiting import await_condition
 
@@ -73,20 +73,6 @@ def test_end_of_prefix(prefix: bytes, end: bytes | None) -> None:
 
 
 # ------------------------------------------------------------------------------------------------------ clock
-
-
-class Clocks:
-    """The host's clocks, as a test sets them."""
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.wall_ms, self.boot_ms = 1_800_000_000_000, 50_000
-        monkeypatch.setattr(clock, "wall_ms", lambda: self.wall_ms)
-        monkeypatch.setattr(clock, "boot_ms", lambda: self.boot_ms)
-        monkeypatch.setattr(store_module, "time_ns", lambda: self.wall_ms * 1_000_000 + 500_000)
-
-    def advance(self, ms: int) -> None:
-        self.wall_ms += ms
-        self.boot_ms += ms
 
 
 @pytest.fixture

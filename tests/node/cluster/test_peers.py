@@ -5,10 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import AsyncIterator, Callable
-from dataclasses import replace
 from pathlib import Path
-from random import Random
 from typing import Any
 
 import pytest
@@ -17,105 +14,22 @@ from django_keyspace.exceptions import KeyspaceError, PeerRefused
 from django_keyspace.node.cluster import link as links
 from django_keyspace.node.cluster import peers
 from django_keyspace.node.cluster.bootstrap import Applicant, ask
-from django_keyspace.node.cluster.handshake import ASK, LINK, PEER_VERSION, PeerHello
-from django_keyspace.node.cluster.joining_listener import JoiningConnection
-from django_keyspace.node.cluster.peers import Credentials, Peers, kind_of
+from django_keyspace.node.cluster.handshake import ASK, PEER_VERSION, PeerHello
+from django_keyspace.node.cluster.peers import Credentials, kind_of
 from django_keyspace.node.identity import Identity, member_info
-from django_keyspace.node.raft import AppendRequest, BadMessage, Entry, Heartbeat, Membership, make_membership, to_wire
+from django_keyspace.node.raft import AppendRequest, Entry, Heartbeat, Membership, make_membership, to_wire
 from django_keyspace.node.replication.peer_messages import RAFT
 from django_keyspace.node.tls import ServerTls
 from django_keyspace.protocol.frames import Encoder
 from tests.certificates import Certificates
-
-CLUSTER = "c0ffee"
-FRAME_BYTES_MAX = 8 * 1024 * 1024
-IDS = {"a": "a.00000001", "b": "b.00000002", "c": "c.00000003"}
-
-
-class FakeRuntime:
-    """Remembers what came."""
-
-    def __init__(self) -> None:
-        self.received: list[tuple[str, Any]] = []
-        self.lost: list[str] = []
-        self.gone: list[str] = []
-        self.refuses = False
-
-    def receive(self, sender: str, frames: Any) -> None:
-        if self.refuses:
-            raise BadMessage("nonsense")
-        self.received += [(sender, frame) for frame in frames]
-
-    def peer_lost(self, node: str, *, is_gone: bool = False) -> None:
-        (self.gone if is_gone else self.lost).append(node)
-
-
-class Node:
-    """A listener and the links of one node."""
-
-    def __init__(self, name: str, cluster: str | None = CLUSTER, **options: Any) -> None:
-        self.runtime = FakeRuntime()
-        self.socket = socket.socket()
-        self.socket.bind(("127.0.0.1", 0))
-        self.address = f"127.0.0.1:{self.socket.getsockname()[1]}"
-        self.tls: ServerTls | None = options.pop("tls", None)
-        node = options.pop("node", IDS.get(name, f"{name}.00000009"))
-        credentials = Credentials(options.pop("secret", None), self.tls.dialling if self.tls else None)
-        answer = options.pop("answer", None)
-        hello = replace(PeerHello(node, cluster, LINK, self.address, 1, (16, 1000)), **options)
-        self.node, self.hello, self.credentials = node, hello, credentials
-        self.peers = Peers(hello, credentials, FRAME_BYTES_MAX, Random(1), answer)
-
-    async def listen(self) -> None:
-        self.server = await asyncio.get_running_loop().create_server(
-            lambda: JoiningConnection(self.peers, self.node),
-            sock=self.socket,
-            ssl=self.tls.context if self.tls else None,
-        )
-
-    async def begin(self, membership: Membership) -> None:
-        await self.listen()
-        self.peers.start(self.runtime, membership)
-
-    async def end(self) -> None:
-        self.server.close()
-        await self.peers.stop()
-
-
-def members_of(*nodes: Node, **more: Any) -> Membership:
-    info = {node.node: member_info(node.node.partition(".")[0], node.address) for node in nodes}
-    return make_membership(info, info=info, **more)
+from tests.node.cluster.helpers import IDS, Node, members_of, until, until_linked
+from tests.node.cluster.helpers import started as started
 
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "REDIAL_REFUSED_S", 0.05)
     monkeypatch.setattr(peers, "REDIAL_MAX_S", 0.1)
-
-
-@pytest.fixture
-async def started() -> AsyncIterator[Callable[..., Any]]:
-    """Starts nodes that are members of one cluster."""
-    running: list[Node] = []
-
-    async def start(*nodes: Node, membership: Membership | None = None) -> None:
-        running.extend(nodes)
-        for node in nodes:
-            await node.begin(membership if membership is not None else members_of(*nodes))
-
-    yield start
-    for node in running:
-        await node.end()
-
-
-async def until(look: Callable[[], Any]) -> None:
-    async with asyncio.timeout(30):
-        while not look():
-            await asyncio.sleep(0.005)
-
-
-async def until_linked(first: Node, second: Node) -> None:
-    await until(lambda: second.node in first.peers._dialled and first.node in second.peers._dialled)
 
 
 # --- What gets through

@@ -16,7 +16,7 @@ from django_keyspace.testing.cluster import RunningCluster, await_found, running
 from tests.management.fakes import answers_of, member, status
 from tests.node.etcd.fleet import Fleet
 from tests.node.etcd.servers import RealEtcd, needs_etcd
-from tests.node.server.test_http import fetch
+from tests.node.server.pages import fetch
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from django_keyspace.testing.cluster import await_found, running_cluster
 from tests.node.etcd.fleet import Client, Fleet
 from tests.node.etcd.servers import RealEtcd, needs_etcd
 from tests.node.replicas import incr, put
-from tests.node.server.test_http import fetch
+from tests.node.server.pages import fetch
 
 Make = Callable[..., Fleet]
 LARGE = bytes(range(251)) * 2_400

@@ -20,7 +20,7 @@ from django_keyspace.store import StoreOptions, forget_store, open_store
 from django_keyspace.store.environment import META_RETIRED, READERS_MAX
 from django_keyspace.store.files.folder import boot_id
 from tests.node.journal.helpers import BOOTSTRAP, MEMBERS, append, open_journal, sim_disk
-from tests.node.journal.test_snapshots import build, content, snapshot
+from tests.node.journal.stores import build, content, snapshot
 from tests.sim.disk import PowerCut, SimDisk
 from tests.store.helpers import got, put
 from tests.waiting import await_condition

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from random import Random
 from typing import Any
 
 import msgpack
@@ -15,28 +14,8 @@ from django_keyspace.node.raft.membership import Membership
 from django_keyspace.node.state.generations import snapshot_to_start_from
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotReader, SnapshotStore
 from tests.node.journal.helpers import MEMBERS, sim_disk
+from tests.node.journal.stores import build, content, read, snapshot
 from tests.sim.disk import PowerCut
-
-
-def snapshot(place: int, term: int = 1) -> Snapshot:
-    return Snapshot(place, term, MEMBERS, log_ms=1_700_000_000_000 + place, cluster="c1")
-
-
-def content(place: int, size: int = 700_000) -> bytes:
-    return Random(place).randbytes(size)
-
-
-def build(snapshots: SnapshotStore, place: int, size: int = 700_000) -> Snapshot:
-    made = snapshot(place)
-    data = content(place, size)
-    snapshots.build(made, [data[at : at + 100_000] for at in range(0, len(data), 100_000)])
-    return made
-
-
-def read(snapshots: SnapshotStore, which: Snapshot) -> bytes:
-    with snapshots.reader(which) as reader:
-        assert reader.snapshot == which
-        return b"".join(reader)
 
 
 @pytest.fixture(params=["simulated", "real"])

@@ -20,7 +20,7 @@ from django_keyspace.node.state.snapshot_transfer import (
     SnapshotSender,
 )
 from tests.node.journal.helpers import sim_disk
-from tests.node.journal.test_snapshots import build, content, read
+from tests.node.journal.stores import build, content, read
 
 CHUNK = 10_000
 

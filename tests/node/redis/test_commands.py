@@ -18,6 +18,7 @@ from django_keyspace.kyoto import KyotoTycoon
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.store.record import Tag
 from django_keyspace.testing import RunningNode, running_node
+from tests.node.redis.helpers import address_of
 
 redis = pytest.importorskip("redis")
 pytestmark = pytest.mark.node
@@ -35,11 +36,6 @@ def client(redis_node: RunningNode, request: Any) -> Iterator[Any]:
     with redis.Redis.from_url(redis_node.facts["redis"], protocol=request.param) as client:
         client.flushall()
         yield client
-
-
-def address_of(node: RunningNode) -> tuple[str, int]:
-    host, port = node.facts["redis"].partition("://")[2].partition("/")[0].split(":")
-    return host, int(port)
 
 
 def say(node: RunningNode, data: bytes) -> bytes:

@@ -20,7 +20,7 @@ import pytest
 
 from django_keyspace.node.redis.commands import COMMANDS
 from django_keyspace.testing import running_cluster, running_node
-from tests.node.redis.test_commands import address_of
+from tests.node.redis.helpers import address_of
 
 pytestmark = [pytest.mark.node, pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")]
 SEEDS = int(os.environ.get("KEYSPACE_REDIS_SEEDS", "40"))

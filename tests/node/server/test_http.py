@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import http.client
 import json
 import socket
 from collections.abc import Iterator
@@ -13,12 +12,12 @@ import pytest
 
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import AuthenticationFailed, StorageError
-from django_keyspace.node.config import NodeConfig
-from django_keyspace.node.server.monitoring.http import REQUEST_BYTES_MAX, HttpServer, Pages
+from django_keyspace.node.server.monitoring.http import REQUEST_BYTES_MAX, Pages
 from django_keyspace.node.server.monitoring.metrics import Histogram, Metrics
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.protocol.security import make_security
 from django_keyspace.testing import RunningNode, running_node
+from tests.node.server.pages import answer, fetch, http_address
 
 SECRET = "correct horse battery staple"
 
@@ -27,21 +26,6 @@ SECRET = "correct horse battery staple"
 def node() -> Iterator[RunningNode]:
     with running_node(http="127.0.0.1:0", secret=SECRET) as node:
         yield node
-
-
-def http_address(node: RunningNode) -> tuple[str, int]:
-    """Where it serves its pages, as it has printed it."""
-    host, _, port = node.facts["http"].removeprefix("http://").removesuffix("/status").rpartition(":")
-    return host, int(port)
-
-
-def fetch(node: RunningNode, path: str, method: str = "GET", **headers: str) -> tuple[int, str, str]:
-    connection = http.client.HTTPConnection(*http_address(node), timeout=30)
-    connection.request(method, path, headers=headers)
-    answer = connection.getresponse()
-    found = answer.status, answer.getheader("Content-Type", ""), answer.read().decode()
-    connection.close()
-    return found
 
 
 def test_probes(node: RunningNode) -> None:
@@ -130,14 +114,6 @@ def test_a_port_in_use_is_named(node: RunningNode, tmp_path: Path) -> None:
 
 
 # --- Who may see the figures
-
-
-def answer(path: str, *, token: str | None, host: str, pages: Pages | None = None, **headers: str) -> tuple[int, str]:
-    config = NodeConfig("n1", "127.0.0.1", 0, "folder", http=(host, 80), http_token=token)
-    server = HttpServer(config, pages or Pages(lambda: None, lambda: "figures", lambda: {"a": 1}))
-    lines = [f"GET {path} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
-    head, _, body = server._answer_to("\r\n".join([*lines, "", ""]).encode()).partition(b"\r\n\r\n")
-    return int(head.split()[1]), body.decode()
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,6 @@ import os
 import shutil
 import subprocess
 import sys
-import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,33 +14,16 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import UncleanStore
-from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store, clock
 from django_keyspace.store.concurrency.reader_table import ReaderTable
 from django_keyspace.store.files import checkpoint_file, checkpoints
 from django_keyspace.store.files.checkpoint_file import Checkpoint, read_checkpoint, save_checkpoint
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE_FILE
+from tests.store.files.helpers import cut_power, make, next_id
 from tests.store.files.power_cuts import records
-from tests.store.helpers import MIB, got, put, small_options, val
+from tests.store.helpers import MIB, got, put, val
 
-SEQUENCE = b"sshop.order\0"
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="the simulation reads /proc")
-
-
-def make(path: Path, **options: Any) -> Store:
-    store = Store(str(path), small_options(**{"durability": "interval", **options}))
-    store._maintenance.start = lambda: None
-    return store
-
-
-def next_id(store: Store, count: int = 1) -> int:
-    return int(store.write("incr", MODELS_BASE, SEQUENCE, count, 0, None, 0))
-
-
-def cut_power(store: Store) -> None:
-    """End the process without a sync; the store's next use is in another boot."""
-    store._close()
-    store.folder._boot = uuid.uuid4().hex
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import pytest
 
 from django_keyspace.exceptions import UncleanStore
 from tests.earlier_releases import RELEASES, release_source
-from tests.store.files.test_checkpoints import cut_power, make
+from tests.store.files.helpers import cut_power, make
 from tests.store.helpers import MIB, got, put
 
 PROGRAM = """

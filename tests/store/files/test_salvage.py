@@ -19,8 +19,8 @@ from django_keyspace.store.files import folder, salvage
 from django_keyspace.store.files.folder import DATA_FILE, STATE_FILE, Folder
 from django_keyspace.store.files.page_check import LmdbFile
 from django_keyspace.store.record import deadline_of
+from tests.store.files.helpers import SEQUENCE, make, next_id
 from tests.store.files.power_cuts import PAGE, Disk, records
-from tests.store.files.test_checkpoints import SEQUENCE, make, next_id
 from tests.store.helpers import put, val
 
 KEPT = {b"k%04d" % number: b"%d " % number * (2000 if number % 200 == 7 else 20) for number in range(1000)}

@@ -6,7 +6,7 @@ from random import Random
 
 from django_keyspace.exceptions import NoSpace
 from tests.store.helpers import MIB
-from tests.store.test_replicated import START_MS, Make, make, once, set_call, write  # noqa: F401
+from tests.store.logged import START_MS, Make, make, once, set_call, write  # noqa: F401
 
 
 def cull(key: bytes, records_max: int = 6, frequency: int = 3) -> tuple[object, ...]:

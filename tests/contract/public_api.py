@@ -1,0 +1,12 @@
+"""The public names of the cache."""
+
+from __future__ import annotations
+
+from django_keyspace.backend.mixins.django_redis_names import REPLACED
+
+
+def public_names(cls: type) -> set[str]:
+    return {name for name in dir(cls) if not name.startswith("_")} - REPLACED.keys()
+
+
+NOT_OPERATIONS = {"make_key", "make_and_validate_key", "validate_key", "get_backend_timeout", "cull_num"}
