@@ -100,7 +100,7 @@ _keyspace_make_venv() {
 }
 
 keyspace_setup() {
-    local extras stamp requirement="$KEYSPACE_ROOT" wanted=""
+    local extra extras stamp requirement="$KEYSPACE_ROOT" wanted=""
     extras="$(IFS=, && printf '%s' "$*")"
     stamp="$KEYSPACE_VENV/.keyspace-${extras//,/-}"
     [[ -n "$extras" ]] || stamp="$KEYSPACE_VENV/.keyspace-base"
@@ -118,5 +118,7 @@ keyspace_setup() {
     "$KEYSPACE_PYTHON" -m pip install --quiet --disable-pip-version-check --editable "$requirement" ||
         keyspace_fail "pip could not install the project; the lines above say why (is the package index reachable?)."
     printf '%s\n' "$wanted" >"$stamp"
-    printf '%s\n' "$wanted" >"$KEYSPACE_VENV/.keyspace-base"
+    for extra in base "$@"; do
+        printf '%s\n' "$wanted" >"$KEYSPACE_VENV/.keyspace-$extra"
+    done
 }
