@@ -28,7 +28,15 @@ def _temporary_folder() -> str:
 SECRET_KEY = "only for the tests of django-keyspace"
 USE_TZ = True
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
-DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.sqlite3",
+        "NAME": ":memory:",
+        "OPTIONS": {"init_command": "PRAGMA synchronous=off"},
+        # Django never closes a database in memory. The end of a request would then use it in tests that may not.
+        "TEST": {"NAME": _temporary_folder() + ".sqlite3"},
+    }
+}
 INSTALLED_APPS = [
     "django.contrib.contenttypes",
     "django.contrib.sessions",

@@ -233,7 +233,8 @@ def test_event_loops_leave_no_connections_behind(make: Any, engine_of: Any) -> N
             assert time.monotonic() < deadline_at_s, "connections of loops that have ended"
             time.sleep(0.01)
         counts.append(len(os.listdir("/proc/self/fd")))
-    assert counts[0] == counts[1] == counts[2]
+    # The count also has connections that the fake nodes accept late, and files of other tests' background threads.
+    assert max(counts) - counts[0] < 10, "a leak would add a descriptor for each of a round's 30 loops"
 
 
 def test_a_forked_child_begins_anew(make: Any, engine_of: Any) -> None:

@@ -90,11 +90,11 @@ def hold_lock(folder: str) -> None:
     """Stop in the middle of a write, as a paused container does; go on when told to."""
     import signal
 
-    from django_keyspace.store import store as store_module
+    from django_keyspace.store.apply import WRITES
 
     cache = make_cache(folder)
     cache.set("counted", 0)
-    original = store_module.apply
+    original = WRITES["incr"]
 
     def stopping(*arguments: Any) -> Any:
         os.kill(os.getpid(), signal.SIGSTOP)
@@ -102,9 +102,9 @@ def hold_lock(folder: str) -> None:
 
     say("ready")
     hear()
-    store_module.apply = stopping
+    WRITES["incr"] = stopping
     number = cache.incr("counted")
-    store_module.apply = original
+    WRITES["incr"] = original
     say(number)
 
 
