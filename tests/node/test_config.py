@@ -234,7 +234,7 @@ def test_the_secret_comes_from_a_file_or_the_environment(private_file: Path) -> 
 
 def test_secrets_that_are_refused(private_file: Path) -> None:
     flags = ["--secret-file", str(private_file)]
-    with pytest.raises(ConfigurationError, match="given by --secret-file and by KEYSPACE_SECRET"):
+    with pytest.raises(ConfigurationError, match="--secret-file and KEYSPACE_SECRET differ"):
         configured(flags, KEYSPACE_SECRET="a secret in the environment")
     with pytest.raises(ConfigurationError, match="must have 16 to 1,024"):
         configured([], KEYSPACE_SECRET="short")

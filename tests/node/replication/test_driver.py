@@ -328,7 +328,7 @@ def test_rule_52_a_broken_invariant_ends_the_node_with_its_state(
     claim = AppendRequest(follower.id, other.id, leader.runtime.raft.term, 0, 0, (), 0)
     follower.runtime.receive(other.id, [("raft", *to_wire(claim))])
     cluster.until(lambda: not follower.is_up)
-    assert "leads in term" in follower.reason
+    assert "lead in term" in follower.reason
     assert any("State:" in record.getMessage() for record in caplog.records if record.levelname == "CRITICAL")
     follower.start()
     cluster.settle()

@@ -218,7 +218,7 @@ def test_when_leadership_ends_nobody_knows_of_what_is_under_way_and_what_waits_w
     waits = leader.propose(incr(), delete(b"x"))
     cluster.until(lambda: bool(under_way and waits))
     assert [type(result) for result in under_way] == [LeadershipLost, LeadershipLost]
-    assert "Sent again under the same session and sequence, it happens once" in str(under_way[0])
+    assert "a retry in the same session is safe" in str(under_way[0])
     assert [type(result) for result in waits] == [NotLeader, NotLeader]
     assert leader.runtime.pending_calls == 0
     with pytest.raises(NotLeader):

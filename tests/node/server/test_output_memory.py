@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
+from collections import Counter
 
 import pytest
 
@@ -99,6 +101,15 @@ def test_clients_find_a_node_whose_connections_strangers_hold() -> None:
                 connection.close()
 
 
+def status_of(client: RawClient) -> str | None:
+    """Read a client's reply, and return its status; None if the node has dropped the client."""
+    try:
+        reply = client.receive()
+    except ConnectionError:
+        return None
+    return reply and reply[1]
+
+
 @pytest.mark.slow
 def test_clients_that_never_read_do_not_fill_the_memory_of_a_node() -> None:
     with running_node() as node:
@@ -110,7 +121,11 @@ def test_clients_that_never_read_do_not_fill_the_memory_of_a_node() -> None:
             client.send((1, "get", 0, b"big"))
         writer.send((2, "incr", 0, b"n", 1, 0, None, 0))
         assert writer.receive()[1:] == ("ok", 1)
-        writer.send((3, "get", 0, b"big"))
-        assert writer.receive()[1] == Overloaded.code
+        for client in frozen:  # reading would make room for those that the node has not reached yet
+            with contextlib.suppress(ConnectionError):
+                client.socket.recv(1, socket.MSG_PEEK)
+        # The budget and the kernel hold about ten replies. The other clients were refused, or dropped as stalled.
+        statuses = Counter(status_of(client) for client in frozen)
+        assert 1 <= statuses["ok"] <= 12 and statuses.keys() <= {"ok", Overloaded.code, None}, statuses
         for client in (writer, *frozen):
             client.close()

@@ -486,7 +486,7 @@ def test_attempts_end(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> No
         patch.setattr(store, "_reads", {"get": fail})
         with pytest.raises(StorageError, match="attempts"):
             got(store, b"k")
-        patch.setattr(store_module, "apply", fail)
+        patch.setitem(store_module.WRITES, "set", fail)
         with pytest.raises(StorageError, match="attempts"):
             put(store, b"k")
     assert got(store, b"k") == b"v"
@@ -503,7 +503,7 @@ def test_an_error_that_no_attempt_mends_is_raised_in_our_words(
         error.code = 5  # as lmdb sets it
         raise error
 
-    monkeypatch.setattr(store_module, "apply", fail)
+    monkeypatch.setitem(store_module.WRITES, "set", fail)
     with pytest.raises(StorageError, match="bad sector"):
         put(store, b"k")
     monkeypatch.undo()

@@ -339,7 +339,7 @@ def test_damage_that_shows_while_the_store_is_in_use(
     store = make(tmp_path)
     put(store, b"k")
     name = "set" if writes else "get"
-    real = store_module.apply if writes else store._reads
+    real = store_module.WRITES["set"] if writes else store._reads
     failures = [lmdb.CorruptedError("bad page")]
 
     def fail_once(*args: Any) -> Any:
@@ -348,7 +348,7 @@ def test_damage_that_shows_while_the_store_is_in_use(
         return real(*args) if writes else real[name](*args)
 
     if writes:
-        monkeypatch.setattr(store_module, "apply", fail_once)
+        monkeypatch.setitem(store_module.WRITES, "set", fail_once)
     else:
         monkeypatch.setattr(store, "_reads", {**real, name: fail_once})
     with caplog.at_level(logging.ERROR, "django_keyspace.store"):
