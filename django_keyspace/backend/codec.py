@@ -15,6 +15,7 @@ miss, counted and logged, never an exception in a view.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import pickle
@@ -404,8 +405,11 @@ class Codec:
                     values[key] = loads(verified)
                 else:
                     values[key] = decode(record, stored_key)
-            except Exception:  # unreadable, as in decode()
+            except Unreadable:
                 continue
+            except Exception:  # a fast path failed: decode() reports why
+                with contextlib.suppress(Unreadable):
+                    values[key] = decode(record, stored_key)
         return values
 
     def _unpack(self, record: bytes, tag: int, flags: int, checksum: int) -> Payload:

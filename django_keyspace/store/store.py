@@ -146,12 +146,15 @@ class Store:
         self.path = path
         self.options = options
         self.limits = options.limits
-        self._lock_wait_s = options.lock_wait_ms / 1000
         self.counters = Counters()
         self.before_opening: Callable[[], None] = lambda: None
         """Called before each opening: see ``registry.py``."""
         self._refusal: str | None = None  # why this process can never open the store
         self._reset()
+
+    @property
+    def _lock_wait_s(self) -> float:
+        return self.options.lock_wait_ms / 1000
 
     def _reset(self) -> None:
         """The state of a process that has not opened the store: a new one, or a forked child."""
