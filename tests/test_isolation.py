@@ -128,6 +128,7 @@ def assert_apart(site: Path, files: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_djangos_runner_with_workers(site: Path) -> None:
     (site / "tests.py").write_text(CASES + DJANGO_CASES)
     said = run(site, "-m", "django", "test", "tests", "--parallel", "2")
@@ -138,6 +139,7 @@ def test_djangos_runner_with_workers(site: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_pytest_with_workers(site: Path) -> None:
     (site / "test_site.py").write_text(CASES + PYTEST_CASES)
     said = run(

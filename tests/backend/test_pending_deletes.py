@@ -70,6 +70,7 @@ def ask_until_answered(cache: KeyspaceCache) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["safe", "session"])
+@pytest.mark.exhaustive
 def test_deletes_are_carried_out_before_the_next_read(node: RunningNode, consistency: str) -> None:
     cache = cache_of(node, consistency=consistency)
     reader = KeyspaceCache(node.location, {"OPTIONS": {"timeout_ms": 20_000}})

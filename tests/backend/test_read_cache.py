@@ -117,6 +117,7 @@ def test_a_conditional_read_never_enters_the_log() -> None:
 
 
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_an_emptied_node_that_repeats_a_revision_gives_its_own_value(store_folder: Path) -> None:
     address = "127.0.0.1:0"
     for name in "ab":

@@ -37,6 +37,7 @@ def local(store_folder: Path) -> KeyspaceCache:
 
 @pytest.mark.stress
 @pytest.mark.parametrize("options", [{"lock": True}, {"stale_timeout": 60}], ids=str)
+@pytest.mark.exhaustive
 def test_8_processes_make_a_slow_value_once(fleet: Fleet, location: str, options: dict[str, Any]) -> None:
     actors = [
         fleet.start("locking.get_or_set", location=location, name=f"p{n}", options=options, slow_s=0.5)

@@ -12,6 +12,8 @@ import pytest
 from benchmarks import ancestors
 from benchmarks.ancestor_subjects import SUBJECTS, searched_keys
 
+pytestmark = pytest.mark.exhaustive
+
 PROGRAM = Path(__file__).resolve().parents[2] / "benchmarks" / "ancestors.py"
 
 

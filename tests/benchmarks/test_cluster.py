@@ -15,6 +15,8 @@ from benchmarks import cluster
 from benchmarks.cluster_clients import field, fields, varint
 from benchmarks.cluster_subjects import SUBJECTS
 
+pytestmark = pytest.mark.exhaustive
+
 PROGRAM = Path(__file__).resolve().parents[2] / "benchmarks" / "cluster.py"
 
 

@@ -11,6 +11,8 @@ import pytest
 
 from tests.node.etcd.servers import needs_etcd
 
+pytestmark = pytest.mark.exhaustive
+
 PROGRAM = Path(__file__).resolve().parents[2] / "benchmarks" / "followers.py"
 
 

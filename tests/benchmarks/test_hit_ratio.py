@@ -12,6 +12,8 @@ import pytest
 
 from benchmarks.hit_ratio import BYTES_LEAST, BYTES_MOST, PAGES, PATTERNS, page_bytes, requests
 
+pytestmark = pytest.mark.exhaustive
+
 PROGRAM = Path(__file__).resolve().parents[2] / "benchmarks" / "hit_ratio.py"
 
 

@@ -20,6 +20,7 @@ def run(*arguments: str, folder: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=90, cwd=folder)
 
 
+@pytest.mark.exhaustive
 def test_a_quick_run(tmp_path: Path) -> None:
     stores, result_file = tmp_path / "stores", tmp_path / "out.json"
     stores.mkdir()

@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks import redis_protocol
 
-pytestmark = pytest.mark.node
+pytestmark = [pytest.mark.exhaustive, pytest.mark.node]
 
 
 @pytest.mark.skipif(shutil.which("redis-benchmark") is None, reason="Redis is not installed")

@@ -51,6 +51,7 @@ CALLS: list[tuple[Any, ...]] = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("call", CALLS, ids=["read", "count", "write", "large write"])
+@pytest.mark.exhaustive
 def test_the_next_call_succeeds_and_happens_once(call: tuple[Any, ...], proxy: ForgetfulProxy) -> None:
     engine = engine_at(proxy)
     barrier = threading.Barrier(6)

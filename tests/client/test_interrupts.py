@@ -129,6 +129,7 @@ async def test_a_blocking_call_within_an_asynchronous_one(cache: KeyspaceCache) 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # interrupts while a generator is closed
+@pytest.mark.exhaustive
 def test_a_loop_that_is_interrupted(cache: KeyspaceCache) -> None:
     async def use() -> list[int]:
         return await asyncio.gather(*(cache.aincr("count") for _ in range(3)))

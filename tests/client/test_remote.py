@@ -220,6 +220,7 @@ async def test_write_to_a_node_that_dies_and_stays_away_has_an_unknown_outcome(w
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_reads_and_new_writes_survive_a_restart_of_the_node(node: RunningNode) -> None:
     engine = engine_for(node)
     put(engine, b"k")
@@ -233,6 +234,7 @@ def test_reads_and_new_writes_survive_a_restart_of_the_node(node: RunningNode) -
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_restart_under_one_event_loop(node: RunningNode) -> None:
     engine = engine_for(node)
     assert await engine.aexecute("set", 0, b"k", value(b"v"), None, "always") is True
@@ -244,6 +246,7 @@ async def test_restart_under_one_event_loop(node: RunningNode) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_orderly_restart_under_load_loses_and_doubles_nothing(node: RunningNode) -> None:
     """A goodbye tells which writes were not done: they are sent to the next process, so every call succeeds once."""
     engine = engine_for(node)
@@ -424,6 +427,7 @@ async def test_a_thousand_tasks_share_one_connection(engine: RemoteEngine) -> No
 
 @pytest.mark.slow
 @needs_proc
+@pytest.mark.exhaustive
 def test_a_thousand_loops_leak_no_descriptor(engine: RemoteEngine) -> None:
     get = async_to_sync(engine.aexecute)
     get("exists", 0, b"k")

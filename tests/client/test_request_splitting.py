@@ -61,6 +61,7 @@ def test_more_bytes_than_a_request_or_an_answer_takes(cache: KeyspaceCache) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_more_items_than_a_request_takes(cache: KeyspaceCache) -> None:
     data = {f"k{number}": number for number in range(MANY)}
     assert await cache.aset_many(data) == []
@@ -69,6 +70,7 @@ async def test_more_items_than_a_request_takes(cache: KeyspaceCache) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_values_in_a_cache_that_culls(location: str) -> None:
     cache = KeyspaceCache(location, {"OPTIONS": {"timeout_ms": 60_000, "MAX_ENTRIES": 1000}})
     assert cache.set_many({f"k{number}": number for number in range(MANY)}) == []

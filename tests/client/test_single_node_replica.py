@@ -381,6 +381,7 @@ def test_a_node_that_hangs_is_left_after_a_while(site: Site) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_nothing_of_a_wiped_store_is_read_once_the_next_node_serves(site: Site) -> None:
     with running_node() as node:
         cache = site(node)

@@ -21,7 +21,7 @@ from django_keyspace.testing import RunningCluster, running_cluster, running_nod
 from .conftest import SECRET
 from .helpers import await_true
 
-pytestmark = pytest.mark.node
+pytestmark = [pytest.mark.exhaustive, pytest.mark.node]
 
 
 @pytest.fixture(scope="module")

@@ -21,7 +21,7 @@ from django_keyspace.testing import RunningCluster
 from .conftest import SECRET
 from .helpers import await_true, value
 
-pytestmark = pytest.mark.node
+pytestmark = [pytest.mark.exhaustive, pytest.mark.node]
 
 TIMEOUT_MS = 30_000
 KEY = b"counter of the clients"

@@ -23,7 +23,7 @@ from django_keyspace.testing import RunningCluster, running_cluster, running_nod
 from django_keyspace.testing.cluster import ask_node, await_found
 from tests.cluster.helpers import put
 
-pytestmark = pytest.mark.node
+pytestmark = [pytest.mark.exhaustive, pytest.mark.node]
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -19,7 +19,7 @@ from tests.management.conftest import run
 from .conftest import SECRET
 from .releases import OURS
 
-pytestmark = [pytest.mark.node, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.node, pytest.mark.slow, pytest.mark.timeout(300)]
 
 SITE = """
 import sys, django

@@ -11,7 +11,7 @@ import pytest
 
 from django_keyspace.testing import RunningCluster, running_cluster
 
-pytestmark = pytest.mark.node
+pytestmark = [pytest.mark.exhaustive, pytest.mark.node]
 
 
 FILES = {

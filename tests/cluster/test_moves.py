@@ -16,6 +16,8 @@ from django_keyspace.testing.cluster import _free_ports
 
 from .helpers import await_copy, await_log, await_true, has, put
 
+pytestmark = pytest.mark.exhaustive
+
 SECRET = "correct horse battery staple"
 
 

@@ -8,10 +8,14 @@ import sys
 import threading
 from pathlib import Path
 
+import pytest
+
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.testing import running_node
 from django_keyspace.testing.cluster import _free_ports, ask_node, await_found
+
+pytestmark = pytest.mark.exhaustive
 
 VALUE = (1, 0, b"kept")
 

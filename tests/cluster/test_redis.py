@@ -14,7 +14,7 @@ from django_keyspace.testing import RunningCluster, running_cluster
 from tests.certificates import Certificates
 
 redis = pytest.importorskip("redis")
-pytestmark = pytest.mark.node
+pytestmark = [pytest.mark.exhaustive, pytest.mark.node]
 SECRET = "a secret of more than sixteen letters"
 
 

@@ -21,7 +21,7 @@ from .conftest import SECRET
 from .helpers import await_log, await_true, do, value
 from .releases import LATER, NEXT, OURS, make_release
 
-pytestmark = [pytest.mark.node, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.node, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")

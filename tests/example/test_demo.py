@@ -128,6 +128,7 @@ def test_a_signal_ends_it_cleanly(tmp_path, number):
 
 
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_ending_the_demo_ends_its_node(tmp_path):
     with running_demo(tmp_path, "--node", "--port", "0") as (process, lines, address):
         assert status_of(address) == 200
@@ -142,6 +143,7 @@ def test_ending_the_demo_ends_its_node(tmp_path):
 
 
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_a_node_that_dies_ends_the_demo_with_a_sentence(tmp_path):
     with running_demo(tmp_path, "--node", "--port", "0") as (process, _, _):
         children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
@@ -197,6 +199,7 @@ class Visitor:
 @pytest.mark.slow
 @pytest.mark.node
 @pytest.mark.timeout(240)
+@pytest.mark.exhaustive
 def test_a_cluster_without_a_majority_says_so_and_comes_back_and_keeps_its_data(tmp_path):
     with running_demo(tmp_path, "--cluster", "--port", "0", DEMO_TIMEOUT_MS="3000") as (process, _, address):
         visitor = Visitor(address, tmp_path / "cluster")
@@ -232,6 +235,7 @@ def test_a_cluster_without_a_majority_says_so_and_comes_back_and_keeps_its_data(
         assert [row["address"] for row in visitor.data()["rows"]] == [row["address"] for row in rows]
 
 
+@pytest.mark.exhaustive
 def test_the_cache_outlives_the_server(tmp_path):
     with running_demo(tmp_path, "--port", "0") as (_, _, address):
         assert status_of(f"{address}module/colorsys/") == 200

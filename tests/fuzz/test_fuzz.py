@@ -17,6 +17,7 @@ from .targets import LIMITS, TARGETS, Finding
 
 
 @pytest.mark.parametrize("target", ["frames", "connection", "hello", "client", "redis", "kyoto", "tyrant"])
+@pytest.mark.exhaustive
 def test_changed_inputs_upset_nobody(target: str) -> None:
     assert run(target, seed=20_260_101, count=4000) == 4000
 

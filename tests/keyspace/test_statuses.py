@@ -160,6 +160,7 @@ def test_the_first_address_that_answers_serves(shared_node: RunningNode, free_ad
 
 @pytest.mark.slow
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_a_client_stays_with_the_single_node_that_it_has_found(shared_node: RunningNode) -> None:
     with running_node() as first:
         client = with_timeouts([first.address, shared_node.address], global_ms=60_000, master_ms=MASTER_MS)
@@ -223,6 +224,7 @@ def test_a_batch_of_which_a_part_was_answered(proxy: Proxy) -> None:
 
 @pytest.mark.slow
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_a_node_that_is_killed_and_started_again(free_address: str) -> None:
     with running_node() as node:
         client = with_timeouts([node.address], global_ms=60_000, master_ms=60_000)
@@ -250,6 +252,7 @@ def test_a_node_that_is_killed_and_started_again(free_address: str) -> None:
 
 
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_a_frozen_node(shared_node: RunningNode) -> None:
     with running_node() as node:
         client = with_timeouts([node.address], global_ms=2 * MASTER_MS, master_ms=MASTER_MS)

@@ -215,6 +215,7 @@ class Things(RuleBasedStateMachine):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_random_operations(place: Place) -> None:
     is_local = place.orders_writes
     machine = type("Things", (Things,), {"place": place})

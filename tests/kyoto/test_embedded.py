@@ -117,6 +117,7 @@ def test_memory_is_gone_after_a_stop_and_the_port_is_kept(server: Make) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_folder_stays(server: Make, tmp_path: Path) -> None:
     embedded = server(database=tmp_path / "data.kct#bnum=1000", server_args=["--durability=commit"])
     embedded.run()
@@ -143,6 +144,7 @@ def test_several_databases(server: Make) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cls", [EmbeddedServer, EmbeddedTokyoTyrantServer])
+@pytest.mark.exhaustive
 def test_a_server_that_dies_is_started_again(cls: Any, server: Make, caplog: pytest.LogCaptureFixture) -> None:
     embedded = server(cls)
     embedded.run()

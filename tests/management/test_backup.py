@@ -60,6 +60,7 @@ def test_everything_comes_back_in_a_folder(place: Place, tmp_path: Path) -> None
         forget_store(store)
 
 
+@pytest.mark.exhaustive
 def test_everything_comes_back_in_what_is_used(place: Place, tmp_path: Path) -> None:
     fill(place)
     backed_up(place, tmp_path / "backup")
@@ -121,6 +122,7 @@ def test_what_was_acknowledged_before_is_in_it(place: Place, tmp_path: Path) -> 
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_node_serves_what_was_restored(place: Place, tmp_path: Path) -> None:
     fill(place)
     backed_up(place, tmp_path / "backup")
@@ -132,6 +134,7 @@ def test_a_node_serves_what_was_restored(place: Place, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["folder", CLUSTER], indirect=True)
+@pytest.mark.exhaustive
 def test_a_new_cluster_out_of_a_backup(place: Place, tmp_path: Path) -> None:
     fill(place)
     made = backed_up(place, tmp_path / "backup")
@@ -328,6 +331,7 @@ def test_older_nodes_are_named(name: str, monkeypatch: pytest.MonkeyPatch, tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_without_a_leader(tmp_path: Path) -> None:
     with running_cluster(3) as cluster:
         cluster.leader()

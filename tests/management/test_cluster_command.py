@@ -132,6 +132,7 @@ def command(data: Path, *arguments: str) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_three_nodes_start_find_their_data_again_and_end_with_the_command(tmp_path: Path) -> None:
     environment = {"PYTHONPATH": str(ROOT), "PATH": ""}
     data = tmp_path / "cluster"

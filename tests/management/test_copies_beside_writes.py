@@ -13,6 +13,7 @@ from django_keyspace.testing import running_node
 pytestmark = pytest.mark.node
 
 
+@pytest.mark.exhaustive
 def test_a_copy_that_is_read_slowly_holds_up_no_write() -> None:
     with running_node() as node:
         engine = remote_engine(node.location, timeout_ms=20_000)

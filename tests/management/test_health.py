@@ -90,6 +90,7 @@ def test_a_store_on_a_full_disk() -> None:
 
 @pytest.mark.slow
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_a_cluster_that_loses_one_node_after_the_other() -> None:
     with running_cluster(3) as cluster:
         cluster.leader()

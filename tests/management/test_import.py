@@ -271,6 +271,7 @@ def test_the_prefix_of_djangos_backends_is_found(cache, monkeypatch: pytest.Monk
             cache.clear()
 
 
+@pytest.mark.exhaustive
 def test_what_a_full_store_evicts_is_not_imported(store_folder: Path, settings) -> None:
     settings.CACHES = {
         "default": {

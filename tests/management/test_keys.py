@@ -46,6 +46,7 @@ def test_the_life_of_a_record(place: Place) -> None:
         assert (ran.code, ran.error) == (1, "There is no key 'greeting'.")
 
 
+@pytest.mark.exhaustive
 def test_listing_counting_and_clearing(place: Place) -> None:
     at = ("--location", place.location)
     for number in range(1100):
@@ -146,6 +147,7 @@ def test_bad_input_changes_nothing(place: Place) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_without_a_site(tmp_path: Path) -> None:
     def manage(*words: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "django_keyspace.management", *words]

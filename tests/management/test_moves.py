@@ -100,6 +100,7 @@ def test_from_folder_to_node_to_cluster_to_backup_to_folder(settings: Any, tmp_p
 
 
 @pytest.mark.parametrize("is_cluster", [False, True])
+@pytest.mark.exhaustive
 def test_a_new_store_reuses_no_token_revision_or_id(is_cluster: bool, settings: Any, tmp_path: Path) -> None:
     settings.CACHES, members = {"default": alias_at(tmp_path / "old")}, member_model().objects
 

@@ -143,6 +143,7 @@ def test_places_that_are_none(entry: Any, arguments: list[str], sentence: str) -
 
 @pytest.mark.slow
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_a_real_node_with_a_secret_and_without_a_project(tmp_path: Path) -> None:
     secret = "a secret of the test"
     (tmp_path / "secret").write_text(secret)

@@ -53,6 +53,7 @@ def busy(place: Place) -> Iterator[Place]:
     thread.join()
 
 
+@pytest.mark.exhaustive
 def test_what_is_in_it(busy: Place) -> None:
     ran = run("keyspace_top", "--location", busy.location, "--seconds", 0.5, "--json")
     groups = {(one["database"], one["prefix"]): one for one in ran.json["prefixes"]}

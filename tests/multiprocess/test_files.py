@@ -16,6 +16,7 @@ MIB = 1 << 20
 
 
 @pytest.mark.stress
+@pytest.mark.exhaustive
 def test_map_grows_by_one_process_while_others_read_and_write(fleet, folder):
     options = {"map_bytes": MIB, "max_bytes": 64 * MIB, "value_bytes_max": MIB}
     grower = fleet.start("storing.use_while_growing", folder=folder, writes=200, options=options)
@@ -54,6 +55,7 @@ def _ask_until(actor, wanted: object, seconds: float = 15) -> None:
 
 @pytest.mark.stress
 @pytest.mark.parametrize("how", ["deleted", "replaced", "folder deleted"])
+@pytest.mark.exhaustive
 def test_processes_go_over_to_another_data_file_within_seconds(fleet, folder, tmp_path, how):
     other = KeyspaceCache(str(tmp_path / "other"), {"TIMEOUT": None})
     other.set("marker", "new")
@@ -95,6 +97,7 @@ def test_processes_go_over_to_another_data_file_within_seconds(fleet, folder, tm
 
 
 @pytest.mark.parametrize("durability", ["interval", "none"])
+@pytest.mark.exhaustive
 def test_power_cut_with_unsynced_writes_empties_a_cache_and_says_so(fleet, folder, durability):
     options = {"durability": durability}
     assert fleet.run("storing.write_unsynced", folder=folder, options=options) == "written"
@@ -109,6 +112,7 @@ def test_power_cut_with_unsynced_writes_empties_a_cache_and_says_so(fleet, folde
     assert "unsynced writes: it starts empty" in line and folder in line
 
 
+@pytest.mark.exhaustive
 def test_power_cut_after_a_clean_end_or_with_commit_durability_keeps_everything(fleet, folder, tmp_path):
     cache = KeyspaceCache(folder, {"TIMEOUT": None})
     cache.set("key", "value")

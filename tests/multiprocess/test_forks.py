@@ -16,6 +16,7 @@ from tests.multiprocess.fleet import ROOT
 
 
 @pytest.mark.stress
+@pytest.mark.exhaustive
 def test_fork_storm_with_busy_threads_counts_exactly_and_leaves_the_reader_table_clean(fleet, folder):
     told = fleet.run("forking.storm", measured=False, folder=folder, children=60, threads=4)
 
@@ -51,6 +52,7 @@ def test_fork_waits_for_a_transaction_a_bounded_time_and_warns_with_its_name(fle
     assert "(long_read)" in warned
 
 
+@pytest.mark.exhaustive
 def test_threads_of_an_unannounced_child_open_the_store_once(fleet, folder):
     told = fleet.run("forking.fork_and_use_in_threads", folder=folder)
 
@@ -63,6 +65,7 @@ def test_refused_child_can_end_normally(fleet, folder):
 
 @pytest.mark.stress
 @pytest.mark.skipif(importlib.util.find_spec("gunicorn") is None, reason="gunicorn is not installed")
+@pytest.mark.exhaustive
 def test_gunicorn_preload_counts_every_request_once(fleet, folder, tmp_path):
     with closing(socket.create_server(("127.0.0.1", 0))) as probe:
         port = probe.getsockname()[1]

@@ -13,6 +13,7 @@ from django_keyspace.exceptions import DamagedStore
 
 @pytest.mark.stress
 @pytest.mark.parametrize(("durability", "kills"), [("interval", 100), ("none", 60), ("commit", 60)])
+@pytest.mark.exhaustive
 def test_kills_in_mid_write_lose_nothing_acknowledged(fleet, folder, durability, kills, record_property):
     told = fleet.run(
         "killing.kill_writers",
@@ -36,6 +37,7 @@ def test_kills_in_mid_write_lose_nothing_acknowledged(fleet, folder, durability,
 
 
 @pytest.mark.parametrize("moment", ["before the file", "before the databases", "after the databases", "in the file"])
+@pytest.mark.exhaustive
 def test_kill_while_a_store_is_created_leaves_one_that_opens(fleet, folder, moment):
     maker = fleet.start("storing.die_while_creating", folder=folder, moment=moment.replace("in the", "before the"))
     assert maker.hear() == "now"

@@ -75,6 +75,7 @@ def assert_nothing_is_lost(guest: Any, told: list[Any]) -> None:
     assert len(found) == len(names)
 
 
+@pytest.mark.exhaustive
 def test_8_processes_on_one_folder(fleet: Any, folder: str, guest: Any) -> None:
     *_, told = raced(fleet, folder, OPTIONS)
     place = EmbeddedPlace(Path(folder))
@@ -87,6 +88,7 @@ def test_8_processes_on_one_folder(fleet: Any, folder: str, guest: Any) -> None:
         forget_store(open_store(folder))
 
 
+@pytest.mark.exhaustive
 def test_8_processes_on_a_node_that_is_killed(fleet: Any, folder: str, guest: Any) -> None:
     with running_node(data=folder) as node:
         for told in raced(fleet, node.location, OPTIONS):

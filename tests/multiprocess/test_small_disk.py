@@ -56,6 +56,7 @@ def fill(disk: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [50_000, 300])
+@pytest.mark.exhaustive
 def test_a_cache_that_is_larger_than_its_disk_evicts(make: Any, size: int) -> None:
     cache = make()
     for number in range(60 * MIB // size if size > 1000 else 60_000):
@@ -67,6 +68,7 @@ def test_a_cache_that_is_larger_than_its_disk_evicts(make: Any, size: int) -> No
 
 
 @pytest.mark.parametrize("size", [50_000, 300])
+@pytest.mark.exhaustive
 def test_a_cache_goes_on_when_other_programs_fill_the_disk(make: Any, disk: Path, size: int) -> None:
     cache = make()
     for number in range(8 * MIB // size):
@@ -82,6 +84,7 @@ def test_a_cache_goes_on_when_other_programs_fill_the_disk(make: Any, disk: Path
     assert cache.get("again") is None and cache.set("after", 1)
 
 
+@pytest.mark.exhaustive
 def test_kept_records_on_a_full_disk_can_be_deleted_again_and_again(make: Any, disk: Path) -> None:
     cache = make(evictable=False)
     cache.set("first", 1)
@@ -109,6 +112,7 @@ def test_clear_works_on_a_disk_without_a_free_block(make: Any, disk: Path) -> No
     assert cache.set("after", 1) and cache.delete("after")
 
 
+@pytest.mark.exhaustive
 def test_large_values_leave_room_for_others_and_for_a_clear(make: Any) -> None:
     cache = make()
     for number in range(25_000):

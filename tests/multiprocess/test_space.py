@@ -56,6 +56,7 @@ def test_idle_readers_do_not_grow_the_file(fleet, folder, make_cache):
 
 
 @pytest.mark.stress
+@pytest.mark.exhaustive
 def test_full_cache_evicts_and_never_fails(fleet, folder, make_cache):
     options = {"max_bytes": 2 * MIB, "timeout_ms": 30_000}
     actors = [fleet.start("storing.fill", folder=folder, name=name, count=5000, options=options) for name in "abcd"]
@@ -72,6 +73,7 @@ def test_full_cache_evicts_and_never_fails(fleet, folder, make_cache):
 
 @pytest.mark.stress
 @pytest.mark.parametrize("map_bytes", [MIB, 64 * MIB])
+@pytest.mark.exhaustive
 def test_full_key_value_store_answers_no_space_and_comes_back_after_deletes(fleet, folder, make_cache, map_bytes):
     options = {"max_bytes": 2 * MIB, "map_bytes": map_bytes, "value_bytes_max": 64 << 10, "evictable": False}
     options["timeout_ms"] = 30_000

@@ -11,6 +11,7 @@ def test_gathered_tasks_keep_their_own_last_status(fleet, folder):
     assert told == [f"{number} SUCCESS" if number % 2 else "None FAILED" for number in range(100)]
 
 
+@pytest.mark.exhaustive
 def test_a_thousand_bridged_calls_leak_no_descriptor_and_no_thread(fleet, folder):
     told = fleet.run("tasks.bridge", folder=folder, times=1000)
 

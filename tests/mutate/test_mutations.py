@@ -23,6 +23,7 @@ def test_is_noticed(mutation: Mutation) -> None:
 
 
 @pytest.mark.parametrize("name", SEEN_BY_SCHEDULES)
+@pytest.mark.exhaustive
 def test_is_noticed_by_a_schedule(name: str) -> None:
     mutation = next(mutation for mutation in TABLE if mutation.name == name)
     found = first_seed(mutation, SEEDS)

@@ -39,6 +39,7 @@ def busy_store(seed: int, draw: toy.Draw = toy.draw_any_call, **settings: Any) -
 # --- Against all orders of small histories ------------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 def test_small_histories_as_all_orders_say() -> None:
     right = 0
     for seed in range(SMALL_HISTORIES):

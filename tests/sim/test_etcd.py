@@ -18,6 +18,7 @@ RICH_SEEDS = range(1000, 1600)
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("chunk", range(CHUNKS))
+@pytest.mark.exhaustive
 def test_seeds(chunk: int) -> None:
     run_many(range(chunk * CHUNK, (chunk + 1) * CHUNK), log="etcd", tell=complain)
 

@@ -14,6 +14,7 @@ KINDS = ("fault:copy", "fault:twin", "fault:move", "older_copy", "twin_ended", "
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.exhaustive
 def test_copied_and_moved_folders_lose_nothing() -> None:
     counts: Counter[str] = Counter()
     for seed in SEEDS:

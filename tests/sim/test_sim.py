@@ -45,6 +45,7 @@ def test_every_kind_of_fault_happens() -> None:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.exhaustive
 def test_the_same_seed_gives_the_same_trace() -> None:
     """In two processes with different hash seeds, and whether or not anybody reads the trace."""
     found = set()

@@ -10,6 +10,8 @@ from .child import INNER
 from .folder import FAULTS, FolderSoak
 from .workers import Broken
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("seed", [1, 2])

@@ -12,6 +12,8 @@ from django_keyspace.store import Store, StoreOptions
 from .run import _check_growth, soak
 from .workers import Broken, Worker, check_counters
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.mark.timeout(240)
 def test_a_node_that_is_killed_again_and_again_keeps_what_it_has_acknowledged(tmp_path: Path) -> None:

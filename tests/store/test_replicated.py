@@ -92,6 +92,7 @@ groups = st.lists(
 @pytest.mark.slow
 @given(program=groups, cut=st.integers(0, 3))
 @settings(max_examples=60)
+@pytest.mark.exhaustive
 def test_rule_29_however_entries_come_together_the_store_is_the_same(program: Any, cut: int) -> None:
     """One transaction for each group, one for each entry, and a snapshot installed at some group: three equal stores."""
     index, log_ms = 0, START_MS

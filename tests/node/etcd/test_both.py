@@ -137,6 +137,7 @@ async def test_a_watch_from_now_on_and_its_end(client: Etcd, p: bytes) -> None:
     assert len(cancelled.news) == before
 
 
+@pytest.mark.exhaustive
 async def test_a_lease_ends_with_its_keys(client: Etcd, p: bytes) -> None:
     heard = Heard()
     client.watch(p, end_of(p), 0, heard)

@@ -78,6 +78,7 @@ async def add(client: Etcd, count: int) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "pause"])
+@pytest.mark.exhaustive
 async def test_members_that_end_or_hang(three: RealEtcd, client_of: Connect, fault: str) -> None:
     """Each member in turn fails, the leader among them: writes and watches go on, and nothing is lost or told twice."""
     client = client_of(three.address())
@@ -96,6 +97,7 @@ async def test_members_that_end_or_hang(three: RealEtcd, client_of: Connect, fau
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_without_a_majority(three: RealEtcd, client_of: Connect) -> None:
     client = client_of(three.address(0), timeout_ms=1_500)
     heard = Heard()

@@ -95,6 +95,7 @@ def status_of(cluster: RunningCluster) -> tuple[str, str]:
 @pytest.mark.slow
 @needs_etcd
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_nodes_are_not_ready_while_etcd_is_away(cluster: RunningCluster, etcd: RealEtcd) -> None:
     for go, come in ((etcd.kill, etcd.start), (etcd.pause, etcd.resume)):
         go(0)

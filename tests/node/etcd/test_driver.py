@@ -346,6 +346,7 @@ def test_whatever_fails_counters_are_exact_and_stores_equal(make: Make, seed: in
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_node_that_is_away_during_an_upgrade_can_read_the_log_later(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:

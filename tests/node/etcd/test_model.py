@@ -6,6 +6,8 @@ import asyncio
 from random import Random
 from typing import Any
 
+import pytest
+
 from django_keyspace.node.etcd.connecting import connect
 from django_keyspace.node.etcd.interfaces import Compare, Delete, Done, EtcdError, KeyValue, Put, Read
 from django_keyspace.node.etcd.rpc.failures import CallFailed, explain
@@ -69,6 +71,7 @@ def comparable(answer: Any, by: int) -> Any:
     return Done(answer.succeeded, answer.revision + by, found)
 
 
+@pytest.mark.exhaustive
 async def test_the_model_answers_as_etcd_does(one_server: RealEtcd) -> None:
     client = connect(one_server.address(), one_server.options, asyncio.get_running_loop())
     model = Model()

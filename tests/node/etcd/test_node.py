@@ -81,6 +81,7 @@ def test_a_check_names_the_command_for_a_missing_package(monkeypatch: pytest.Mon
 
 
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_a_start_names_it_as_well(tmp_path: Path) -> None:
     (tmp_path / "h2.py").write_text("raise ImportError('not here')\n")
     command = [sys.executable, "-m", "django_keyspace.node", "--id=n1", f"--data={tmp_path}/n1", f"--log={LOG}"]
@@ -153,6 +154,7 @@ def says(words: str, *arguments: str) -> bool | None:
 
 @pytest.mark.slow
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_a_folder_belongs_to_one_log(make: Make, tmp_path: Path) -> None:
     node = start(make("n1"))
     ask(node, *put(b"a"))
@@ -169,6 +171,7 @@ def test_a_folder_belongs_to_one_log(make: Make, tmp_path: Path) -> None:
 
 
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_a_folder_of_another_kind_is_refused(make: Make, tmp_path: Path) -> None:
     alone = RunningNode(tmp_path / "n1", [], "n1", "127.0.0.1:0")
     alone.start()
@@ -180,6 +183,7 @@ def test_a_folder_of_another_kind_is_refused(make: Make, tmp_path: Path) -> None
 
 @pytest.mark.slow
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_a_new_node_copies_the_store_when_the_log_begins_later(
     make: Make, tmp_path: Path, one_server: RealEtcd
 ) -> None:
@@ -201,6 +205,7 @@ def test_a_new_node_copies_the_store_when_the_log_begins_later(
 
 @pytest.mark.slow
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_a_new_node_takes_a_snapshot_from_the_shared_folder_when_no_other_runs(
     make: Make, tmp_path: Path, one_server: RealEtcd
 ) -> None:
@@ -253,6 +258,7 @@ def test_data_moves_from_a_bundled_cluster_and_back(make: Make, tmp_path: Path) 
 @pytest.mark.node
 @pytest.mark.slow
 @pytest.mark.parametrize("founder", [0, 1], ids=["old founds", "new founds"])
+@pytest.mark.exhaustive
 def test_a_node_of_the_previous_release_shares_the_log(make: Make, tmp_path: Path, founder: int) -> None:
     old, new = nodes = [make("old"), make("new")]
     old.root = release_source("c885a83", tmp_path / "release")

@@ -142,6 +142,7 @@ def etcd(tmp_path: Path) -> Iterator[RealEtcd]:
 @pytest.mark.slow
 @needs_etcd
 @pytest.mark.node
+@pytest.mark.exhaustive
 def test_a_real_node_with_a_user_and_low_limits(tmp_path: Path, etcd: RealEtcd) -> None:
     with running_cluster(1, data=tmp_path, log=etcd.address(), http="127.0.0.1:0", **etcd.enable_auth()) as cluster:
         node = cluster.leader()
@@ -159,6 +160,7 @@ def test_a_real_node_with_a_user_and_low_limits(tmp_path: Path, etcd: RealEtcd) 
 
 @needs_etcd
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_node_that_cannot_log_in_does_not_wait_for_ever(tmp_path: Path, etcd: RealEtcd) -> None:
     etcd.enable_auth()
     with pytest.raises(NodeDidNotStart, match=r"(?s)exit code 1.*--etcd-user"), running_cluster(1, log=etcd.address()):

@@ -26,6 +26,7 @@ def taken(node: Node) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_journal_and_snapshots_of_large_values_keep_to_a_multiple_of_max_bytes(make_cluster: Make) -> None:
     cluster = make_cluster()
     cluster.start()
@@ -35,6 +36,7 @@ def test_journal_and_snapshots_of_large_values_keep_to_a_multiple_of_max_bytes(m
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_on_a_small_disk_a_cache_goes_on_and_evicts(make_cluster: Make) -> None:
     cluster = make_cluster()
     for node in cluster:

@@ -332,6 +332,7 @@ def test_a_new_member_joins_as_a_learner_by_a_snapshot_and_is_promoted(small: Cl
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_rule_35_power_may_go_out_at_any_step_of_installing(make_cluster: Make) -> None:
     """On the disk of journal and snapshots, and in the folder of stores."""
     cluster = make_cluster(segment_bytes=8_192, **SMALL)

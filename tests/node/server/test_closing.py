@@ -40,6 +40,7 @@ def connect(address: str) -> socket.socket:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["half-close", "shutdown", "shutdown with TLS"])
+@pytest.mark.exhaustive
 def test_a_slow_client_gets_its_whole_reply(cause: str, tmp_path: Path) -> None:
     certificates = Certificates(tmp_path) if "TLS" in cause else None
     with (

@@ -38,6 +38,7 @@ def test_each_call_is_counted_once() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_on_the_leader_of_a_cluster() -> None:
     cluster: RunningCluster
     with running_cluster(3, http="127.0.0.1:0") as cluster:

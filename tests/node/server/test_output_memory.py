@@ -111,6 +111,7 @@ def status_of(client: RawClient) -> str | None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_clients_that_never_read_do_not_fill_the_memory_of_a_node() -> None:
     with running_node() as node:
         writer = RawClient(node.address)

@@ -79,6 +79,7 @@ def many_files(wanted: int) -> Iterator[int]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.exhaustive
 def test_a_crowd() -> None:
     """Ten thousand, or as many as this machine lets one process have."""
     in_use = len(os.listdir("/dev/fd"))  # by earlier tests of this process
@@ -106,6 +107,7 @@ def await_end(stream: socket.socket) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["plain", "tls", "within tls"])
+@pytest.mark.exhaustive
 def test_a_handshake_byte_by_byte_is_ended_and_holds_up_nobody(
     encrypted: tuple[RunningNode, Certificates], shared_node: RunningNode, kind: str
 ) -> None:
@@ -182,6 +184,7 @@ class Valve:
             thread.join(30)
 
 
+@pytest.mark.exhaustive
 def test_a_connection_that_is_half_open(node: RunningNode) -> None:
     """Nothing gets through any more, and neither side is told: a cable, a firewall, a host that has lost its power."""
     valve = Valve(node.address)

@@ -122,6 +122,7 @@ CALLS: dict[str, Callable[[Store], Any]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
+@pytest.mark.exhaustive
 def test_an_exception_at_any_line_leaves_nothing_behind(store: Store, name: str) -> None:
     call = CALLS[name]
     number = 0
@@ -151,6 +152,7 @@ def test_an_exception_at_any_line_leaves_nothing_behind(store: Store, name: str)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
+@pytest.mark.exhaustive
 def test_a_call_at_any_line_of_another_one_is_done_and_so_is_the_other(store: Store, name: str) -> None:
     call = CALLS[name]
     number = 0

@@ -65,6 +65,7 @@ def test_a_stopped_reader_does_not_make_the_file_grow_without_end(
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_kept_records_are_copied_when_no_other_process_uses_the_store(tmp_path: Path) -> None:
     store = make(tmp_path)
     put(store, b"k")

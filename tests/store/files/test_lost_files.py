@@ -98,6 +98,7 @@ class Counter:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("names", [(LOCK_FILE,), (READERS_FILE,), SMALL_FILES], ids="+".join)
+@pytest.mark.exhaustive
 def test_processes_share_one_lock_after_its_file_was_deleted(tmp_path: Path, names: tuple[str, ...]) -> None:
     old = Counter(tmp_path)
     assert old.hear() == "1"

@@ -165,6 +165,7 @@ def test_groups_of_similar_keys_all_have_their_turn(make_store: MakeStore) -> No
 @pytest.mark.parametrize(
     ("records", "size_bytes"), [(1, 400_000), (5, 200_000), (100, 5_000), (500, 1_000), (2_000, 100), (2_500, 1_000)]
 )
+@pytest.mark.exhaustive
 def test_large_writes_do_not_let_the_file_outgrow_the_limit(
     make_store: MakeStore, store_folder: Path, records: int, size_bytes: int
 ) -> None:

@@ -63,6 +63,7 @@ def test_a_nodes_own_scripts_are_there_for_every_client(node: RunningNode) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_node_does_not_start_with_scripts_that_are_not_right(tmp_path: Path) -> None:
     (tmp_path / "bad.lua").write_text("function f(")
     for path, message in ((tmp_path / "bad.lua", r"bad\.lua:1"), (tmp_path / "none.lua", "cannot be read")):
@@ -70,6 +71,7 @@ def test_a_node_does_not_start_with_scripts_that_are_not_right(tmp_path: Path) -
             pass
 
 
+@pytest.mark.exhaustive
 async def test_others_go_on_while_a_script_does_not_end(node: RunningNode) -> None:
     """On the same connection: answers come in any order."""
     cache = cache_of(node)

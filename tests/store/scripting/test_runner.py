@@ -294,6 +294,7 @@ print(*[script_result(runner.run(call)) for _ in range(int(sys.argv[2]))])
 
 
 @pytest.mark.stress
+@pytest.mark.exhaustive
 def test_eight_processes_count_exactly(store: Store) -> None:
     times, processes = 20, 8
     command = [sys.executable, "-c", COUNTER, store.path, str(times)]

@@ -76,6 +76,7 @@ def test_a_worker_that_died_meanwhile_is_replaced(store: Store, workers: pool.Wo
     assert first not in workers.pids()
 
 
+@pytest.mark.exhaustive
 def test_a_worker_that_dies_at_work_costs_its_script(store: Store, workers: pool.WorkerPool) -> None:
     runner = ScriptRunner(store, workers=workers)
     runner.run(call("function f() end"))
