@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -40,6 +41,18 @@ settings.load_profile("steady")
 def same_draws(request: pytest.FixtureRequest) -> None:
     """What is drawn at random, such as the records that eviction compares, is the same whenever a test runs."""
     random.seed(request.node.nodeid)
+
+
+@pytest.fixture(autouse=True)
+def no_pending_deletes() -> Iterator[None]:
+    """Drop the deletes that an outage has left. Their thread would retry them on a port that another test may get."""
+    yield
+    for thread in threading.enumerate():
+        if thread.name == "keyspace-deletes":
+            for reference in getattr(thread, "_args", ()):
+                if (engine := reference()) is not None:
+                    engine._keys.clear()
+                    engine._ranges.clear()
 
 
 @pytest.fixture

@@ -53,13 +53,15 @@ def test_memory_is_bounded(store_folder: Path, compressor: str | None, size: int
     cache = KeyspaceCache(str(store_folder), {"OPTIONS": {"read_cache_bytes": 200_000, "compressor": compressor}})
     cache.set_many({number: ["x" * size] for number in range(keys)})
     shared_read_cache(200_000).shrink(0)
-    tracemalloc.start()
+    tracemalloc.start(20)
     try:
         assert all(cache.get(number % keys) for number in range(2 * keys))
-        traces = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/django_keyspace/*")]).traces
+        snapshot = tracemalloc.take_snapshot()
     finally:
         tracemalloc.stop()
-    assert 80_000 < sum(trace.size for trace in traces) < 220_000
+    of_this_thread = snapshot.filter_traces([tracemalloc.Filter(True, __file__, all_frames=True)])
+    held = of_this_thread.filter_traces([tracemalloc.Filter(True, "*/django_keyspace/*")]).statistics("lineno")
+    assert 80_000 < sum(line.size for line in held) < 220_000, held[:3]
 
 
 def test_a_popular_record_gets_into_a_full_cache_and_survives_a_scan() -> None:
