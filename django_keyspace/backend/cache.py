@@ -1,71 +1,70 @@
 """``KeyspaceCache``: Django's cache API, sync and async, over an embedded store or a node.
 
-The methods of Django's own API are here. The others are in mixins:
-
-=========================  =================================================================================
-``commands.py``            single keys (``get_with_revision``, ``cas``, ``ttl``), ``batch`` and ``atomic``
-``scans.py``               many keys in their order: ``list_keys``, ``count``, ``prune``, ``delete_pattern``
-``key_search.py``          keys by prefix, expression or similarity
-``scripts.py``             Lua scripts
-``dirty_reads.py``         reads that any node may answer
-``bulk_commands.py``       Kyoto Tycoon's calls whose results differ from Django's
-``single_flight.py``       ``lock``, single flight, ``memoize``
-``django_redis_names.py``  names from django-redis
-=========================  =================================================================================
-
 Methods are written once, as steps (``operations/steps.py``). ``get``, ``set`` and ``incr`` also have fast paths, because a page
 calls them often enough that the generator would show. Other names for a method are in the table at the end of the class.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from datetime import datetime
+import inspect
+import os
+import platform
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
 from time import monotonic
 from typing import Any, ClassVar, Final
 
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+import django
+from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django.core.exceptions import ImproperlyConfigured
 
-from django_keyspace._utils.units import checked_int64
+import django_keyspace
+from django_keyspace._utils.quoting import shown
+from django_keyspace._utils.units import checked_int64, checked_integer
 from django_keyspace.backend.alias import get_runtime
+from django_keyspace.backend.arguments import checked_float, checked_limit, parse_glob, search_word
+from django_keyspace.backend.batch import Atomic, Batch
 from django_keyspace.backend.codec import Unreadable
+from django_keyspace.backend.django_redis.unsupported import REPLACED
 from django_keyspace.backend.fallbacks import MISS_ANSWERS, OUTAGES
+from django_keyspace.backend.former_bases import FormerBases
 from django_keyspace.backend.keys import KeyMethods
-from django_keyspace.backend.mixins.bulk_commands import BulkMethods
-from django_keyspace.backend.mixins.commands import ExtraMethods
-from django_keyspace.backend.mixins.dirty_reads import DirtyMethods
-from django_keyspace.backend.mixins.django_redis_names import REPLACED, RedisNames
-from django_keyspace.backend.mixins.key_search import SearchMethods
-from django_keyspace.backend.mixins.scripts import ScriptMethods
+from django_keyspace.backend.locks import WAIT_S_DEFAULT, Lock
+from django_keyspace.backend.memoize import Memoize
 from django_keyspace.backend.overridden_methods import adapt
 from django_keyspace.backend.planner import PLANNED, Planner
+from django_keyspace.backend.scripts import configured_sources
 from django_keyspace.backend.settings import list_addresses, runs_checks
-from django_keyspace.backend.single_flight import FlightMethods
-from django_keyspace.backend.timeouts import Timeout, expire_of_backend_timeout, make_deadline, make_expire
+from django_keyspace.backend.single_flight import Flight
+from django_keyspace.backend.timeouts import Timeout, duration_ms, expire_of_backend_timeout, make_deadline, make_expire
 from django_keyspace.backend.twins import twins
+from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, seconds
+from django_keyspace.build_form import BUILD_FORM
+from django_keyspace.client.consistency import LastRead
 from django_keyspace.conf import default_timeout
-from django_keyspace.exceptions import ConfigurationError, InvalidArgument, KeyspaceError, MissingKey, NotANumber
-from django_keyspace.operations import INT64_MAX, INT64_MIN, UNCHANGED, Call, Expire
-from django_keyspace.operations.steps import Steps, arun_steps, run_steps
+from django_keyspace.exceptions import (
+    ConfigurationError,
+    InvalidArgument,
+    KeyspaceError,
+    MissingKey,
+    NotANumber,
+    WrongType,
+)
+from django_keyspace.operations import INT64_MAX, INT64_MIN, KEY_BYTES_MAX, UNCHANGED, Call, Expire, ops, searches
+from django_keyspace.operations.range_scans import RangeCount, RangeScan
+from django_keyspace.operations.results import Members
+from django_keyspace.operations.steps import R, Steps, arun_steps, run_steps
 from django_keyspace.status_codes import Status, status_of_answer, status_of_error
-from django_keyspace.store.record import FINGERPRINT_BYTES
+from django_keyspace.store.record import FINGERPRINT_BYTES, revision_of
+from django_keyspace.store.scripting import Source, script_call, script_result
 
 _SUCCESS, _FAILED = Status.SUCCESS, Status.FAILED
 _OLD_NODE_RETRY_S: Final = 600
+_DISTANCE_DEFAULT: Final = 1
+_MISSING: Final = object()
 
 
-class KeyspaceCache(
-    RedisNames,
-    ExtraMethods,
-    SearchMethods,
-    ScriptMethods,
-    DirtyMethods,
-    BulkMethods,
-    FlightMethods,
-    KeyMethods,
-    BaseCache,
-):
+class KeyspaceCache(FormerBases, KeyMethods):
     """A Django cache backend.
 
     Arguments:
@@ -80,6 +79,7 @@ class KeyspaceCache(
 
     _limits_timeouts: ClassVar[bool] = False
     """Whether a subclass overrides ``get_backend_timeout``."""
+    _refusal: Exception
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -221,7 +221,7 @@ class KeyspaceCache(
     def _get(self, key: Any, default: Any = None, version: Any = None) -> Steps[Any]:
         """Return the value under a key, or ``default``: for batches."""
         full = self._key(key, version)
-        return self._value((yield "get", self._database, full), default, full)
+        return self._value((yield from ops.get(self._database, full)), default, full)
 
     def _plain_get(self, full: bytes) -> Call:
         """Return the read to send after a node of an earlier release has refused a fingerprint, and send none for a while."""
@@ -253,14 +253,16 @@ class KeyspaceCache(
         """Store a value without the fast path of :meth:`set`."""
         if nx and xx:
             raise InvalidArgument("nx and xx exclude each other. Pass only one of them.")
-        presence = "absent" if nx else "present" if xx else "always"
+        presence: ops.Presence = "absent" if nx else "present" if xx else "always"
         return (
-            yield "set", self._database, self._key(key, version), self._encode(value), self._expire(timeout), presence
+            yield from ops.set(
+                self._database, self._key(key, version), self._encode(value), self._expire(timeout), presence
+            )
         )
 
     _set_slowly, _aset_slowly = twins(_set)
 
-    def set(
+    def set(  # type: ignore[override]  # BaseCache returns None
         self,
         key: Any,
         value: Any,
@@ -289,7 +291,7 @@ class KeyspaceCache(
         self._note(_SUCCESS)
         return stored
 
-    async def aset(
+    async def aset(  # type: ignore[override]
         self,
         key: Any,
         value: Any,
@@ -322,7 +324,7 @@ class KeyspaceCache(
         full = self._keys(keys, version)
         if not full:
             return {}
-        records = yield "get_many", self._database, list(full)
+        records = yield from ops.get_many(self._database, list(full))
         values = self._runtime.codec.decode_many(full.values(), records, full)
         self._counters.hits += len(values)
         self._counters.misses += len(full) - len(values)
@@ -338,7 +340,7 @@ class KeyspaceCache(
             return []
         full = self._key_list(list(data), version)
         pairs = list(zip(full, self._runtime.codec.encode_many(data.values()), strict=True))
-        stored = yield "set_many", self._database, pairs, self._expire(timeout)
+        stored = yield from ops.set_many(self._database, pairs, self._expire(timeout))
         return [] if stored else list(data)
 
     set_many, aset_many = twins(_set_many)
@@ -347,13 +349,13 @@ class KeyspaceCache(
 
     def _touch(self, key: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[bool]:
         """Set a new timeout for a key. Returns True if it existed."""
-        return (yield "touch", self._database, self._key(key, version), self._expire(timeout))
+        return (yield from ops.touch(self._database, self._key(key, version), self._expire(timeout)))
 
     touch, atouch = twins(_touch)
 
     def _delete(self, key: Any, version: Any = None) -> Steps[bool]:
         """Delete a key. Returns True if it existed."""
-        return (yield "delete", self._database, self._key(key, version))
+        return (yield from ops.delete(self._database, self._key(key, version)))
 
     delete, adelete = twins(_delete)
 
@@ -361,13 +363,13 @@ class KeyspaceCache(
         """Delete many keys."""
         full = list(self._keys(keys, version))
         if full:
-            yield "delete_many", self._database, full
+            yield from ops.delete_many(self._database, full)
 
     delete_many, adelete_many = twins(_delete_many)
 
     def _has_key(self, key: Any, version: Any = None) -> Steps[bool]:
         """Return True if the key is present."""
-        return not self._runtime.codec.counts_as_missing((yield "get", self._database, self._key(key, version)))
+        return not self._runtime.codec.counts_as_missing((yield from ops.get(self._database, self._key(key, version))))
 
     has_key, ahas_key = twins(_has_key)
 
@@ -394,7 +396,7 @@ class KeyspaceCache(
         delta, default = checked_int64("delta", delta), None if default is None else checked_int64("default", default)
         full, flags = self._key(key, version), self._runtime.codec.flags
         try:
-            return (yield "incr", self._database, full, delta, default, self._expire(timeout), flags)
+            return (yield from ops.incr(self._database, full, delta, default, self._expire(timeout), flags))
         except MissingKey as error:
             raise _missing_counter(key) from error
 
@@ -423,7 +425,8 @@ class KeyspaceCache(
         except KeyspaceError as error:
             try:
                 # The planner finds out whether the record is an unreadable one.
-                return self._execute(call) if isinstance(error, NotANumber) else self._failed(call, error)
+                answer: int = self._execute(call) if isinstance(error, NotANumber) else self._failed(call, error)
+                return answer
             except MissingKey as missing:
                 raise _missing_counter(key) from missing
         self._note(_SUCCESS)
@@ -451,15 +454,15 @@ class KeyspaceCache(
         Returns:
             The number of records deleted.
         """
-        return (yield "clear", self._database, everything)
+        return (yield from ops.clear(self._database, everything))
 
-    clear, aclear = twins(_clear)
+    clear, aclear = twins(_clear)  # type: ignore[assignment]  # BaseCache returns None
 
     def _incr_version(self, key: Any, delta: int = 1, version: Any = None) -> Steps[int]:
         """Move a key to another version, atomically, with its timeout. Returns the new version."""
         old = self.version if version is None else version
         new: int = old + delta
-        if not (yield "rename", self._database, self._key(key, old), self._key(key, new)):
+        if not (yield from ops.rename(self._database, self._key(key, old), self._key(key, new))):
             raise MissingKey(f"Key {key!r} not found in version {old}. Nothing was changed.")
         return new
 
@@ -481,22 +484,788 @@ class KeyspaceCache(
         """Sync and close the store in this process; the next call opens it again."""
         self._runtime.engine.close()
 
+    # ------------------------------------------------------------------------------------------- deadlines
+
+    def _ttl(self, key: Any, version: Any = None) -> Steps[float | None]:
+        """Return the seconds until a key expires: None if it never does, 0 if it is missing."""
+        left_ms = yield from ops.ttl(self._database, self._key(key, version))
+        return 0 if left_ms is None else None if left_ms < 0 else left_ms / 1000
+
+    ttl, attl = twins(_ttl)
+
+    def _pttl(self, key: Any, version: Any = None) -> Steps[int | None]:
+        """Like :meth:`ttl`, in milliseconds."""
+        left_ms = yield from ops.ttl(self._database, self._key(key, version))
+        return 0 if left_ms is None else None if left_ms < 0 else left_ms
+
+    pttl, apttl = twins(_pttl)
+
+    def _expire_key(self, key: Any, timeout: Timeout, version: Any = None) -> Steps[bool]:
+        """Set a key's timeout, like ``touch`` without a default. Returns True if the key exists."""
+        return (yield from ops.touch(self._database, self._key(key, version), self._expire(timeout)))
+
+    expire, aexpire = twins(_expire_key)
+
+    def _expire_at(self, key: Any, when: datetime | float, version: Any = None) -> Steps[bool]:
+        """Let a key expire at a datetime or a Unix time. Returns True if the key exists."""
+        return (yield from ops.touch(self._database, self._key(key, version), self._deadline(when)))
+
+    expire_at, aexpire_at = twins(_expire_at)
+
+    def _persist(self, key: Any, version: Any = None) -> Steps[bool]:
+        """Remove a key's timeout. Returns True if the key exists."""
+        return (yield from ops.touch(self._database, self._key(key, version), self._expire(None)))
+
+    persist, apersist = twins(_persist)
+
+    def _set_expiry(self, key: Any, timeout: Timeout, version: Any = None) -> Steps[bool]:
+        """Set an expiry on the key itself, for present and future values. Returns True.
+
+        It stays when the value is overwritten, deleted or renamed, until :meth:`remove_expiry`. If the value has a timeout
+        too, the earlier one counts. Source: Keyspace's set_expiry.
+        """
+        expiry = self._expire(timeout)
+        if expiry is None:
+            raise InvalidArgument("set_expiry() needs a timeout, not None. Nothing was changed. Use remove_expiry().")
+        return (yield from ops.set_expiry(self._database, self._key(key, version), expiry))
+
+    set_expiry, aset_expiry = twins(_set_expiry)
+
+    def _remove_expiry(self, key: Any, version: Any = None) -> Steps[int]:
+        """Undo :meth:`set_expiry`; the value keeps its own timeout. Returns 1 if there was an expiry, otherwise 0."""
+        return (yield from ops.remove_expiry(self._database, self._key(key, version)))
+
+    remove_expiry, aremove_expiry = twins(_remove_expiry)
+
+    def _clear_expiries(self) -> Steps[int]:
+        """Undo :meth:`set_expiry` for all keys of the database, with all prefixes and versions. Returns their number."""
+        return (yield from ops.clear_expiries(self._database))
+
+    clear_expiries, aclear_expiries = twins(_clear_expiries)
+
+    # ------------------------------------------------------------------------------------------- one key
+
+    def _incr_float(
+        self,
+        key: Any,
+        delta: float = 1.0,
+        version: Any = None,
+        *,
+        default: float | None = None,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> Steps[float]:
+        """Add to a float or an integer, atomically; its timeout stays as it is. See ``incr`` for the arguments."""
+        flags = self._runtime.codec.flags
+        delta, default = checked_float("delta", delta), None if default is None else checked_float("default", default)
+        return (
+            yield from ops.incr_float(
+                self._database, self._key(key, version), delta, default, self._expire(timeout), flags
+            )
+        )
+
+    incr_float, aincr_float = twins(_incr_float)
+
+    def _append(
+        self, key: Any, value: str | bytes, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None
+    ) -> Steps[int]:
+        """Append text to text or bytes to bytes, atomically; the timeout stays as it is.
+
+        A missing key is created with ``timeout``.
+
+        Returns:
+            The new length in bytes.
+        Raises:
+            WrongType: the value under the key is something else.
+        """
+        if type(value) not in (str, bytes):
+            raise WrongType(f"Only str and bytes can be appended, not {type(value).__name__}. Nothing was changed.")
+        encoded = self._runtime.codec.encode_uncompressed(value)
+        return (yield from ops.append(self._database, self._key(key, version), encoded, self._expire(timeout)))
+
+    append, aappend = twins(_append)
+
+    def _get_with_revision(self, key: Any, default: Any = None, version: Any = None) -> Steps[tuple[Any, int]]:
+        """Return ``(value, revision)``. The revision changes with each write, and is 0 for a missing key."""
+        record = yield from ops.get(self._database, self._key(key, version))
+        value = self._value(record, _MISSING)
+        return (default, 0) if record is None or value is _MISSING else (value, revision_of(record)[0])
+
+    get_with_revision, aget_with_revision = twins(_get_with_revision)
+
+    def _cas(
+        self,
+        key: Any,
+        old: Any,
+        new: Any,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+        version: Any = None,
+        *,
+        revision: int | None = None,
+    ) -> Steps[bool]:
+        """Compare and swap, atomically.
+
+        Arguments:
+            old: the expected value; None if the key must be missing.
+            new: the value to store; None deletes the key.
+            revision: the expected revision, from ``get_with_revision``. It replaces ``old``.
+        Returns:
+            True if it was swapped.
+        """
+        full, expire = self._key(key, version), self._expire(timeout)
+        value = None if new is None else self._encode(new)
+        if revision is not None:
+            condition: tuple[Any, ...] = ("revision", full, revision) if revision else ("absent", full)
+        elif old is None:
+            condition = ("absent", full)
+        else:
+            content = self._runtime.codec.content(self._encode(old))
+            condition = ("equal", full, old) if content is None else ("value", full, *content)
+        return bool((yield from ops.cas(self._database, condition, value, expire))[0])
+
+    cas, acas = twins(_cas)
+
+    def _test_and_set(
+        self, key: Any, test: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None
+    ) -> Steps[Any]:
+        """Like :meth:`cas`, but return the new value if it was stored, otherwise None."""
+        return value if (yield from self._cas(key, test, value, timeout, version)) else None
+
+    test_and_set, atest_and_set = twins(_test_and_set)
+
+    def _rename(self, key: Any, new_key: Any, version: Any = None) -> Steps[bool]:
+        """Move a value with its timeout to another key, and replace the value there. Returns False if the key is missing."""
+        return (yield from ops.rename(self._database, self._key(key, version), self._key(new_key, version)))
+
+    rename, arename = twins(_rename)
+
+    def _remove(self, key: Any, default: Any = None, version: Any = None) -> Steps[Any]:
+        """Atomically delete a key and return its value, or ``default``."""
+        return self._value((yield from ops.remove(self._database, self._key(key, version))), default)
+
+    remove, aremove = twins(_remove)
+
+    def _length(self, key: Any, version: Any = None) -> Steps[int | None]:
+        """Return the size of an encoded value in bytes, or None. Automatic compression does not change it."""
+        record = yield from ops.get(self._database, self._key(key, version))
+        codec = self._runtime.codec
+        return None if record is None or codec.counts_as_missing(record) else codec.length(record)
+
+    length, alength = twins(_length)
+
+    # ------------------------------------------------------------------------------------------- several operations
+
+    def batch(self) -> Batch:
+        """Collect calls and send them together, each with its own status: see :class:`~django_keyspace.backend.batch.Batch`."""
+        return Batch(self)
+
+    def atomic(self) -> Atomic:
+        """Collect calls and apply all or none of them: see :class:`~django_keyspace.backend.batch.Atomic`."""
+        return Atomic(self)
+
+    # ------------------------------------------------------------------------------------------- listings
+
+    def _prune(self, prefix: str, version: Any = None, *, atomic: bool | None = None) -> Steps[int]:
+        """Delete every key that begins with a prefix. Returns their number.
+
+        Arguments:
+            atomic: True deletes them in one transaction, while other writers wait. False deletes 1,000 at a time, so readers
+                may see some of them. By default, up to 100,000 keys are deleted atomically.
+        """
+        if atomic is not None and type(atomic) is not bool:
+            raise InvalidArgument(f"atomic must be True, False or None, not {shown(atomic, 80)}.")
+        return (yield from self._delete_matching(self._prefix_key(prefix, version), None, atomic))
+
+    prune, aprune = twins(_prune)
+
+    def _delete_matching(
+        self, prefix: bytes, matches: Callable[[bytes], bool] | None, atomic: bool | None = None
+    ) -> Steps[int]:
+        """Delete the stored keys with a prefix that match. After an outage, ``matches`` runs later in another thread."""
+        deleted: int = yield "delete_range", self._database, prefix, matches, atomic
+        return deleted
+
+    def _rows(
+        self, prefix: str, start_key: str, count: int, skip: bool, forward: bool, with_values: bool, version: Any
+    ) -> Steps[list[Any]]:
+        """The stored keys of a listing, or its ``(key, record)``."""
+        checked_integer("count", count, 0, then=". Use 0 for no limit.")
+        full, start = self._prefix_key(prefix, version), self._start_key(start_key, version)
+        scan = RangeScan(
+            self._database, full, start, skip, forward=forward, limit=count or None, with_values=with_values
+        )
+        rows: list[Any] = []
+        for call in scan:
+            rows += scan.take((yield call))
+        return rows
+
+    def _start_key(self, start_key: str, version: Any) -> bytes:
+        return self._prefix_key(start_key, version) if start_key else b""
+
+    def _list_keys(
+        self,
+        prefix: str = "",
+        start_key: str = "",
+        count: int = 0,
+        skip: bool = False,
+        forward: bool = True,
+        version: Any = None,
+    ) -> Steps[list[str]]:
+        """Return the keys with a prefix, in byte order.
+
+        Arguments:
+            start_key: a whole key to start at, inclusive; it need not exist.
+            count: the most keys to return; 0 for all.
+            skip: leave out the first one: with ``start_key`` the last key of a page, this is the next page.
+            forward: False lists downwards, from the end of the prefix or from ``start_key``.
+        """
+        keys = yield from self._rows(prefix, start_key, count, skip, forward, False, version)
+        return list(map(self._key_reverser(version), keys))
+
+    list_keys, alist_keys = twins(_list_keys)
+
+    def _list_key_values(
+        self,
+        prefix: str = "",
+        start_key: str = "",
+        count: int = 0,
+        skip: bool = False,
+        forward: bool = True,
+        version: Any = None,
+    ) -> Steps[dict[str, Any]]:
+        """Return the keys with a prefix and their values, as a dict in byte order. See :meth:`list_keys`."""
+        values: dict[str, Any] = {}
+        reverse = self._key_reverser(version)
+        for key, record in (yield from self._rows(prefix, start_key, count, skip, forward, True, version)):
+            try:
+                values[reverse(key)] = self._decode(record)
+            except Unreadable:
+                continue
+        return values
+
+    list_key_values, alist_key_values = twins(_list_key_values)
+
+    def _count(
+        self,
+        prefix: str = "",
+        start_key: str = "",
+        count: int = 0,
+        skip: bool = False,
+        forward: bool = True,
+        version: Any = None,
+    ) -> Steps[int]:
+        """Return the number of keys that :meth:`list_keys` would list."""
+        checked_integer("count", count, 0, then=". Use 0 for no limit.")
+        full, start = self._prefix_key(prefix, version), self._start_key(start_key, version)
+        total = RangeCount(self._database, full, start, skip, forward=forward, limit=count or None)
+        for call in total:
+            total.take((yield call))
+        return total.number
+
+    count, acount = twins(_count)
+
+    def iter_keys(self, pattern: str = "*", version: Any = None, *, itersize: int | None = None) -> Iterator[str]:
+        """Yield the keys that match a glob pattern, in byte order, page by page; ``news:*`` looks at ``news:`` keys only.
+
+        Keys that come or go meanwhile may or may not be seen. No transaction is held while the caller works. ``itersize`` has no
+        effect: pages have a fixed size.
+        """
+        prefix, matches = parse_glob(pattern)
+        scan, reverse = RangeScan(self._database, self._prefix_key(prefix, version)), self._key_reverser(version)
+        for call in scan:
+            for key in scan.take(self._execute(call)):
+                if matches(user_key := reverse(key)):
+                    yield user_key
+
+    async def aiter_keys(
+        self, pattern: str = "*", version: Any = None, *, itersize: int | None = None
+    ) -> AsyncIterator[str]:
+        """Async version of :meth:`iter_keys`."""
+        prefix, matches = parse_glob(pattern)
+        scan, reverse = RangeScan(self._database, self._prefix_key(prefix, version)), self._key_reverser(version)
+        for call in scan:
+            for key in scan.take(await self._aexecute(call)):
+                if matches(user_key := reverse(key)):
+                    yield user_key
+
+    def keys(self, pattern: str = "*", version: Any = None) -> list[str]:
+        """Return the keys that match a glob pattern, in byte order. See :meth:`iter_keys`."""
+        return list(self.iter_keys(pattern, version))
+
+    async def akeys(self, pattern: str = "*", version: Any = None) -> list[str]:
+        """Async version of :meth:`keys`."""
+        return [key async for key in self.aiter_keys(pattern, version)]
+
+    def _delete_pattern(self, pattern: str, version: Any = None, *, itersize: int | None = None) -> Steps[int]:
+        """Delete keys that match a glob pattern, up to 1,000 at a time. Returns their number.
+
+        A pattern that is a literal and one ``*`` at its end is a :meth:`prune`. ``itersize`` has no effect.
+        """
+        prefix, matches = parse_glob(pattern)
+        if pattern == f"{prefix}*":
+            return (yield from self._prune(prefix, version))
+        reverse = self._key_reverser(version)
+        return (yield from self._delete_matching(self._prefix_key(prefix, version), lambda key: matches(reverse(key))))
+
+    delete_pattern, adelete_pattern = twins(_delete_pattern)
+
+    # ------------------------------------------------------------------------------------------- searches, as in Kyoto Tycoon
+
+    def _match_prefix(self, prefix: str, max_keys: int | None = None, version: Any = None) -> Steps[list[str]]:
+        """Return the keys with a prefix, in byte order: at most ``max_keys``, or all for None."""
+        limit = checked_limit(max_keys)
+        if limit == 0:
+            self._prefix_key(prefix, version)
+            return []
+        return (yield from self._list_keys(prefix, count=max(limit or 0, 0), version=version))
+
+    match_prefix, amatch_prefix = twins(_match_prefix)
+
+    def _match_regex(self, pattern: str, max_keys: int | None = None, version: Any = None) -> Steps[list[str]]:
+        """Return the keys in which a regular expression matches, in byte order.
+
+        Arguments:
+            pattern: RE2's syntax, which matches in linear time; case counts. It may be found anywhere in a key: ``^`` and ``$``
+                stand for its ends. If the pattern begins with ``^`` and a literal, only keys that begin so are looked at.
+            max_keys: the most keys to return; None for all.
+        Raises:
+            InvalidArgument: the pattern is not legal, or would grow too large.
+            NotSupported: the extra ``search`` is not installed where the store is.
+        """
+        prefix = self._prefix_key("", version)
+        keys = yield from searches.match_regex(
+            self._database, prefix, search_word("pattern", pattern), checked_limit(max_keys)
+        )
+        return list(map(self._key_reverser(version), keys))
+
+    match_regex, amatch_regex = twins(_match_regex)
+
+    def _match_similar(
+        self, origin: str, distance: int | None = None, max_keys: int | None = None, version: Any = None
+    ) -> Steps[list[str]]:
+        """Return the keys within an edit distance of ``origin``, the nearest first, then in byte order.
+
+        Arguments:
+            distance: how many insertions, deletions and substitutions of a character there may be; None: one.
+            max_keys: the most keys to return; None for all.
+        Raises:
+            NotSupported: the extra ``search`` is not installed where the store is.
+        """
+        prefix, word = self._prefix_key("", version), search_word("origin", origin)
+        edits = _DISTANCE_DEFAULT
+        if distance is not None:
+            edits = checked_integer("distance", distance, 0, KEY_BYTES_MAX, then=". Nothing was searched.")
+        limit = checked_limit(max_keys)
+        nearest = yield from searches.match_similar(self._database, prefix, word, edits, limit)
+        reverse = self._key_reverser(version)
+        return [reverse(key) for _, key in nearest]
+
+    match_similar, amatch_similar = twins(_match_similar)
+
+    # ------------------------------------------------------------------------------------------- dirty reads
+
+    def _dirtily(self, steps: Steps[R], max_staleness_ms: int | None) -> Steps[R]:
+        """Run steps with dirty reads, which any node may answer."""
+        runtime = self._runtime
+        try:
+            call = next(steps)
+            while True:
+                try:
+                    answer, index, age_ms, node = yield from ops.at("dirty", 0, max_staleness_ms, call)
+                except KeyspaceError as error:
+                    call = steps.throw(error)
+                    continue
+                if age_ms is None:  # an outage was turned into a miss, and noted as such; or this is a part of a batch
+                    runtime.last_read.set(None)
+                else:
+                    runtime.last_read.set((node, index, age_ms))
+                    runtime.last_status.set(status_of_answer(answer))
+                call = steps.send(answer)
+        except StopIteration as stop:
+            result: R = stop.value
+            return result
+
+    @property
+    def last_read(self) -> LastRead | None:
+        """Return which node answered the last dirty read of this alias in this thread or task, and how old the data was.
+
+        With the option ``consistency``: the last read of that level. None before the first."""
+        note = self._runtime.last_read.get()
+        return None if note is None else LastRead(*note)
+
+    def _dirty_get(
+        self, key: Any, default: Any = None, version: Any = None, *, max_staleness_ms: int | None = None
+    ) -> Steps[Any]:
+        """Like ``get``, but may be stale.
+
+        Arguments:
+            max_staleness_ms: the maximum age of the answer; None for no limit.
+        Raises:
+            TooStale: no node is fresh enough.
+        """
+        return (yield from self._dirtily(self._get(key, default, version), max_staleness_ms))
+
+    dirty_get, adirty_get = twins(_dirty_get)
+
+    def _dirty_list_keys(
+        self,
+        prefix: str = "",
+        start_key: str = "",
+        count: int = 0,
+        skip: bool = False,
+        forward: bool = True,
+        version: Any = None,
+        *,
+        max_staleness_ms: int | None = None,
+    ) -> Steps[list[str]]:
+        """Like ``list_keys``, but may be stale."""
+        steps = self._list_keys(prefix, start_key, count, skip, forward, version)
+        return (yield from self._dirtily(steps, max_staleness_ms))
+
+    dirty_list_keys, adirty_list_keys = twins(_dirty_list_keys)
+
+    def _dirty_list_key_values(
+        self,
+        prefix: str = "",
+        start_key: str = "",
+        count: int = 0,
+        skip: bool = False,
+        forward: bool = True,
+        version: Any = None,
+        *,
+        max_staleness_ms: int | None = None,
+    ) -> Steps[dict[str, Any]]:
+        """Like ``list_key_values``, but may be stale."""
+        steps = self._list_key_values(prefix, start_key, count, skip, forward, version)
+        return (yield from self._dirtily(steps, max_staleness_ms))
+
+    dirty_list_key_values, adirty_list_key_values = twins(_dirty_list_key_values)
+
+    def _dirty_count(
+        self,
+        prefix: str = "",
+        start_key: str = "",
+        count: int = 0,
+        skip: bool = False,
+        forward: bool = True,
+        version: Any = None,
+        *,
+        max_staleness_ms: int | None = None,
+    ) -> Steps[int]:
+        """Like ``count``, but may be stale."""
+        steps = self._count(prefix, start_key, count, skip, forward, version)
+        return (yield from self._dirtily(steps, max_staleness_ms))
+
+    dirty_count, adirty_count = twins(_dirty_count)
+
+    # ------------------------------------------------------------------------------------------- Lua scripts
+
+    def _script(
+        self,
+        function: str,
+        arguments: Mapping[str, Any] | Sequence[Any] | None = None,
+        version: Any = None,
+        *,
+        time_ms: int | None = None,
+    ) -> Steps[Any]:
+        """Run a Lua function beside the data; what it writes through ``db`` is stored all or not at all.
+
+        Arguments:
+            function: its name, in the scripts that are loaded or in the library.
+            arguments: a mapping, which it gets as one table; or a sequence, which it gets one by one.
+            time_ms: how long it may take, in milliseconds; default: 2,000.
+        Returns:
+            The function's result: None, bool, int, float, str (bytes if not UTF-8), or lists and dicts of them.
+        Raises:
+            ScriptError: it failed, or was stopped. Nothing was changed.
+        Source: Kyoto Tycoon's ``script``; docs/scripts.md.
+        """
+        if not isinstance(function, str) or not function:
+            raise InvalidArgument(
+                f"The name of a Lua function must be a str, not {function!r:.80}. Nothing was changed."
+            )
+        sources = [*configured_sources(), *self._runtime.scripts.items()]
+        call = self._script_call(function, arguments, sources, version, time_ms)
+        return script_result((yield call))
+
+    script, ascript = twins(_script)
+
+    def _load_script(self, source: str, name: str = "script.lua") -> Steps[list[str]]:
+        """Make the functions of a Lua source known to :meth:`script`, for this alias in this process.
+
+        Arguments:
+            source: Lua code. It runs once, without effect on the data, to find errors.
+            name: its name in error messages. A source of the same name is replaced.
+        Returns:
+            The names of the functions that it defines.
+        Raises:
+            ScriptSyntaxError, ScriptFailed: the source has an error. Nothing was changed.
+        """
+        if not isinstance(source, str) or not isinstance(name, str):
+            raise InvalidArgument("A script's source and name must be str. Nothing was changed.")
+        # By itself first: its own functions are wanted, not those of the others.
+        names = script_result((yield self._script_call("", None, [(name, source)], None, None)))
+        self._runtime.scripts = {**self._runtime.scripts, name: source}
+        return list(names)
+
+    load_script, aload_script = twins(_load_script)
+
+    def _script_call(
+        self, function: str, arguments: Any, sources: Sequence[Source], version: Any, time_ms: int | None
+    ) -> tuple[Any, ...]:
+        prefix = self._head(version)
+        return script_call(
+            self._database,
+            function,
+            arguments,
+            prefix=prefix,
+            sources=sources,
+            flags=self._runtime.codec.flags,
+            time_ms=0 if time_ms is None else time_ms,
+        )
+
+    # ------------------------------------------------------------------------------------------- locks and single flight
+
+    def lock(
+        self,
+        name: str,
+        timeout: Any = LEASE_S_DEFAULT,
+        wait: Any = WAIT_S_DEFAULT,
+        version: Any = None,
+        *,
+        blocking: bool = True,
+        blocking_timeout: Any = None,
+        sleep: Any = None,
+        thread_local: Any = None,
+    ) -> Lock:
+        """Return a lease lock: ``with cache.lock("job", timeout=30) as lease: ... lease.token``, or ``async with``.
+
+        Arguments:
+            name: the name that all users of the lock share.
+            timeout: seconds until the lease ends by itself.
+            wait: seconds to wait for the lock.
+            version: as for keys.
+            blocking: False does not wait.
+            blocking_timeout: django-redis's name for ``wait``.
+            sleep: seconds between attempts. By default the pauses grow from 1 to 100 ms.
+            thread_local: True lets threads share the lock object: each sees only its own acquisition.
+        Returns:
+            A :class:`~django_keyspace.backend.locks.Lock` that is not acquired yet.
+        """
+        if blocking_timeout is not None:
+            wait = blocking_timeout
+        return Lock(
+            self,
+            name,
+            timeout,
+            wait,
+            version,
+            blocking=blocking,
+            sleep=sleep,
+            thread_local=bool(thread_local),
+        )
+
+    def get_or_set(
+        self,
+        key: Any,
+        default: Any,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+        version: Any = None,
+        lock: Any = None,
+        stale_timeout: Any = None,
+    ) -> Any:
+        """Return a key's value. If it is missing, store and return ``default``, or the result of calling it.
+
+        Arguments:
+            lock: let one caller compute the value, among all threads and processes, while the others wait. Pass the
+                longest time that it may take in seconds, or True for 30. A write or delete of the key during the
+                computation keeps the result from being stored.
+            stale_timeout: seconds to keep a value beyond ``timeout``. Meanwhile one caller computes the new value and the
+                others get the old one. All callers of a key must pass the same number. Implies ``lock``.
+        Raises:
+            Whatever ``default`` raises; the next caller tries again.
+        """
+        if stale_timeout is None:
+            value = self.get(key, _MISSING, version)
+            if value is not _MISSING:
+                return value
+        flight = self._flight(key, default, timeout, version, lock, stale_timeout)
+        if flight is not None:
+            return flight._run(flight.steps(is_looked_up=stale_timeout is None))
+        if callable(default):
+            default = default()
+        self.add(key, default, timeout, version)
+        return self.get(key, default, version)
+
+    async def aget_or_set(
+        self,
+        key: Any,
+        default: Any,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+        version: Any = None,
+        lock: Any = None,
+        stale_timeout: Any = None,
+    ) -> Any:
+        """Async version of :meth:`get_or_set`. ``default`` may also be a coroutine function."""
+        if stale_timeout is None:
+            value = await self.aget(key, _MISSING, version)
+            if value is not _MISSING:
+                return value
+        flight = self._flight(key, default, timeout, version, lock, stale_timeout)
+        if flight is not None:
+            return await flight._arun(flight.steps(is_looked_up=stale_timeout is None))
+        if callable(default):
+            default = default()
+            if inspect.isawaitable(default):
+                default = await default
+        await self.aadd(key, default, timeout, version)
+        return await self.aget(key, default, version)
+
+    def memoize(
+        self,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+        *,
+        prefix: str | None = None,
+        version: Any = None,
+        lock: Any = None,
+        stale_timeout: Any = None,
+        key: Callable[..., Any] | None = None,
+    ) -> Memoize:
+        """Decorate a function or a coroutine function so that its results are cached: ``@cache.memoize(timeout=60)``.
+
+        Arguments:
+            timeout, version, lock, stale_timeout: as for :meth:`get_or_set`.
+            prefix: the start of the keys; by default, the function's module and qualified name.
+            key: called with the function's arguments; its result replaces them in the key. Needed for arguments
+                without a stable text, such as a request or a queryset.
+        Returns:
+            A decorator; :mod:`django_keyspace.backend.memoize` says what it adds to the function.
+        """
+        if inspect.isroutine(timeout):
+            raise InvalidArgument("Write @cache.memoize() with parentheses.")
+        # Refuse wrong arguments now, not at the function's first call.
+        make_expire(0 if timeout is DEFAULT_TIMEOUT else timeout)
+        self._flight("key", None, timeout, version, lock, stale_timeout)
+        return Memoize(self, timeout, prefix, version, lock, stale_timeout, key)
+
+    def _flight(
+        self, key: Any, default: Any, timeout: Timeout, version: Any, lock: Any, stale_timeout: Any
+    ) -> Flight | None:
+        """Return the single flight for these arguments of ``get_or_set``, or None if Django's plain one will do."""
+        if stale_timeout is None and (lock is None or lock is False):
+            return None
+        if lock is False:
+            raise InvalidArgument(
+                "stale_timeout cannot be combined with lock=False: every caller would compute the new value."
+            )
+        lease_s = LEASE_S_DEFAULT if lock is None or lock is True else seconds("lock", lock, 0.001)
+        stale = 0 if stale_timeout is None else make_expire(seconds("stale_timeout", stale_timeout, 0))
+        expire = self._expire(timeout)
+        return Flight(self, key, version, default, expire, lease_s, stale if isinstance(stale, int) else 0)
+
+    # ------------------------------------------------------------------------------------------- status
+
+    def _status(self) -> Steps[dict[str, Any]]:
+        """Return the store's statistics, and this process's ``counters``, ``outages`` and ``replica``."""
+        figures = yield from ops.status()
+        replica = self._runtime.replica
+        return {
+            **figures,
+            "database": self._database,
+            "counters": self._runtime.counters.as_dict(),
+            "outages": dict(self._runtime.outages.counts),
+            **({} if replica is None else {"replica": replica.figures()}),
+        }
+
+    status, astatus = twins(_status)
+
+    def _members(self) -> Steps[Members]:
+        """Return ``cluster`` (its id), ``leader`` (a name) and ``nodes``, each with name, address and role.
+
+        For a single node, ``cluster`` is None. For a folder, ``nodes`` is empty too.
+        """
+        return (yield from ops.members())
+
+    members, amembers = twins(_members)
+
+    def _size(self) -> Steps[int]:
+        """Return the size of the store's data in bytes, for all databases together."""
+        return (yield from ops.status())["used_bytes"]
+
+    size, asize = twins(_size)
+
     @property
     def last_status(self) -> Status | None:
         """Status of this alias's last call in this thread or task (Keyspace's codes); None before the first."""
         return self._runtime.last_status.get()
 
+    # ------------------------------------------------------------------------------------------- Kyoto Tycoon, django-redis
+
+    def _replace(self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[bool]:
+        """Store a value if the key exists. Returns True if it was stored."""
+        return (yield from self._set(key, value, timeout, version, xx=True))
+
+    replace, areplace = twins(_replace)
+
+    def _set_bulk(self, data: Mapping[Any, Any], timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[int]:
+        """Store many values atomically. Returns their number."""
+        return len(data) - len((yield from self._set_many(data, timeout, version)))
+
+    set_bulk, aset_bulk = twins(_set_bulk)
+
+    def _remove_bulk(self, keys: Iterable[Any], version: Any = None) -> Steps[int]:
+        """Delete many keys atomically. Returns how many existed."""
+        full = list(self._keys(keys, version))
+        return (yield from ops.delete_many(self._database, full)) if full else 0
+
+    remove_bulk, aremove_bulk = twins(_remove_bulk)
+
+    def _report(self) -> Steps[dict[str, Any]]:
+        """Return the figures of ``status`` and of the platform as one flat dict, with a ``db_N`` for each database."""
+        status = yield from self._status()
+        flat: dict[str, Any] = {
+            "version": django_keyspace.__version__,
+            "form": BUILD_FORM,
+            "python": platform.python_version(),
+            "django": django.get_version(),
+            "pid": os.getpid(),
+            "location": self._runtime.config.location,
+        }
+        for name, figure in status.items():
+            if isinstance(figure, dict):
+                flat |= {f"{name}_{word}": number for word, number in figure.items()}
+            elif not isinstance(figure, list):
+                flat[name] = figure
+        lists = {name: figure for name, figure in status.items() if isinstance(figure, list)}
+        for number in range(min(map(len, lists.values()), default=0)):
+            flat[f"db_{number}"] = {name.removesuffix("_by_database"): figure[number] for name, figure in lists.items()}
+        return flat
+
+    report, areport = twins(_report)
+
+    def _pexpire(self, key: Any, timeout: int | timedelta | None, version: Any = None) -> Steps[bool]:
+        """Set the timeout of a key, in milliseconds. Returns True if the key exists."""
+        return (yield from ops.touch(self._database, self._key(key, version), self._expire(duration_ms(timeout))))
+
+    pexpire, apexpire = twins(_pexpire)
+
+    def _pexpire_at(self, key: Any, when: datetime | int, version: Any = None) -> Steps[bool]:
+        """Let a key expire at a datetime, or at a number of milliseconds since the epoch. Returns True if the key exists."""
+        moment = when / 1000 if type(when) is int else when
+        return (yield from ops.touch(self._database, self._key(key, version), self._deadline(moment)))
+
+    pexpire_at, apexpire_at = twins(_pexpire_at)
+
     # Other names for methods, from Keyspace and Kyoto Tycoon.
     exists, aexists = has_key, ahas_key
     get_bulk, aget_bulk = get_many, aget_many
-    incr_double, aincr_double = ExtraMethods.incr_float, ExtraMethods.aincr_float
-    list_keyvalues, alist_keyvalues = DirtyMethods.list_key_values, DirtyMethods.alist_key_values
+    incr_double, aincr_double = incr_float, aincr_float
+    list_keyvalues, alist_keyvalues = list_key_values, alist_key_values
     dirty_list_keyvalues, adirty_list_keyvalues = (
-        DirtyMethods.dirty_list_key_values,
-        DirtyMethods.adirty_list_key_values,
+        dirty_list_key_values,
+        adirty_list_key_values,
     )
-    pop, apop = ExtraMethods.remove, ExtraMethods.aremove
-    seize, aseize = ExtraMethods.remove, ExtraMethods.aremove
+    pop, apop = remove, aremove
+    seize, aseize = remove, aremove
 
 
 def _missing_counter(key: object) -> MissingKey:
@@ -509,8 +1278,6 @@ for _name, _replaced in REPLACED.items():
 
 class RefusedCache(KeyspaceCache):
     """A cache with wrong settings, made while Django runs its system checks. Every call raises the error."""
-
-    _refusal: Exception
 
     def __getattr__(self, name: str) -> Any:
         raise self._refusal

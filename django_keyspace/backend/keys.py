@@ -8,9 +8,9 @@ check.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
-from django.core.cache.backends.base import default_key_func
+from django.core.cache.backends.base import BaseCache, default_key_func
 
 from django_keyspace.exceptions import InvalidKey, NotSupported
 from django_keyspace.operations import KEY_BYTES_MAX, key_too_long
@@ -23,19 +23,8 @@ _PROBE: Final = "A key: 1/\N{LATIN SMALL LETTER E WITH ACUTE}"
 """A key that a function changes if it shortens, cleans, lower-cases or hashes keys."""
 
 
-class KeyMethods:
-    """Mixed into the backend class: makes its keys, from its ``key_func``, ``key_prefix`` and ``version`` of the moment."""
-
-    if TYPE_CHECKING:
-        key_func: Callable[[Any, str, Any], str]
-        key_prefix: str
-        version: Any
-
-        def validate_key(self, key: str) -> None: ...
-
-        def make_key(self, key: str, version: Any = None) -> str: ...
-
-        def make_and_validate_key(self, key: str, version: Any = None) -> str: ...
+class KeyMethods(BaseCache):
+    """A ``BaseCache`` that makes stored keys from its current ``key_func``, ``key_prefix`` and ``version``."""
 
     _reverse: Callable[[str], str] | None
     _makes_keys: ClassVar[bool] = False

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from django_keyspace.backend.twins import twins
 from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, PAUSE, Waiting, pauses_s, seconds
 from django_keyspace.exceptions import KeyspaceError, LockLost, LockNotAcquired
-from django_keyspace.operations import DEADLINE_MS_MAX, MODELS_BASE, Call, Value
+from django_keyspace.operations import DEADLINE_MS_MAX, MODELS_BASE, Call, Value, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.status_codes import Status
 from django_keyspace.store.record import Flag, Tag, payload_of, revision_of
@@ -65,7 +65,7 @@ class Lease(Waiting):
         if fencing:
             calls.append(("batch", [("incr", *TOKEN_COUNTER, 1, None, None, 0)]))  # a batch tolerates a missing counter
         try:
-            done, results = yield "atomic", [(database, ("absent", full))], calls
+            done, results = yield from ops.atomic([(database, ("absent", full))], calls)
         except KeyspaceError:
             raise
         except BaseException:  # cancelled or interrupted while the operation was under way: it may have been done
@@ -78,7 +78,7 @@ class Lease(Waiting):
 
     def _drop(self, owner: bytes) -> Steps[bool]:
         """Delete the key if the owner still has it."""
-        dropped: bool = (yield "cas", self._cache._database, owned_by(self._full, owner), None, None)[0]
+        dropped: bool = (yield from ops.cas(self._cache._database, owned_by(self._full, owner), None, None))[0]
         return dropped
 
     def _drop_quietly(self, owner: bytes) -> Steps[None]:
@@ -160,7 +160,7 @@ class BaseLock(Lease):
             wait_s -= pause_s  # ends the wait even if a test has frozen the clock
             yield PAUSE, pause_s
             # A read needs neither the writer lock nor the log, so waiters do not slow the holder down.
-            is_free = not (yield "exists", self._cache._database, self._full)
+            is_free = not (yield from ops.exists(self._cache._database, self._full))
 
     def _forget(self, owner: bytes) -> None:
         if self._held.owner == owner:  # otherwise a thread that shares this object has acquired the lock since
@@ -184,7 +184,7 @@ class BaseLock(Lease):
         """Apply an operation to the lock's key if this object still owns it."""
         database, full = self._cache._database, self._full
         condition = (database, owned_by(full, self._owner()))
-        done, results = yield "atomic", [condition], [(operation, database, full, *arguments)]
+        done, results = yield from ops.atomic([condition], [(operation, database, full, *arguments)])
         if not done:
             raise self._expired()
         return int(results[0])
@@ -194,14 +194,14 @@ class BaseLock(Lease):
         owner = self._held.owner
         if owner is None:
             return False
-        record = (yield "at", "safe", 0, None, ("get", self._cache._database, self._full))[0]
+        record = (yield from ops.at("safe", 0, None, ("get", self._cache._database, self._full)))[0]
         return record is not None and payload_of(record) == owner
 
     owned, aowned = twins(_owned)
 
     def _locked(self) -> Steps[bool]:
         """Return True if this object or any other holds the lock."""
-        return bool((yield "at", "safe", 0, None, ("exists", self._cache._database, self._full))[0])
+        return bool((yield from ops.at("safe", 0, None, ("exists", self._cache._database, self._full)))[0])
 
     locked, alocked = twins(_locked)
 

@@ -21,7 +21,7 @@ from django_keyspace.backend.waiting_steps import PAUSE, apause, pauses_s
 from django_keyspace.client.embedded import Engine
 from django_keyspace.conf import Config
 from django_keyspace.exceptions import KeyspaceError, LocalError, NoConnection
-from django_keyspace.operations import BLOCKS, Call, presence_of
+from django_keyspace.operations import BLOCKS, Call, ops, presence_of
 from django_keyspace.operations.range_scans import SLICE_KEYS, delete_range
 from django_keyspace.operations.steps import Steppable, Steps
 
@@ -145,7 +145,7 @@ class InvalidatingEngine(Steppable):
         while self._keys:
             marks = {key: self._keys.get(key) for key in list(islice(self._keys, size))}
             with contextlib.suppress(LocalError):  # a retry would be refused again
-                yield "delete_many", self._config.database, list(marks)
+                yield from ops.delete_many(self._config.database, list(marks))
             for key, mark in marks.items():
                 if self._keys.get(key) is mark:
                     self._keys.pop(key, None)

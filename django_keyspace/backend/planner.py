@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from django_keyspace.backend.codec import Codec, Unreadable
 from django_keyspace.exceptions import NotANumber, WrongType, error_from_code
-from django_keyspace.operations import BLOCKS, Call, Value, created_keys, presence_of
+from django_keyspace.operations import BLOCKS, Call, Value, created_keys, ops, presence_of
 from django_keyspace.operations.range_scans import delete_range
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import OK
@@ -36,7 +36,7 @@ _LAST: Final = itemgetter(-1)
 
 def latest_records(database: int, keys: list[bytes]) -> Steps[list[bytes | None]]:
     """Read records that decide about a write: safely, whatever the alias's ``consistency`` is."""
-    records: list[bytes | None] = (yield "at", "safe", 0, None, ("get_many", database, keys))[0] if keys else []
+    records: list[bytes | None] = (yield from ops.at("safe", 0, None, ("get_many", database, keys)))[0] if keys else []
     return records
 
 
@@ -80,11 +80,11 @@ class Planner:
         cull = self._cull(created_keys(call)) if self._entry_limit else None
         if cull is None:
             return (yield call)
-        return _last_result((yield "batch", [cull, call]))
+        return _last_result((yield from ops.batch([cull, call])))
 
     def _script(self, call: Call) -> Steps[Any]:
         if cull := self._cull([_UNUSED_KEY]):  # the script's keys are not known beforehand
-            yield "batch", [cull]
+            yield from ops.batch([cull])
         return (yield call)
 
     def _discard_unreadable(self, keys: list[bytes]) -> Steps[dict[bytes, bytes]]:
@@ -98,7 +98,7 @@ class Planner:
             else:
                 kept[key] = record
         if deletes:
-            yield "batch", deletes
+            yield from ops.batch(deletes)
         return kept
 
     def _discard_and_write(self, call: Call) -> Steps[Any]:
@@ -116,7 +116,7 @@ class Planner:
         return answer
 
     def _ttl(self, call: Call) -> Steps[int | None]:
-        return None if self._codec.counts_as_missing((yield "get", *call[1:])) else (yield call)
+        return None if self._codec.counts_as_missing((yield from ops.get(*call[1:]))) else (yield call)
 
     def _cas(self, call: Call) -> Steps[tuple[bool, bytes | None]]:
         """Compare in the store if it can. Otherwise compare here, and swap if the record is still the same."""
@@ -162,10 +162,10 @@ class Planner:
         expansions = [self._expand(call, forms) for call in calls]
         operations = [operation for parts, _ in expansions for operation in parts]
         if block[0] == "batch":
-            answers = iter((yield "batch", operations))
+            answers = iter((yield from ops.batch(operations)))
             return [_merged(merge, list(islice(answers, len(parts)))) for parts, merge in expansions]
         stored = [(self._database, self._as_stored(condition, records.get(condition[1]))) for condition in conditions]
-        done, results = yield "atomic", stored, operations
+        done, results = yield from ops.atomic(stored, operations)
         if not done:
             return done, results
         answers = iter(results)

@@ -13,23 +13,19 @@ A value with a ``stale_timeout`` is stored with the deadline ``timeout + stale_t
 from __future__ import annotations
 
 import contextlib
-import inspect
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, cast
-
-from django.core.cache.backends.base import DEFAULT_TIMEOUT
+from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.backend.codec import Unreadable
 from django_keyspace.backend.fallbacks import OUTAGES
-from django_keyspace.backend.locks import WAIT_S_DEFAULT, Lease, Lock, lease_ms, owned_by
-from django_keyspace.backend.memoize import Memoize, legible_key
+from django_keyspace.backend.locks import Lease, lease_ms, owned_by
+from django_keyspace.backend.memoize import legible_key
 from django_keyspace.backend.planner import latest_records
-from django_keyspace.backend.timeouts import Timeout, make_expire
-from django_keyspace.backend.waiting_steps import ENCODE, LEASE_S_DEFAULT, MAKE, PAUSE, pauses_s, seconds
-from django_keyspace.exceptions import InvalidArgument, KeyspaceError
-from django_keyspace.operations import Call, Expire, Value
+from django_keyspace.backend.waiting_steps import ENCODE, MAKE, PAUSE, pauses_s
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.operations import Call, Expire, Value, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, unchanged
 
@@ -116,10 +112,10 @@ class Flight(Lease):
             if safely:
                 (record,) = yield from latest_records(cache._database, [self._value_key])
             else:
-                record = yield "get", cache._database, self._value_key
+                record = yield from ops.get(cache._database, self._value_key)
             if record is not None:
                 value = cache._decode(record, self._value_key)
-                left_ms = (yield "ttl", cache._database, self._value_key) if self._stale_ms else -1
+                left_ms = (yield from ops.ttl(cache._database, self._value_key)) if self._stale_ms else -1
                 return value, left_ms is not None and not 0 <= left_ms <= self._stale_ms, record
         except Unreadable:
             return _MISSING, False, record
@@ -137,7 +133,7 @@ class Flight(Lease):
                     return False, value
                 yield PAUSE, pause_s
                 value, _, _ = yield from self._look()
-                is_taken = yield "exists", self._cache._database, self._full
+                is_taken = yield from ops.exists(self._cache._database, self._full)
         return True, value
 
     def _compute(self, owner: bytes) -> Steps[Any]:
@@ -189,7 +185,7 @@ class Flight(Lease):
     def _abandon(self, owner: bytes, placeholder: Sequence[object] | None) -> Steps[None]:
         if placeholder is not None:
             with contextlib.suppress(KeyspaceError):  # then it expires
-                yield "cas", self._cache._database, placeholder, None, None
+                yield from ops.cas(self._cache._database, placeholder, None, None)
         yield from self._drop_quietly(owner)
 
     def _swallow(self, error: KeyspaceError) -> None:
@@ -198,119 +194,3 @@ class Flight(Lease):
         if config.on_error == "raise":
             raise error
         self._cache._runtime.outages.note(config.location, error)
-
-
-class FlightMethods:
-    """Mixed into :class:`~django_keyspace.backend.cache.KeyspaceCache`: locks, single flight and ``memoize``."""
-
-    if TYPE_CHECKING:
-        _expire: Callable[[Timeout], Expire]
-        get: Callable[..., Any]
-        add: Callable[..., Any]
-        aget: Callable[..., Any]
-        aadd: Callable[..., Any]
-
-    def lock(self, name: str, timeout: Any = LEASE_S_DEFAULT, wait: Any = WAIT_S_DEFAULT, version: Any = None) -> Lock:
-        """Return a lock that is not acquired yet. ``KeyspaceCache.lock`` describes the arguments."""
-        return Lock(self._as_cache(), name, timeout, wait, version)
-
-    def get_or_set(
-        self,
-        key: Any,
-        default: Any,
-        timeout: Timeout = DEFAULT_TIMEOUT,
-        version: Any = None,
-        lock: Any = None,
-        stale_timeout: Any = None,
-    ) -> Any:
-        """Return a key's value. If it is missing, store and return ``default``, or the result of calling it.
-
-        Arguments:
-            lock: let one caller compute the value, among all threads and processes, while the others wait. Pass the
-                longest time that it may take in seconds, or True for 30. A write or delete of the key during the
-                computation keeps the result from being stored.
-            stale_timeout: seconds to keep a value beyond ``timeout``. Meanwhile one caller computes the new value and the
-                others get the old one. All callers of a key must pass the same number. Implies ``lock``.
-        Raises:
-            Whatever ``default`` raises; the next caller tries again.
-        """
-        if stale_timeout is None:
-            value = self.get(key, _MISSING, version)
-            if value is not _MISSING:
-                return value
-        flight = self._flight(key, default, timeout, version, lock, stale_timeout)
-        if flight is not None:
-            return flight._run(flight.steps(is_looked_up=stale_timeout is None))
-        if callable(default):
-            default = default()
-        self.add(key, default, timeout, version)
-        return self.get(key, default, version)
-
-    async def aget_or_set(
-        self,
-        key: Any,
-        default: Any,
-        timeout: Timeout = DEFAULT_TIMEOUT,
-        version: Any = None,
-        lock: Any = None,
-        stale_timeout: Any = None,
-    ) -> Any:
-        """Async version of :meth:`get_or_set`. ``default`` may also be a coroutine function."""
-        if stale_timeout is None:
-            value = await self.aget(key, _MISSING, version)
-            if value is not _MISSING:
-                return value
-        flight = self._flight(key, default, timeout, version, lock, stale_timeout)
-        if flight is not None:
-            return await flight._arun(flight.steps(is_looked_up=stale_timeout is None))
-        if callable(default):
-            default = default()
-            if inspect.isawaitable(default):
-                default = await default
-        await self.aadd(key, default, timeout, version)
-        return await self.aget(key, default, version)
-
-    def memoize(
-        self,
-        timeout: Timeout = DEFAULT_TIMEOUT,
-        *,
-        prefix: str | None = None,
-        version: Any = None,
-        lock: Any = None,
-        stale_timeout: Any = None,
-        key: Callable[..., Any] | None = None,
-    ) -> Memoize:
-        """Decorate a function or a coroutine function so that its results are cached: ``@cache.memoize(timeout=60)``.
-
-        Arguments:
-            timeout, version, lock, stale_timeout: as for :meth:`get_or_set`.
-            prefix: the start of the keys; by default, the function's module and qualified name.
-            key: called with the function's arguments; its result replaces them in the key. Needed for arguments
-                without a stable text, such as a request or a queryset.
-        Returns:
-            A decorator; :mod:`django_keyspace.backend.memoize` says what it adds to the function.
-        """
-        if inspect.isroutine(timeout):
-            raise InvalidArgument("Write @cache.memoize() with parentheses.")
-        # Refuse wrong arguments now, not at the function's first call.
-        make_expire(0 if timeout is DEFAULT_TIMEOUT else timeout)
-        self._flight("key", None, timeout, version, lock, stale_timeout)
-        return Memoize(self._as_cache(), timeout, prefix, version, lock, stale_timeout, key)
-
-    def _as_cache(self) -> KeyspaceCache:
-        return cast("KeyspaceCache", self)
-
-    def _flight(
-        self, key: Any, default: Any, timeout: Timeout, version: Any, lock: Any, stale_timeout: Any
-    ) -> Flight | None:
-        """Return the single flight for these arguments of ``get_or_set``, or None if Django's plain one will do."""
-        if stale_timeout is None and (lock is None or lock is False):
-            return None
-        if lock is False:
-            raise InvalidArgument(
-                "stale_timeout cannot be combined with lock=False: every caller would compute the new value."
-            )
-        lease_s = LEASE_S_DEFAULT if lock is None or lock is True else seconds("lock", lock, 0.001)
-        stale = 0 if stale_timeout is None else make_expire(seconds("stale_timeout", stale_timeout, 0))
-        expire = self._expire(timeout)
-        return Flight(self._as_cache(), key, version, default, expire, lease_s, stale if isinstance(stale, int) else 0)

@@ -3,7 +3,7 @@
 ::
 
     def _touch(self, key, timeout=DEFAULT_TIMEOUT, version=None):
-        return (yield "touch", self._database, self._key(key, version), self._expire(timeout))
+        return (yield from ops.touch(self._database, self._key(key, version), self._expire(timeout)))
 
     touch, atouch = twins(_touch)
 

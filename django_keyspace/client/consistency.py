@@ -78,7 +78,7 @@ class Seen:
 
 
 process = Seen()
-"""What this process has seen."""
+"""The latest states that this process has seen."""
 _current: ContextVar[Seen | None] = ContextVar("django_keyspace_session", default=None)
 
 

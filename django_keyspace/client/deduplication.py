@@ -64,7 +64,7 @@ class ClientSession:
     def __init__(self, birth_ms: int) -> None:
         self.id = birth_ms.to_bytes(8, "big") + secrets.token_bytes(16)
         # Looking up a new place draws the next sequence and enters it, in one step: the order is that of the sequences.
-        self.out: defaultdict[Place, int] = defaultdict(count(1).__next__)
+        self.out: defaultdict[RequestRef, int] = defaultdict(count(1).__next__)
         self.began_s = self.used_s = monotonic()
 
     def lowest(self) -> int | None:
@@ -81,8 +81,8 @@ class ClientSession:
         return None
 
 
-Place = Callable[[], Any]
-"""What a sequence is out for: a weak reference to its request, which answers None once that is gone."""
+RequestRef = Callable[[], Any]
+"""A weak reference to the request that holds a sequence number."""
 
 
 class Sessions:
@@ -111,7 +111,7 @@ class Sessions:
         else:
             self._clock = log_ms, monotonic()
 
-    def take(self, place: Place | None = None) -> tuple[ClientSession, int, int] | None:
+    def take(self, place: RequestRef | None = None) -> tuple[ClientSession, int, int] | None:
         """Take the next sequence.
 
         Arguments:

@@ -21,7 +21,7 @@ from django_keyspace.store.read_only import READABLE_HERE
 
 SESSION: Final = "session"
 LOCAL_LEVELS: Final = ("dirty", SESSION)
-"""What may be read beside a member of a cluster."""
+"""The consistency levels that a local replica can serve."""
 _SEARCHES: Final = frozenset({"match_regex", "match_similar"})
 """Reads with arguments of which a wrong one could do other harm than to find nothing."""
 _Answer = tuple[Any, int, int, str]

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 PART_BYTES: Final = 8 * 1024 * 1024
 """Size of a part. Smaller than what a node takes, so that its other clients do not wait for long."""
 TOO_LARGE: Final = InvalidArgument
-"""What a node, or the connection to it, says of a call with too many items or bytes, and of wrong arguments."""
+"""The error of a node or a connection for a call that is too large. Invalid arguments raise it too."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""What a process knows of a cluster: its id, members, leader, and which nodes did not answer. Sans-IO.
+"""A process's view of a cluster: its id, members, leader and unresponsive nodes. Sans-IO.
 
 All of it may be out of date or wrong; it only decides whom to ask first. What is true is what a node answers.
 

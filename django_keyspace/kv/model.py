@@ -25,6 +25,7 @@ from django_keyspace.kv.persistence.indexed_writes import UNSET
 from django_keyspace.kv.persistence.storage import Storage, storage_of
 from django_keyspace.kv.records import Data, ModelState
 from django_keyspace.kv.steps import CALL, twins
+from django_keyspace.operations import ops
 from django_keyspace.operations.steps import Steps
 
 
@@ -282,7 +283,7 @@ class Model(ModelHooks, metaclass=ModelBase):
         """
         storage = self._own_storage()
         key = storage.record_key(self.key_bytes())
-        left_ms = yield "ttl", storage.database, key
+        left_ms = yield from ops.ttl(storage.database, key)
         if left_ms is None:
             raise self.DoesNotExist(f"{self!r} was deleted, or has expired.")
         return None if left_ms < 0 else left_ms / 1000

@@ -21,7 +21,7 @@ from django_keyspace.kyoto.arguments import (
 from django_keyspace.kyoto.errors import as_kt_error
 from django_keyspace.kyoto.locations import resolve_target
 from django_keyspace.kyoto.serializers import TEXTUAL_TAGS, Secret, make_serializer, not_text, stored_form
-from django_keyspace.operations import KEEP, Call, Expire, Value
+from django_keyspace.operations import KEEP, Call, Expire, Value, ops
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import count_keys, match_regex, match_similar
 from django_keyspace.operations.steps import R, Steppable, Steps
@@ -237,7 +237,7 @@ class Client(Steppable):
         """Append to a value and keep its last ``width`` bytes, or create the record."""
         if width is None:
             try:
-                yield "append", database, key, value, None if expire == KEEP else ("set", expire)
+                yield from ops.append(database, key, value, None if expire == KEEP else ("set", expire))
                 return
             except WrongType:
                 pass  # text, bytes and numbers can still be joined

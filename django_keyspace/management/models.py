@@ -1,4 +1,4 @@
-"""What the commands about key-value models share."""
+"""Helpers for the management commands that work on key-value models."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from django_keyspace.exceptions import NoSpace
-from django_keyspace.operations import AFTER, BATCH_OPERATIONS_MAX, PAGE_ROWS_MAX, Call
+from django_keyspace.operations import AFTER, BATCH_OPERATIONS_MAX, PAGE_ROWS_MAX, Call, ops
 from django_keyspace.operations.steps import Steps
 
 SLICE_KEYS: Final = 1000
@@ -133,12 +133,12 @@ def delete_range(
             size.take((yield call))
         try:
             if size.number <= BATCH_OPERATIONS_MAX:
-                return int((yield "prune", database, prefix))
+                return int((yield from ops.prune(database, prefix)))
         except NoSpace:  # on a full disk, each slice can use the pages that the previous ones freed
             if atomic:
                 raise
     scan = RangeScan(database, prefix, page_rows=SLICE_KEYS)
     for call in scan:
         if keys := list(filter(matches, scan.take((yield call)))):
-            deleted += yield "delete_many", database, keys
+            deleted += yield from ops.delete_many(database, keys)
     return deleted

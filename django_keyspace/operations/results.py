@@ -22,3 +22,34 @@ class Members(TypedDict):
     cluster: str | None
     leader: str | None
     nodes: list[MemberRow]
+
+
+class Usage(TypedDict):
+    """Reads and evictions by all processes of a store."""
+
+    hits: int
+    misses: int
+    hit_ratio: float | None
+    """None before the first read."""
+    evicted: int
+    evicted_idle_s: float | None
+    """How long the most recently evicted records had gone unused; None if none was evicted."""
+
+
+class StoreStatus(Usage):
+    """The result of ``status``. Each list has one number per database."""
+
+    path: str
+    durability: str
+    revision: int
+    log_time_ms: int
+    records: int
+    records_by_database: list[int]
+    kept_records_by_database: list[int]
+    model_records_by_database: list[int]
+    expiries: int
+    used_bytes: int
+    max_bytes: int
+    file_bytes: int
+    map_bytes: int
+    readers: int

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from django_keyspace.operations import PAGE_ROWS_MAX
+from django_keyspace.operations import PAGE_ROWS_MAX, ops
 from django_keyspace.operations.range_scans import RangeCount
 from django_keyspace.operations.steps import Steps
 
@@ -24,7 +24,7 @@ def match_regex(database: int, prefix: bytes, pattern: bytes, limit: int | None)
     last: bytes | None = b""
     while last is not None and len(keys) != limit:
         rows = PAGE_ROWS_MAX if limit is None or limit < 0 else min(limit - len(keys), PAGE_ROWS_MAX)
-        found, last = yield "match_regex", database, prefix, pattern, last, rows
+        found, last = yield from ops.match_regex(database, prefix, pattern, last, rows)
         keys += found
     return keys
 
@@ -39,7 +39,7 @@ def match_similar(
     nearest: list[tuple[int, bytes]] = []
     last: bytes | None = b""
     while last is not None and limit != 0:
-        found, last = yield "match_similar", database, prefix, origin, distance, last
+        found, last = yield from ops.match_similar(database, prefix, origin, distance, last)
         nearest += [(edits, key) for key, edits in found]
         if found and limit is not None and 0 < limit <= len(nearest):
             nearest = sorted(nearest)[:limit]

@@ -1,4 +1,4 @@
-"""What each writing operation does, inside a write transaction.
+"""Applies each write operation inside a write transaction.
 
 ``apply(context, call)`` is a pure function of the stored state and the operation: no clock, no randomness, no
 look at page counts or free space. Time is ``context.log_time_ms``, decided by whoever orders the writes; eviction arrives
@@ -479,7 +479,7 @@ def _abort_child(context: WriteContext, outer: Any, error: BaseException) -> Non
 
 
 _REFERENCES_OF_A_LOCAL: Final = 2
-"""What ``getrefcount`` says of an object that one variable refers to."""
+"""The result of ``getrefcount`` for an object that one variable refers to."""
 
 
 WRITES: Final[dict[str, Callable[..., Any]]] = {

@@ -52,7 +52,7 @@ SESSIONS_MAX: Final = 65_536
 SMALL_BYTES_MAX: Final = 256
 """A larger result has a record of its own."""
 SESSION_BYTES_MAX: Final = 4 * 2**20
-"""What the results of one session may take. Of a result beyond, only the fact is kept that the write was done."""
+"""The space for the results of one session. Beyond it, the store only remembers that a write was applied."""
 RESULTS_BYTES_MAX: Final = 2**26
 """Large results of all sessions together may take so much before no more of them are kept. It is a sixteenth of the default
 ``max_bytes``, and the same on all members of a cluster whatever their options say: what is kept is part of their state."""
@@ -71,7 +71,7 @@ _LOST: Final = b"L"
 
 
 class Session:
-    """What is kept of one session.
+    """The stored state of one session.
 
     Attributes:
         used_ms: log time of the last write that was kept, or the birth if that is later.

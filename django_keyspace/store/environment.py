@@ -20,6 +20,7 @@ import lmdb
 
 from django_keyspace.exceptions import ForeignStore, NoSpace
 from django_keyspace.operations import MODELS_BASE, Limits
+from django_keyspace.operations.results import StoreStatus
 from django_keyspace.store import clock
 from django_keyspace.store.concurrency.reader_table import ReaderTable
 from django_keyspace.store.errors import LostDescriptors, MissingDatabases, OutgrownFile, free_disk_bytes
@@ -433,8 +434,8 @@ class Environment:
             return -(-(size_bytes + head) // whole) * whole
         return whole // ((whole - head) // (size_bytes + 10))
 
-    def figures(self, txn: Any, now_ms: int) -> dict[str, Any]:
-        """Return what the operation ``status`` answers."""
+    def figures(self, txn: Any, now_ms: int) -> StoreStatus:
+        """Return the result of the operation ``status``."""
         meta = self.read_meta(txn)
         info = self.lmdb.info()
         entries = {number: int(txn.stat(handle)["entries"]) for number, handle in self.databases.items()}
@@ -488,7 +489,7 @@ def count_databases(main_records: dict[bytes, bytes]) -> int:
 
 
 def state_of_data(folder: Folder) -> FolderState | None:
-    """What the state file of a folder must have said, by the records of its data file; None if that is not a store of ours.
+    """Reconstruct a folder's state file from its data file. Return None if that is not one of our stores.
 
     The file is read only. In which boot it was written is not known. Raises OSError if it cannot be opened.
     """

@@ -62,7 +62,7 @@ class StoreOptions:
 
 
 class Counters:
-    """What this process has done with a store since it first used it. No lock is taken: approximate under threads."""
+    """Counts this process's use of a store. The counts are approximate under threads, since no lock is taken."""
 
     __slots__ = ("commits", "damaged", "evicted", "expired", "hits", "misses", "no_space", "writes")
 

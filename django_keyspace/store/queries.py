@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, TooStale
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES, UNCHANGED
-from django_keyspace.operations.results import Members
+from django_keyspace.operations.results import Members, StoreStatus
 from django_keyspace.store import search
 from django_keyspace.store.record import HEADER_BYTES, deadline_of, revision_of, same_signature
 from django_keyspace.store.retention.expiry import may_have_expired
@@ -231,8 +231,8 @@ def range_digest(txn: Any, store: Environment, now_ms: int, database: int, low: 
 COUNT_SLICE_ROWS: Final = PAGE_ROWS_MAX
 
 
-def status(txn: Any, store: Environment, now_ms: int) -> dict[str, Any]:
-    """Figures of the store."""
+def status(txn: Any, store: Environment, now_ms: int) -> StoreStatus:
+    """Return the store's statistics."""
     return store.figures(txn, now_ms)
 
 

@@ -31,7 +31,7 @@ except ImportError:  # there is no wheel for this processor
 
 
 class Tag(IntEnum):
-    """What the payload is. The first five are native: the same from every API, and never pickled."""
+    """The type of the payload. The first five are native: the same from every API, and never pickled."""
 
     BYTES = 1
     TEXT = 2

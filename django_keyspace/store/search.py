@@ -40,7 +40,7 @@ _LITERAL: Final = frozenset("_-:/ ,=@#%&~!<>;'\"`")
 _ESCAPABLE: Final = frozenset(".+*?()|[]{}^$\\") | _LITERAL
 
 Slice = tuple[list[T], bytes | None]
-"""What was found, and the key that was looked at last: the next slice begins behind it. None at the end."""
+"""The matches, and the last key examined, after which the next slice begins. None at the end."""
 
 
 class Pattern(NamedTuple):

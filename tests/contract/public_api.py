@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from django_keyspace.backend.mixins.django_redis_names import REPLACED
+from django_keyspace.backend.django_redis.unsupported import REPLACED
 
 
 def public_names(cls: type) -> set[str]:

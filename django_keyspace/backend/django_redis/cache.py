@@ -33,7 +33,7 @@ from django_keyspace.exceptions import (
     NotSupported,
     NumberOverflow,
 )
-from django_keyspace.operations import INT64_MAX, INT64_MIN
+from django_keyspace.operations import INT64_MAX, INT64_MIN, ops
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.redis_patterns import Pattern, escape
@@ -245,7 +245,7 @@ class DjangoRedisCache(KeyspaceCache):
                 yield from self._incr(key, 0, version)  # a write, so that an ignored outage invalidates the key
         # The store counts only 64-bit integers. Other sums are computed here and swapped in.
         full = self._key(key, version)
-        record = (yield "at", "safe", 0, None, ("get", self._database, full))[0]
+        record = (yield from ops.at("safe", 0, None, ("get", self._database, full)))[0]
         while True:
             value = self._value(record, _MISSING)
             if value is _MISSING and not self._runtime.codec.counts_as_missing(record):
@@ -261,7 +261,7 @@ class DjangoRedisCache(KeyspaceCache):
             condition, expire = (
                 (unchanged(full, record), "keep") if record else (("absent", full), self._expire(timeout))
             )
-            swapped, record = yield "cas", self._database, condition, self._encode(total), expire
+            swapped, record = yield from ops.cas(self._database, condition, self._encode(total), expire)
             if swapped:
                 return total
 
@@ -304,7 +304,7 @@ class DjangoRedisCache(KeyspaceCache):
         """Set a key's timeout, and return whether the key exists. With None, this is :meth:`persist`."""
         _refuse_client(client)
         if self._expire(timeout) is None:
-            left_ms = (yield "at", "safe", 0, None, ("ttl", self._database, self._key(key, version)))[0]
+            left_ms = (yield from ops.at("safe", 0, None, ("ttl", self._database, self._key(key, version))))[0]
             if left_ms is None or left_ms < 0:
                 return False
         return (yield from self._touch(key, timeout, version))

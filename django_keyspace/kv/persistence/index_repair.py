@@ -13,7 +13,7 @@ from django_keyspace.kv.errors import ModelChanged
 from django_keyspace.kv.persistence.indexed_writes import ENTRY_TAG, UNSET, Writer
 from django_keyspace.kv.persistence.key_layout import Index
 from django_keyspace.kv.records import Data
-from django_keyspace.operations import Call
+from django_keyspace.operations import Call, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import payload_of, unchanged, unpack_header
 
@@ -123,16 +123,16 @@ def _look(storage: Storage, key: bytes) -> Steps[tuple[bytes | None, list[Drift]
     """Return a record, its faults and its entries, all as of one moment."""
     database = storage.database
     while True:
-        record = yield "get", database, storage.record_key(key)
+        record = yield from ops.get(database, storage.record_key(key))
         drifts, wanted = _examine(storage, key, record) if record else ([], {})
-        if not wanted:
+        if record is None or not wanted:
             return record, drifts, {}
-        again, *found = yield "get_many", database, [storage.record_key(key), *wanted]
+        again, *found = yield from ops.get_many(database, [storage.record_key(key), *wanted])
         if again == record:
             break
     for (entry, index), other in zip(wanted.items(), found, strict=True):
         fault = _fault(record, key, other)
-        if fault == WRONG and index.unique and (yield from _has_entry(storage, payload_of(other), entry)):
+        if fault == WRONG and index.unique and other and (yield from _has_entry(storage, payload_of(other), entry)):
             fault = DUPLICATE
         if fault:
             drifts.append(Drift(fault, index.name, key, entry))
@@ -158,7 +158,7 @@ def mend_object(storage: Storage, key: bytes) -> Steps[list[Drift]]:
         conditions = [(database, unchanged(*each)) for each in {**entries, storage.record_key(key): record}.items()]
         pairs = [(entry, (ENTRY_TAG, 0, key)) for entry in entries]
         calls = [("set_many", database, pairs, storage.expire_of(UNSET, record))]
-        done, _ = yield "atomic", [*state.conditions, *conditions], calls
+        done, _ = yield from ops.atomic([*state.conditions, *conditions], calls)
         if done:
             return []
         storage.schema.forget()
@@ -175,7 +175,7 @@ def _fault(record: bytes, key_bytes: bytes, other: bytes | None) -> str:
 
 def _has_entry(storage: Storage, key_bytes: bytes, entry: bytes) -> Steps[bool]:
     """Return True if an object has the values of this entry."""
-    record = yield "get", storage.database, storage.meta.record_prefix + key_bytes
+    record = yield from ops.get(storage.database, storage.meta.record_prefix + key_bytes)
     return _owns(storage, record, key_bytes, entry)
 
 
@@ -224,18 +224,18 @@ def drop_orphan(storage: Storage, drift: Drift) -> Steps[bool]:
 def _as_orphan(storage: Storage, entry: bytes, calls: list[Call]) -> Steps[bool]:
     """Carry out calls if an entry belongs to no object, in one view. False if it belongs to one, or is gone."""
     while True:
-        other = yield "get", storage.database, entry
+        other = yield from ops.get(storage.database, entry)
         if other is None:
             return False
         key = storage.meta.record_prefix + payload_of(other)
-        record = yield "get", storage.database, key
+        record = yield from ops.get(storage.database, key)
         if _owns(storage, record, payload_of(other), entry):
             return False
         state = unchanged(key, record)
         conditions = [(storage.database, unchanged(entry, other)), (storage.database, state)]
         if calls:
             conditions += (yield from storage.schema.for_writing()).conditions
-        done, answer = yield "atomic", conditions, calls
+        done, answer = yield from ops.atomic(conditions, calls)
         if done:
             return True
         if answer >= 2:
@@ -249,7 +249,7 @@ def former_prefixes(storage: Storage) -> Steps[list[bytes]]:
     for prefix in entry_prefixes(storage):
         start = b""
         while True:
-            keys, _ = yield "list", storage.database, prefix, start, False, True, 1, False
+            keys, _ = yield from ops.list_page(storage.database, prefix, start, False, True, 1, False)
             if not keys:
                 break
             name = keys[0][len(prefix) :].partition(b"\0")[0]
@@ -273,7 +273,9 @@ def drop_former(storage: Storage, prefix: bytes) -> Steps[int]:
             return 0
         # While the schema does not have the index, nobody writes or trusts such entries.
         state = yield from storage.schema.for_writing()
-        done, _ = yield "atomic", state.conditions, [("delete_many", storage.database, [entry for entry, _ in rows])]
+        done, _ = yield from ops.atomic(
+            state.conditions, [("delete_many", storage.database, [entry for entry, _ in rows])]
+        )
         if done:
             return len(rows)
         storage.schema.forget()
@@ -320,6 +322,6 @@ def survey(storage: Storage, indexes: frozenset[str], rows_max: int = SAMPLE_ROW
 def is_empty(storage: Storage) -> Steps[bool]:
     """Return True if there are no objects, and no entries in the model's indexes."""
     for prefix in (storage.meta.record_prefix, *(index.prefix for index in storage.meta.indexes.values())):
-        if (yield "list", storage.database, prefix, b"", False, True, 1, False)[0]:
+        if (yield from ops.list_page(storage.database, prefix, b"", False, True, 1, False))[0]:
             return False
     return True

@@ -22,6 +22,7 @@ from django_keyspace.exceptions import NoSpace
 from django_keyspace.kv.errors import ModelChanged
 from django_keyspace.kv.persistence import index_repair
 from django_keyspace.kv.persistence.indexed_writes import RECORD_TAG, attempts
+from django_keyspace.operations import ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import payload_of, unchanged
 
@@ -164,7 +165,7 @@ class Schema:
         database = self._storage.database
         conditions = [(database, unchanged(key, record)) for key, record in zip(self._keys, records, strict=True)]
         pairs = [(key, (RECORD_TAG, 0, each)) for key, each in zip(self._keys, self._payloads(state), strict=True)]
-        done, _ = yield "atomic", conditions, [("set_many", database, pairs, None)]
+        done, _ = yield from ops.atomic(conditions, [("set_many", database, pairs, None)])
         self.forget()
         return bool(done)
 

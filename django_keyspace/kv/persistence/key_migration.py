@@ -14,7 +14,7 @@ from django_keyspace.kv.persistence import index_repair
 from django_keyspace.kv.persistence.index_status import IndexState
 from django_keyspace.kv.persistence.indexed_writes import RECORD_TAG, UNSET, attempts
 from django_keyspace.kv.records import Found
-from django_keyspace.operations import Call
+from django_keyspace.operations import Call, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import payload_of, unchanged
 
@@ -83,12 +83,12 @@ def _move(storage: Storage, place: bytes) -> Steps[None]:
     def put(key: bytes, payload: bytes, old: bytes) -> Call:
         return "set", database, key, (RECORD_TAG, 0, payload), storage.expire_of(UNSET, old), "always"
 
-    while record := (yield "get", database, place):
+    while record := (yield from ops.get(database, place)):
         data = storage.current_data(record)
         if meta.auto_field is not None and data[meta.auto_field.name] is None:
             yield from storage.give_ids([data])
         target = storage.record_key(meta.key_of(data))
-        other = yield "get", database, target
+        other = yield from ops.get(database, target)
         conditions = [(database, unchanged(place, record)), (database, unchanged(target, other))]
         calls = [put(target, storage.pack(data), record)]
         if target == place:
@@ -100,6 +100,6 @@ def _move(storage: Storage, place: bytes) -> Steps[None]:
             raise _bad_key(storage, [data[name] for name in meta.key_names])
         else:
             calls.append(put(place, payload_of(other), other))
-        done, _ = yield "atomic", conditions, calls
+        done, _ = yield from ops.atomic(conditions, calls)
         if done and target == place:
             return

@@ -32,7 +32,7 @@ from django_keyspace.kv.queries.resolver import Resolver
 from django_keyspace.kv.queries.terms import Row, Term, fields_of
 from django_keyspace.kv.records import Data, Found, ModelState
 from django_keyspace.kv.steps import BLOCKING, CALL, ELSEWHERE
-from django_keyspace.operations import AFTER, MODELS_BASE, Call, Expire, value_too_large
+from django_keyspace.operations import AFTER, MODELS_BASE, Call, Expire, ops, value_too_large
 from django_keyspace.operations.range_scans import RangeCount
 from django_keyspace.operations.steps import Steppable, Steps
 from django_keyspace.store.record import HEADER_BYTES, Tag, deadline_of, payload_of, unchanged
@@ -309,12 +309,14 @@ class Storage(Steppable):
         """Return the records under some keys of the store."""
         records: list[bytes | None] = []
         for start in range(0, len(keys), READ_KEYS):
-            records += yield "get_many", self.database, keys[start : start + READ_KEYS]
+            records += yield from ops.get_many(self.database, keys[start : start + READ_KEYS])
         return records
 
     def page(self, prefix: bytes, last: bytes | None) -> Steps[tuple[list[Found], bytes | None]]:
         """Return the keys and records after ``last``, and where the next page starts; None at the end."""
-        rows, more = yield "list", self.database, prefix, last or b"", AFTER if last else False, True, PAGE_ROWS, True
+        rows, more = yield from ops.list_page(
+            self.database, prefix, last or b"", AFTER if last else False, True, PAGE_ROWS, True
+        )
         return rows, rows[-1][0] if more else None
 
     def pages(self, prefix: bytes) -> Iterator[list[Found]]:
@@ -470,7 +472,7 @@ class Storage(Steppable):
         return existed
 
     def _write_one(self, key: bytes, writer: Writer) -> Steps[bool]:
-        old = yield "get", self.database, self.record_key(key)
+        old = yield from ops.get(self.database, self.record_key(key))
         return bool((yield from writer.run([(key, old)])))
 
     def agree(self, record: bytes, other: bytes, names: Iterable[str]) -> bool:
@@ -507,26 +509,22 @@ class Storage(Steppable):
         used = [data[name] for data in datas if data[name] is not None]
         if check_highest:
             yield from self.schema.for_reading()
-            keys, _ = yield "list", self.database, prefix, b"", False, False, 1, False
+            keys, _ = yield from ops.list_page(self.database, prefix, b"", False, False, 1, False)
             used += [read_ordered(key, len(prefix))[0] for key in keys]
         if used:
             yield from self.raise_sequence(max(used))
         if without := [data for data in datas if data[name] is None]:
-            last = yield "incr", self.database, self.meta.sequence_key, len(without), 0, None, 0
+            last = yield from ops.incr(self.database, self.meta.sequence_key, len(without), 0, None, 0)
             for number, data in enumerate(without, last - len(without) + 1):
                 data[name] = number
 
     def raise_sequence(self, least: int) -> Steps[int]:
         """Make sure that automatic ids continue after ``least``. Returns the last id that was handed out."""
         key = self.meta.sequence_key
-        record = yield "get", self.database, key
+        record = yield from ops.get(self.database, key)
         while (last := int(payload_of(record)) if record else 0) < least:
-            done, record = yield (
-                "cas",
-                self.database,
-                unchanged(key, record),
-                (int(Tag.INTEGER), 0, b"%d" % least),
-                None,
+            done, record = yield from ops.cas(
+                self.database, unchanged(key, record), (int(Tag.INTEGER), 0, b"%d" % least), None
             )
             if done:
                 return least

@@ -23,7 +23,7 @@ from django_keyspace.kv.queries.lookups import Condition, joined
 from django_keyspace.kv.queries.planner import QueryPlan, Range, make_plans, total_order
 from django_keyspace.kv.queries.terms import Order, Term
 from django_keyspace.kv.records import Found
-from django_keyspace.operations import AFTER, KEY_BYTES_MAX, PAGE_ROWS_MAX
+from django_keyspace.operations import AFTER, KEY_BYTES_MAX, PAGE_ROWS_MAX, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import HEADER_BYTES, revision_of
 
@@ -129,7 +129,9 @@ class Walk:
             # A bound that had to be cut short is itself below the bound.
             skip = wanted.high is not None and len(wanted.high) <= KEY_BYTES_MAX and AFTER
         rows: list[Found]
-        rows, more = yield "list", self.storage.database, wanted.prefix, start, skip, forward, self._rows, True
+        rows, more = yield from ops.list_page(
+            self.storage.database, wanted.prefix, start, skip, forward, self._rows, True
+        )
         if rows:
             self._start = rows[-1][0]
             if forward and wanted.high is not None and self._start >= wanted.high:
@@ -311,21 +313,23 @@ def _size(storage: Storage, plan: QueryPlan, most: int) -> Steps[int]:
 
 
 def _count_range(database: int, wanted: Range, most: int) -> Steps[int]:
-    number, (start, skip) = 0, wanted.start
+    number, (start, skip), high = 0, wanted.start, wanted.high
     while number < most:
         rows = min(most - number, PAGE_ROWS_MAX)
         # The store counts to the end of the prefix. The slice in which the range ends is therefore listed, and so is a first
         # short one, which is all that a narrow range needs.
-        if wanted.high is None or number:
-            counted, last = yield "count", database, wanted.prefix, start, skip, True, min(most - number, 2**31)
-            if wanted.high is None and last is None:
-                return number + int(counted)
-            if wanted.high is None or (last is not None and last < wanted.high):
+        if high is None or number:
+            counted, last = yield from ops.count(database, wanted.prefix, start, skip, True, min(most - number, 2**31))
+            if last is not None and (high is None or last < high):
                 number, start, skip = number + counted, last, AFTER
                 continue
-        keys, more = yield "list", database, wanted.prefix, start, skip, True, rows if number else _PROBES[0], False
-        number += bisect.bisect_left(keys, wanted.high)
-        if not more or keys[-1] >= wanted.high:
+            if high is None:
+                return number + counted
+        keys, more = yield from ops.list_page(
+            database, wanted.prefix, start, skip, True, rows if number else _PROBES[0], False
+        )
+        number += bisect.bisect_left(keys, high)
+        if not more or keys[-1] >= high:
             break
         start, skip = keys[-1], AFTER
     return number

@@ -57,7 +57,7 @@ class MonitoredEtcd:
 
     @property
     def refusal(self) -> str | None:
-        """What etcd currently refuses and why, or None."""
+        """Describe the requests that etcd currently refuses, or return None."""
         now_ms = self._clock.monotonic_ms()
         for action, (until_ms, error) in self._refusals.items():
             if now_ms < until_ms:

@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 from django_keyspace.exceptions import InvalidArgument, Overloaded
 from django_keyspace.node.kyoto.binary import run_script
 from django_keyspace.node.kyoto.http import Pairs
-from django_keyspace.operations import INT64_MAX, INT64_MIN, Expire, Limits, Value
+from django_keyspace.operations import INT64_MAX, INT64_MIN, Expire, Limits, Value, ops
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import count_keys, match_regex, match_similar
 from django_keyspace.operations.steps import Steps
@@ -137,13 +137,13 @@ def _nothing(call: RpcCall) -> Steps[Pairs]:
 
 
 def _report(call: RpcCall) -> Steps[Pairs]:
-    return _encoded(kyoto_report.report((yield ("status",))))
+    return _encoded(kyoto_report.report((yield from ops.status())))
 
 
 def _status(call: RpcCall) -> Steps[Pairs]:
     database = call.database
     number = yield from count_keys(database)
-    return _encoded(kyoto_report.status((yield ("status",)), database, number))
+    return _encoded(kyoto_report.status((yield from ops.status()), database, number))
 
 
 def _encoded(facts: dict[str, bytes]) -> Pairs:
@@ -151,7 +151,7 @@ def _encoded(facts: dict[str, bytes]) -> Pairs:
 
 
 def _clear(call: RpcCall) -> Steps[Pairs]:
-    yield "clear", call.database, True
+    yield from ops.clear(call.database, True)
     return {}
 
 
@@ -163,10 +163,10 @@ def _play_script(call: RpcCall) -> Steps[Pairs]:
 # --- One record
 
 
-def _store(presence: str, refusal: str) -> Function:
+def _store(presence: ops.Presence, refusal: str) -> Function:
     def store(call: RpcCall) -> Steps[Pairs]:
         value = call.encoding.encode(call.get(b"value"))
-        if not (yield "set", call.database, call.get(b"key"), value, call.expire, presence):
+        if not (yield from ops.set(call.database, call.get(b"key"), value, call.expire, presence)):
             raise Refused(refusal)
         return {}
 
@@ -207,21 +207,21 @@ def _cas(call: RpcCall) -> Steps[Pairs]:
 
 
 def _remove(call: RpcCall) -> Steps[Pairs]:
-    _present((yield "delete", call.database, call.existing_key))
+    _present((yield from ops.delete(call.database, call.existing_key)))
     return {}
 
 
 def _get(call: RpcCall) -> Steps[Pairs]:
-    return call.row(_present((yield "get", call.database, call.existing_key)))
+    return call.row(_present((yield from ops.get(call.database, call.existing_key))))
 
 
 def _check(call: RpcCall) -> Steps[Pairs]:
-    record = _present((yield "get", call.database, call.existing_key))
+    record = _present((yield from ops.get(call.database, call.existing_key)))
     return {b"vsiz": b"%d" % len(call.encoding.decode(record)), **_expiry(record)}
 
 
 def _seize(call: RpcCall) -> Steps[Pairs]:
-    return call.row(_present((yield "remove", call.database, call.existing_key)))
+    return call.row(_present((yield from ops.remove(call.database, call.existing_key))))
 
 
 # --- Many records

@@ -10,7 +10,7 @@ from typing import Final
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node.kyoto.feeding import Budget, Feeder, Reading, Request
 from django_keyspace.node.server.interfaces import Service
-from django_keyspace.operations import Limits, Value
+from django_keyspace.operations import Limits, Value, ops
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import count_keys
 from django_keyspace.operations.steps import Steps
@@ -157,13 +157,13 @@ def _keys(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) 
 
 
 def _add_integer(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
-    total = yield "incr", DATABASE, parts[0], numbers[0], 0, None, 0
+    total = yield from ops.incr(DATABASE, parts[0], numbers[0], 0, None, 0)
     return pack("!I", total & 0xFFFFFFFF)  # as the original does, whose integers have 32 bits
 
 
 def _add_float(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
     whole, fraction = numbers
-    total = yield "incr_float", DATABASE, parts[0], whole + fraction / _FRACTIONS, 0.0, None, 0
+    total = yield from ops.incr_float(DATABASE, parts[0], whole + fraction / _FRACTIONS, 0.0, None, 0)
     if abs(total) >= 2**63:
         raise Refused("The sum exceeds 64 bits.")
     fraction_part, whole_part = modf(total)
@@ -189,12 +189,12 @@ def _count(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes])
 
 
 def _bytes_used(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
-    return pack("!q", (yield ("status",))["used_bytes"])
+    return pack("!q", (yield from ops.status())["used_bytes"])
 
 
 def _status(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
     number = yield from count_keys(DATABASE)
-    facts = kyoto_report.tyrant_status((yield ("status",)), DATABASE, number)
+    facts = kyoto_report.tyrant_status((yield from ops.status()), DATABASE, number)
     return _sized("".join(f"{name}\t{value}\n" for name, value in facts.items()).encode())
 
 

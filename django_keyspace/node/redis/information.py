@@ -19,6 +19,7 @@ from django_keyspace.node.redis.table import (
     syntax_error,
 )
 from django_keyspace.node.redis.values import integer_of
+from django_keyspace.operations import ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.shared_secret import secrets_of
 
@@ -214,7 +215,7 @@ def _row(row: Command) -> list[Any]:
 
 @command("info", -1, "server")
 def info(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
-    figures = yield ("status",)
+    figures = yield from ops.status()
     metrics, sessions, is_master = session.service.metrics, list(session.listener.sessions), _role(session) == "master"
     sections: dict[str, dict[str, Any]] = {
         "Server": {
@@ -269,7 +270,7 @@ def config(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     """``CONFIG GET``, for the settings that tools ask about."""
     if arguments[0].upper() != b"GET" or len(arguments) < 2:
         raise ErrorReply("ERR Only CONFIG GET is supported. Configure the node with its command-line flags.")
-    figures = yield ("status",)
+    figures = yield from ops.status()
     facts: dict[str, Any] = {
         "maxmemory": str(figures["max_bytes"]),
         "maxmemory-policy": "allkeys-lfu",

@@ -18,7 +18,7 @@ from django_keyspace.node.redis.table import (
     syntax_error,
 )
 from django_keyspace.node.redis.values import integer_of
-from django_keyspace.operations import AFTER, DEADLINE_MS_MAX, INT64_MIN, KEY_BYTES_MAX, PAGE_ROWS_MAX
+from django_keyspace.operations import AFTER, DEADLINE_MS_MAX, INT64_MIN, KEY_BYTES_MAX, PAGE_ROWS_MAX, ops
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import count_keys
 from django_keyspace.operations.steps import Steps
@@ -31,7 +31,7 @@ ROWS_DEFAULT: Final = 10
 
 @command("del", -2, "write", ALL_KEYS)
 def delete(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    return (yield "delete_many", context.database, tuple(arguments))
+    return (yield from ops.delete_many(context.database, tuple(arguments)))
 
 
 command("unlink", -2, "write", ALL_KEYS)(delete)
@@ -39,7 +39,7 @@ command("unlink", -2, "write", ALL_KEYS)(delete)
 
 @command("exists", -2, "read", ALL_KEYS)
 def exists(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    records = yield "get_many", context.database, tuple(arguments)
+    records = yield from ops.get_many(context.database, tuple(arguments))
     return len(records) - records.count(None)
 
 
@@ -48,12 +48,12 @@ command("touch", -2, "read", ALL_KEYS)(exists)
 
 @command("type", 2, "read", ONE_KEY)
 def type_(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    return Status("string" if (yield "exists", context.database, arguments[0]) else "none")
+    return Status("string" if (yield from ops.exists(context.database, arguments[0])) else "none")
 
 
 @command("rename", 3, "write", (1, 2, 1))
 def rename(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    if not (yield "rename", context.database, *arguments):
+    if not (yield from ops.rename(context.database, *arguments)):
         raise ErrorReply("ERR no such key")
     return OK
 
@@ -73,7 +73,7 @@ def _expire(name: str, context: Context, arguments: Sequence[bytes]) -> Steps[ob
         if record is None or not _allows(conditions, deadline_of(record)[0], new_ms):
             return 0
     expire = 0 if time_ms <= 0 else ("at", time_ms) if is_absolute else time_ms
-    return int((yield "touch", context.database, key, expire))
+    return int((yield from ops.touch(context.database, key, expire)))
 
 
 def _conditions(words: Sequence[bytes]) -> set[bytes]:
@@ -109,7 +109,7 @@ def persist(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 @command("pttl", 2, "read", ONE_KEY)
 def pttl(context: Context, arguments: Sequence[bytes]) -> Steps[int]:
-    left_ms = yield "ttl", context.database, arguments[0]
+    left_ms = yield from ops.ttl(context.database, arguments[0])
     return -2 if left_ms is None else left_ms
 
 
@@ -121,7 +121,7 @@ def ttl(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 @command("pexpiretime", 2, "read", ONE_KEY)
 def pexpiretime(context: Context, arguments: Sequence[bytes]) -> Steps[int]:
-    record = yield "get", context.database, arguments[0]
+    record = yield from ops.get(context.database, arguments[0])
     return -2 if record is None else deadline_of(record)[0] or -1
 
 
@@ -188,7 +188,9 @@ def scan(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
         raise syntax_error()
     start = _cursors.key(int(cursor)) if int(cursor) else b""
     skip = AFTER if start else False
-    keys, more = yield "list", context.database, pattern.prefix, start, skip, True, min(rows, PAGE_ROWS_MAX), False
+    keys, more = yield from ops.list_page(
+        context.database, pattern.prefix, start, skip, True, min(rows, PAGE_ROWS_MAX), False
+    )
     place = _cursors.put(keys[-1]) if more and keys else 0
     return [b"%d" % place, pattern.filter(keys) if is_of_type else []]
 
@@ -216,14 +218,14 @@ def _check_flush_mode(arguments: Sequence[bytes]) -> None:
 @command("flushdb", -1, "change")
 def flushdb(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     _check_flush_mode(arguments)
-    yield "clear", context.database, True
+    yield from ops.clear(context.database, True)
     return OK
 
 
 @command("flushall", -1, "write")
 def flushall(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     _check_flush_mode(arguments)
-    yield "batch", tuple(("clear", database, True) for database in range(context.limits.databases))
+    yield from ops.batch(tuple(("clear", database, True) for database in range(context.limits.databases)))
     return OK
 
 
@@ -232,5 +234,5 @@ def memory(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     """``MEMORY USAGE``: the stored size of a record."""
     if arguments[0].upper() != b"USAGE" or len(arguments) not in (2, 4):
         raise ErrorReply("ERR unknown subcommand or wrong number of arguments for 'memory'. Use MEMORY USAGE key.")
-    length = yield "length", context.database, arguments[1]
+    length = yield from ops.length(context.database, arguments[1])
     return None if length is None else length + HEADER_BYTES + len(arguments[1])

@@ -27,7 +27,7 @@ from django_keyspace.node.redis.values import (
     piece_of,
     value_of,
 )
-from django_keyspace.operations import DEADLINE_MS_MAX, INT64_MAX, INT64_MIN, KEEP, Expire, Value
+from django_keyspace.operations import DEADLINE_MS_MAX, INT64_MAX, INT64_MIN, KEEP, Expire, Value, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import Flag, unchanged, unpack_header
 
@@ -36,13 +36,13 @@ _EXPIRY_OPTIONS: Final = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})
 
 @command("get", 2, "read", ONE_KEY)
 def get(context: Context, arguments: Sequence[bytes]) -> Steps[bytes | None]:
-    record = yield "get", context.database, arguments[0]
+    record = yield from ops.get(context.database, arguments[0])
     return context.data_of(record)
 
 
 @command("mget", -2, "read", ALL_KEYS)
 def mget(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    records = yield "get_many", context.database, tuple(arguments)
+    records = yield from ops.get_many(context.database, tuple(arguments))
     return [context.data_of(record) for record in records]
 
 
@@ -107,7 +107,7 @@ def setnx(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 def _set_with_expiry(name: str, unit: bytes, context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     key, time, data = arguments
-    yield "set", context.database, key, value_of(data), expire_of(unit, time, name), "always"
+    yield from ops.set(context.database, key, value_of(data), expire_of(unit, time, name), "always")
     return OK
 
 
@@ -123,7 +123,7 @@ def _pairs(arguments: Sequence[bytes], name: str) -> tuple[tuple[bytes, Value], 
 
 @command("mset", -3, "write", (1, -1, 2))
 def mset(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    yield "set_many", context.database, _pairs(arguments, "mset"), None
+    yield from ops.set_many(context.database, _pairs(arguments, "mset"), None)
     return OK
 
 
@@ -131,13 +131,13 @@ def mset(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 def msetnx(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     pairs, database = _pairs(arguments, "msetnx"), context.database
     conditions = tuple((database, ("absent", key)) for key, _ in pairs)
-    is_done, _ = yield "atomic", conditions, (("set_many", database, pairs, None),)
+    is_done, _ = yield from ops.atomic(conditions, (("set_many", database, pairs, None),))
     return int(is_done)
 
 
 @command("getdel", 2, "write", ONE_KEY)
 def getdel(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    return context.data_of((yield "remove", context.database, arguments[0]))
+    return context.data_of((yield from ops.remove(context.database, arguments[0])))
 
 
 @command("getex", -2, "change", ONE_KEY)
@@ -149,7 +149,7 @@ def getex(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     try:
         expire = expire_of(*expiry, "getex") if expiry else None
     except ErrorReply:
-        if (yield "exists", context.database, key):  # Redis checks the key before the expiry
+        if (yield from ops.exists(context.database, key)):  # Redis checks the key before the expiry
             raise
         return None
     return context.data_of((yield from context.swap(key, ("touch", context.database, key, expire))))
@@ -169,7 +169,7 @@ def _modify(context: Context, key: bytes, default: bytes, change: Callable[[byte
     record = yield from context.read_for_update(key)
     old = context.data_of(record)
     value = _replacing(record, change(default if old is None else old))
-    yield "set", context.database, key, value, KEEP, "always"
+    yield from ops.set(context.database, key, value, KEEP, "always")
     return value[2]
 
 
@@ -181,7 +181,7 @@ def _add(context: Context, key: bytes, delta: int) -> Steps[object]:
         return value_of(b"%d" % number)
 
     try:
-        return (yield "incr", context.database, key, delta, 0, None, EVICTABLE)
+        return (yield from ops.incr(context.database, key, delta, 0, None, EVICTABLE))
     except NotANumber:  # it may be an integer that is stored as text
         return int((yield from _modify(context, key, b"0", add)))
 
@@ -212,15 +212,15 @@ def decrby(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 @command("incrbyfloat", 3, "multistep", ONE_KEY)
 def incrbyfloat(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     (key, delta), database = arguments, context.database
-    record = yield "get", database, key
+    record = yield from ops.get(database, key)
     old = context.data_of(record)
     total = add_floats(b"0" if old is None else old, delta)
     write = ("set", database, key, _replacing(record, float_value(total)), KEEP, "always")
-    if (yield "atomic", ((database, unchanged(key, record)),), (write,))[0]:
+    if (yield from ops.atomic(((database, unchanged(key, record)),), (write,)))[0]:
         return total
     try:
         # Retries would starve on a busy counter. The store's own addition never conflicts, but has only double precision.
-        return float_text(repr((yield "incr_float", database, key, float(delta), 0.0, None, EVICTABLE)))
+        return float_text(repr((yield from ops.incr_float(database, key, float(delta), 0.0, None, EVICTABLE))))
     except VALUE_ERRORS:
         raise NeedsIsolation from None
 
@@ -229,7 +229,7 @@ def incrbyfloat(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 def append(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     key, suffix = arguments
     try:
-        return (yield "append", context.database, key, piece_of(suffix), None)
+        return (yield from ops.append(context.database, key, piece_of(suffix), None))
     except WrongType:
         return len((yield from _modify(context, key, b"", lambda old: piece_of(old + suffix))))
 

@@ -13,7 +13,7 @@ from typing import Final, Literal, TypeVar
 from django_keyspace.exceptions import error_from_code
 from django_keyspace.node.redis.protocol import ErrorReply, Request
 from django_keyspace.node.redis.values import data_of
-from django_keyspace.operations import Call, Limits
+from django_keyspace.operations import Call, Limits, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import Tag
 
@@ -63,12 +63,12 @@ class Context:
         """Return a record that no other client changes before the command ends. Raises :class:`NeedsIsolation`."""
         if not self.is_isolated:
             raise NeedsIsolation
-        record: bytes | None = yield "get", self.database, key
+        record: bytes | None = yield from ops.get(self.database, key)
         return record
 
     def swap(self, key: bytes, write: Call) -> Steps[bytes | None]:
         """Apply a write, and return the record that the key had just before it."""
-        results = yield "batch", (("get", self.database, key), write)
+        results = yield from ops.batch((("get", self.database, key), write))
         for status, result in results:
             if status != "ok":
                 raise error_from_code(status, result)

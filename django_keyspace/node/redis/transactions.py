@@ -14,7 +14,7 @@ from django_keyspace.node.redis.errors import VALUE_ERRORS, error_reply
 from django_keyspace.node.redis.protocol import NULL_ARRAY, OK, ErrorReply, Request
 from django_keyspace.node.redis.scripts import LIBRARY, reply_from_lua
 from django_keyspace.node.redis.table import ALL_KEYS, Command, Context, NeedsIsolation, command
-from django_keyspace.operations import BATCH_OPERATIONS_MAX, Call, Limits
+from django_keyspace.operations import BATCH_OPERATIONS_MAX, Call, Limits, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import unchanged
 from django_keyspace.store.scripting import script_call, script_result
@@ -71,7 +71,7 @@ def discard(session: Session, arguments: Sequence[bytes]) -> object:
 def watch(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     if session.transaction is not None:
         raise ErrorReply("ERR WATCH inside MULTI is not allowed")
-    records = yield "get_many", session.database, tuple(arguments)
+    records = yield from ops.get_many(session.database, tuple(arguments))
     for key, record in zip(arguments, records, strict=True):
         session.watched.setdefault((session.database, key), unchanged(key, record))
     return OK
@@ -131,7 +131,7 @@ def _run_as_one_operation(session: Session, queue: list[Queued], conditions: Con
     if not calls and not conditions:
         return replies
     try:
-        is_done, results = yield "atomic", conditions, tuple(calls)
+        is_done, results = yield from ops.atomic(conditions, tuple(calls))
     except VALUE_ERRORS:
         raise NeedsIsolation from None
     if not is_done:

@@ -69,7 +69,7 @@ class SharedUses:
         done(None)
 
     def _usage(self) -> Usage:
-        """What is known of uses here. A follower notes them from the same fill of the store on as the leader."""
+        """Return this node's access statistics. A follower starts collecting them at the same fill level as the leader."""
 
         def look(txn: Any, environment: Environment) -> Usage:
             usage = environment.usage

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
-from django_keyspace.operations import AFTER, Expire, Value
+from django_keyspace.operations import AFTER, Expire, Value, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.kyoto.records import Row
 from django_keyspace.store.record import unchanged
@@ -29,7 +29,7 @@ class CursorState:
 
     def jump(self, start: bytes, forward: bool, skip: bool | str = False) -> Steps[bool]:
         """Move to a key, or to the nearest one in a direction. Returns False if there is none."""
-        page, _ = yield "list", self.database, b"", start, skip, forward, 1, False
+        page, _ = yield from ops.list_page(self.database, b"", start, skip, forward, 1, False)
         self.key, self.forward = (page[0] if page else None), forward
         return self.key is not None
 
@@ -40,7 +40,7 @@ class CursorState:
     def row(self) -> Steps[Row | None]:
         """Return the current key and record, after moving past deleted records."""
         while self.key is not None:
-            record = yield "get", self.database, self.key
+            record = yield from ops.get(self.database, self.key)
             if record is not None:
                 return self.key, record
             yield from self.step(self.forward)
@@ -48,11 +48,11 @@ class CursorState:
 
     def set_value(self, value: Value, expire: Expire) -> Steps[bool]:
         """Replace the current value. Returns False if the record is gone."""
-        return self.key is not None and bool((yield "set", self.database, self.key, value, expire, "present"))
+        return self.key is not None and bool((yield from ops.set(self.database, self.key, value, expire, "present")))
 
     def remove(self) -> Steps[bool]:
         """Delete the current record, and move on. Returns False if it was gone already."""
-        existed = self.key is not None and bool((yield "delete", self.database, self.key))
+        existed = self.key is not None and bool((yield from ops.delete(self.database, self.key)))
         yield from self.step(self.forward)
         return existed
 
@@ -60,7 +60,7 @@ class CursorState:
         """Delete the current record, move on, and return ``decode(key, record)``. If that raises, the record stays."""
         while (row := (yield from self.row())) is not None:
             decoded = decode(*row)
-            if (yield "cas", self.database, unchanged(*row), None, None)[0]:
+            if (yield from ops.cas(self.database, unchanged(*row), None, None))[0]:
                 yield from self.step(self.forward)
                 return decoded
         return None

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError
-from django_keyspace.operations import AFTER, Limits, check_key
+from django_keyspace.operations import AFTER, Limits, check_key, ops
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import match_regex
 from django_keyspace.operations.steps import Steps
@@ -57,8 +57,9 @@ class MiscCommands:
     def _flatten(self, rows: list[Row]) -> Words:
         return [part for key, record in rows for part in (key, self._encoding.decode(record))]
 
-    def _put(self, arguments: Words, presence: str = "always") -> Steps[None]:
-        if not (yield "set", self._database, _key(arguments[0]), self._encoding.encode(arguments[1]), None, presence):
+    def _put(self, arguments: Words, presence: ops.Presence = "always") -> Steps[None]:
+        key, value = _key(arguments[0]), self._encoding.encode(arguments[1])
+        if not (yield from ops.set(self._database, key, value, None, presence)):
             raise Refused(_EXISTS)
 
     def _putcat(self, arguments: Words) -> Steps[None]:
@@ -71,14 +72,14 @@ class MiscCommands:
         )
 
     def _out(self, arguments: Words) -> Steps[None]:
-        if not (arguments[0] and (yield "delete", self._database, _key(arguments[0]))):
+        if not (arguments[0] and (yield from ops.delete(self._database, _key(arguments[0])))):
             raise Refused(_NO_RECORD)
 
     def _outlist(self, arguments: Words) -> Steps[None]:
         yield from records.delete_many((self._database, key) for key in _keys(arguments))
 
     def _get(self, arguments: Words) -> Steps[Words]:
-        record = arguments[0] and (yield "get", self._database, _key(arguments[0]))
+        record = arguments[0] and (yield from ops.get(self._database, _key(arguments[0])))
         if not record:
             raise Refused(_NO_RECORD)
         return [self._encoding.decode(record)]
@@ -111,14 +112,14 @@ class MiscCommands:
     def _iternext(self, arguments: Words) -> Steps[Words]:
         rows: list[Row] = []
         if self._iterator is not None:
-            rows, _ = yield "list", self._database, b"", *self._iterator, True, 1, True
+            rows, _ = yield from ops.list_page(self._database, b"", *self._iterator, True, 1, True)
         self._iterator = (rows[0][0], AFTER) if rows else None
         if not rows:
             raise Refused(_NO_RECORD)
         return self._flatten(rows)
 
     def _vanish(self, arguments: Words) -> Steps[None]:
-        yield "clear", self._database, True
+        yield from ops.clear(self._database, True)
 
     def _error(self, arguments: Words) -> Words:
         return [self._last_error.encode()]

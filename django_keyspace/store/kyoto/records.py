@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
 from django_keyspace.exceptions import Overloaded, ValueTooLarge, WrongType
-from django_keyspace.operations import BATCH_OPERATIONS_MAX, KEEP, Call, Expire, Value
+from django_keyspace.operations import BATCH_OPERATIONS_MAX, KEEP, Call, Expire, Value, ops
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.plain_values import plain_bytes, tag_of
@@ -55,9 +55,12 @@ class Encoding:
 def modify(database: int, key: bytes, change: Callable[[bytes | None], Value | None], expire: Expire) -> Steps[None]:
     """Replace a record by ``change(record)``, and retry if another client wrote first. None stands for no record."""
     while True:
-        record = yield "get", database, key
+        record = yield from ops.get(database, key)
         value = change(record)
-        if (value is None and record is None) or (yield "cas", database, unchanged(key, record), value, expire)[0]:
+        if value is None and record is None:
+            return
+        swapped, _ = yield from ops.cas(database, unchanged(key, record), value, expire)
+        if swapped:
             return
 
 
@@ -69,7 +72,7 @@ def increment(database: int, key: bytes, delta: N, origin: N | str, expire: Expi
     """
     name, tag = ("incr", Tag.INTEGER) if isinstance(delta, int) else ("incr_float", Tag.FLOAT)
     if origin == "set":
-        yield "set", database, key, (int(tag), 0, repr(delta).encode()), expire, "always"
+        yield from ops.set(database, key, (int(tag), 0, repr(delta).encode()), expire, "always")
         return delta
     total: N = yield name, database, key, delta, None if origin == "try" else origin, ("set", expire), 0
     return total
@@ -86,7 +89,7 @@ def chunks(items: list[T], size: int = BATCH_OPERATIONS_MAX) -> Iterable[list[T]
 def _count_atomically(calls: list[Call]) -> Steps[int]:
     total = 0
     for some in chunks(calls):
-        total += (yield some[0]) if len(some) == 1 else sum((yield "atomic", (), some)[1])
+        total += (yield some[0]) if len(some) == 1 else sum((yield from ops.atomic((), some))[1])
     return total
 
 
@@ -115,7 +118,7 @@ def delete_many(addresses: Iterable[tuple[int, bytes]]) -> Steps[int]:
 def get_records(database: int, keys: list[bytes]) -> Steps[list[bytes | None]]:
     """Return the record of each key, or None. An answer that is too large for one frame is read in halves."""
     try:
-        return list((yield "get_many", database, keys))
+        return list((yield from ops.get_many(database, keys)))
     except ValueTooLarge:
         if len(keys) == 1:
             raise

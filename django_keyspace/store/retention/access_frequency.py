@@ -32,6 +32,7 @@ from threading import get_ident
 from typing import Any, Final
 
 from django_keyspace._utils.checksum import crc32
+from django_keyspace.operations import results
 from django_keyspace.operations.arguments import KEY_SCORES_MAX
 from django_keyspace.store.files.closed_descriptors import map_file
 from django_keyspace.store.files.file_ownership import create_file
@@ -296,13 +297,8 @@ class Usage:
 
     # ------------------------------------------------------------------------------------------------ figures
 
-    def figures(self) -> dict[str, Any]:
-        """Return what ``status`` says of reads and evictions by all processes of the store.
-
-        Returns:
-            ``hits``, ``misses``, their ``hit_ratio`` (None before the first read), ``evicted``, and ``evicted_idle_s``: how
-            long ago the records that were evicted lately had been used, in seconds; None if none was.
-        """
+    def figures(self) -> results.Usage:
+        """Return the reads and evictions by all processes of the store."""
         shared = self._figures
         hits, misses = self.hits - self._told[0], self.misses - self._told[1]
         if shared is not None:

@@ -63,7 +63,7 @@ HOST_RANDOM: Final = cast(random.Random, random)
 
 
 class Ahead:
-    """What writes that are about to be logged will change in the number of records.
+    """The change in the number of records that the writes about to be logged will cause.
 
     Attributes:
         added: by database, keys that they add, in order.

@@ -1,0 +1,63 @@
+"""Checks and converts the arguments of the cache's methods: numbers, patterns and search terms."""
+
+from __future__ import annotations
+
+import fnmatch
+import math
+import re
+from collections.abc import Callable
+from typing import Final
+
+from django_keyspace._utils.quoting import shown
+from django_keyspace._utils.units import checked_integer
+from django_keyspace.backend.django_redis.pattern_warning import warn_of_redis_syntax
+from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.operations import KEY_BYTES_MAX
+
+_GLOB: Final = re.compile(r"[*?\[]")
+
+
+def checked_float(name: str, number: object) -> float:
+    """Return a finite number as a float."""
+    if isinstance(number, bool) or not isinstance(number, int | float):
+        raise InvalidArgument(f"{name} must be a number, not {shown(number, 80)}. Nothing was changed.")
+    try:
+        result = float(number)
+    except OverflowError:
+        result = math.inf
+    if not math.isfinite(result):
+        raise InvalidArgument(f"{name} must be finite, not {shown(number, 80)}. Nothing was changed.")
+    return result
+
+
+def parse_glob(pattern: str) -> tuple[str, Callable[[str], bool]]:
+    """Return the literal beginning of a glob pattern, and a test for whole keys."""
+    if not isinstance(pattern, str):
+        raise InvalidArgument(f"The pattern must be a str such as 'news:*', not {shown(pattern, 80)}.")
+    warn_of_redis_syntax(pattern)
+    special = _GLOB.search(pattern)
+    prefix = pattern[: special.start()] if special else pattern
+    compiled = re.compile(fnmatch.translate(pattern))
+    return prefix, lambda key: compiled.match(key) is not None
+
+
+def checked_limit(max_keys: object) -> int | None:
+    """Return the ``max_keys`` of a search. None and negative numbers mean no limit."""
+    return None if max_keys is None else checked_integer("max_keys", max_keys, then=". Nothing was searched.")
+
+
+def search_word(name: str, word: object) -> bytes:
+    """Return a pattern or search term as UTF-8."""
+    if not isinstance(word, str):
+        raise InvalidArgument(f"{name} must be a str, not {word!r:.80}. Nothing was searched.")
+    try:
+        encoded = word.encode()
+    except UnicodeEncodeError as error:
+        raise InvalidArgument(
+            f"{name} {word!r:.80} cannot be encoded as UTF-8: {error}. Nothing was searched."
+        ) from error
+    if len(encoded) > KEY_BYTES_MAX:
+        raise InvalidArgument(
+            f"{name} has {len(encoded):,} bytes and the limit is {KEY_BYTES_MAX:,}, as for keys. Nothing was searched."
+        )
+    return encoded

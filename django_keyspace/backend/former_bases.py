@@ -1,0 +1,33 @@
+"""The base classes that ``KeyspaceCache`` had in 0.1.0. They are empty, and remain for ``isinstance`` and class statements."""
+
+from django_keyspace.operations.steps import Steppable
+
+
+class Methods(Steppable): ...
+
+
+class ListingMethods(Methods): ...
+
+
+class ExtraMethods(Methods): ...
+
+
+class SearchMethods(ListingMethods): ...
+
+
+class ScriptMethods(Methods): ...
+
+
+class DirtyMethods(ListingMethods): ...
+
+
+class BulkMethods(Methods): ...
+
+
+class FlightMethods: ...
+
+
+class RedisNames(ListingMethods, FlightMethods): ...
+
+
+class FormerBases(RedisNames, ExtraMethods, SearchMethods, ScriptMethods, DirtyMethods, BulkMethods): ...

@@ -1,1 +1,0 @@
-"""Groups of methods of ``KeyspaceCache``. Their classes are released as its bases."""
