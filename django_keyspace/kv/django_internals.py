@@ -1,7 +1,4 @@
-"""The code that depends on names which Django does not document. Look here first when a new Django breaks models.
-
-Three uses have to stay in their classes: ``ModelForm._post_clean``, a manager's ``_db``, and ``ModelState``.
-"""
+"""The code that depends on names which Django does not document. Look here first when a new Django breaks models."""
 
 from __future__ import annotations
 
@@ -10,6 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 import django
+from django import forms
 from django.apps import apps
 from django.db import models
 from django.db.models import expressions as sql
@@ -298,6 +296,16 @@ class ModelHooks(_DjangoModel, metaclass=Metaclass):
 
 
 _refuse_inherited(ModelHooks, models.Model)
+
+
+class FormHooks(forms.ModelForm):  # type: ignore[type-arg]
+    """Django's ``ModelForm``, with a hook around the step that copies the cleaned data to the instance and validates it."""
+
+    def _update_instance(self, update: Callable[[], None]) -> None:
+        update()
+
+    def _post_clean(self) -> None:
+        self._update_instance(super()._post_clean)  # type: ignore[misc]
 
 
 def mark_unique(field: Any) -> None:

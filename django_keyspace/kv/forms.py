@@ -8,6 +8,7 @@ the record: a new timeout gives the record another revision, but the object is w
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from django import forms
@@ -16,6 +17,7 @@ from django.forms.models import modelform_factory as django_modelform_factory
 from django.utils.translation import gettext as _
 
 from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.kv.django_internals import FormHooks
 from django_keyspace.kv.errors import Conflict, DuplicateValue
 from django_keyspace.store.record import unpack_header
 
@@ -26,7 +28,7 @@ REVISION_NAME: Final = "revision"
 """The hidden field. A model's own field of that name stays the model's, and the form then has no such guard."""
 
 
-class ModelForm(forms.ModelForm):  # type: ignore[type-arg]
+class ModelForm(FormHooks):
     """A form for an object: ``class Meta`` with ``model`` and ``fields``, as with Django's.
 
     Attributes:
@@ -47,11 +49,11 @@ class ModelForm(forms.ModelForm):  # type: ignore[type-arg]
         else:
             self._guards = False
 
-    def _post_clean(self) -> None:
+    def _update_instance(self, update: Callable[[], None]) -> None:
         shown = self.cleaned_data.get(REVISION_NAME) if self._guards else None
         is_stale = shown is not None and shown != _version_of(self.instance)
         stored = _loaded(self.instance) if is_stale else None
-        super()._post_clean()  # type: ignore[misc]
+        update()
         if is_stale:
             self._note(Conflict(f"{self.instance!r} was changed since the form was shown.", self.instance, stored))
 

@@ -16,7 +16,7 @@ from django_keyspace._utils.units import checked_integer
 from django_keyspace.kv.django_internals import QuerySetBase
 from django_keyspace.kv.errors import Conflict, DuplicateValue, QueryError
 from django_keyspace.kv.persistence import bulk_writes
-from django_keyspace.kv.persistence.indexed_writes import DELETE, UNSET, attempts
+from django_keyspace.kv.persistence.indexed_writes import UNSET, attempts
 from django_keyspace.kv.queries import functions
 from django_keyspace.kv.queries.lookups import NOTHING, SEPARATOR, joined
 from django_keyspace.kv.queries.query import Query
@@ -597,7 +597,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
                 for _, record in found:
                     number += yield from storage.delete(storage.instance(record), self)
             else:
-                number += yield from bulk_writes.change_found(storage, found, results.where, DELETE)
+                number += yield from bulk_writes.delete_found(storage, found, results.where)
         return number, {self.model._meta.label: number} if number else {}
 
     delete, adelete = twins(_delete, alters_data=True)

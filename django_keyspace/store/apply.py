@@ -39,9 +39,11 @@ from django_keyspace.store.record import (
     Tag,
     deadline_of,
     flags_and_bucket,
+    flags_and_deadline,
     inflate,
     pack_header,
     payload_of,
+    revision_of,
     unpack_header,
 )
 from django_keyspace.store.retention import expiry, expiry_by_name
@@ -55,6 +57,8 @@ _EVICTABLE = int(Flag.EVICTABLE)
 _COMPRESSED = int(Flag.COMPRESSED)
 _INTEGER = int(Tag.INTEGER)
 _DECIMAL = int(Flag.DECIMAL)
+_PLAIN: Final = (0, bytes(12))
+"""``flags_and_deadline`` of a record that is not evictable and never expires."""
 
 
 def apply(context: WriteContext, call: Call) -> Any:
@@ -152,17 +156,17 @@ def delete(context: WriteContext, database: int, key: bytes) -> bool:
 
 
 def delete_many(context: WriteContext, database: int, keys: Sequence[bytes]) -> int:
-    txn, handle, live, kept = context.txn, context.databases[database], 0, 0
-    for key in keys:
-        stored = txn.get(key, None, handle)
-        if stored is not None:
-            txn.delete(key, b"", handle)
-            _, flags, _, _, deadline_ms, bucket = unpack_header(stored)
-            if flags or deadline_ms or bucket:
-                context.account_drop(database, key, stored)
-                live += not 0 < deadline_ms <= context.log_time_ms
-            else:
-                kept += 1
+    live = kept = 0
+    cursor = context.txn.cursor(context.databases[database])  # it stays in its page where the next key lies there, too
+    for key, stored in zip(keys, map(cursor.pop, keys), strict=True):
+        if stored is None:
+            continue
+        if flags_and_deadline(stored) == _PLAIN:
+            kept += 1
+        else:
+            context.account_drop(database, key, stored)
+            live += not 0 < deadline_of(stored)[0] <= context.log_time_ms
+    cursor.close()
     if kept:
         context.count_kept(database, -kept)
         context.touched += kept
@@ -286,7 +290,7 @@ def _holds(context: WriteContext, database: int, condition: Sequence[Any]) -> tu
     elif kind == "present":
         holds = True
     elif kind == "revision":
-        holds = unpack_header(live)[3] == condition[2]
+        holds = revision_of(live)[0] == condition[2]
     else:
         holds = condition[2] in (None, unpack_header(live)[0]) and live[HEADER_BYTES:] == condition[3]
     return holds, stored, live

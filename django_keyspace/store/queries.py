@@ -7,11 +7,12 @@ change nothing and look at nothing else, so that embedded stores, nodes and simu
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from hashlib import blake2b
-from itertools import islice, repeat
+from itertools import islice, repeat, takewhile
 from typing import TYPE_CHECKING, Any, Final
+
+import lmdb
 
 from django_keyspace.exceptions import KeyspaceError, TooStale
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES, UNCHANGED
@@ -88,20 +89,12 @@ def end_of_prefix(prefix: bytes) -> bytes | None:
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
 
 
-def _walk(cursor: Any, prefix: bytes, start_key: bytes, forward: bool) -> Iterator[bytes]:
-    """Keys of the prefix range from ``start_key`` on, in either direction. An empty start key is the range's beginning."""
+def _walk(cursor: Any, prefix: bytes, start_key: bytes, forward: bool) -> Iterable[tuple[bytes, bytes]]:
+    """Return keys and records from ``start_key`` on, in either direction. They continue past the end of the prefix."""
     if forward:
         found = cursor.set_range(max(start_key, prefix)) if start_key or prefix else cursor.first()
-        step = cursor.next
-    else:
-        found = _seek_backward(cursor, prefix, start_key)
-        step = cursor.prev
-    while found:
-        key = cursor.key()
-        if not key.startswith(prefix):
-            return
-        yield key
-        found = step()
+        return cursor.iternext(True, True) if found else ()
+    return cursor.iterprev(True, True) if _seek_backward(cursor, prefix, start_key) else ()
 
 
 def _seek_backward(cursor: Any, prefix: bytes, start_key: bytes) -> bool:
@@ -114,28 +107,6 @@ def _seek_backward(cursor: Any, prefix: bytes, start_key: bytes) -> bool:
     if end is not None and cursor.set_range(end):
         return bool(cursor.prev())
     return bool(cursor.last())
-
-
-def _live_rows(
-    txn: Any,
-    store: Environment,
-    now_ms: int,
-    database: int,
-    prefix: bytes,
-    start_key: bytes,
-    skip: bool | str,
-    forward: bool,
-) -> Iterator[tuple[bytes, bytes]]:
-    cursor = txn.cursor(db=store.databases[database])
-    for key in _walk(cursor, prefix, start_key, forward):
-        record = cursor.value()
-        (deadline_ms,) = deadline_of(record)
-        if deadline_ms and deadline_ms <= now_ms:
-            continue
-        if skip and (skip != AFTER or key == start_key):
-            skip = False
-            continue
-        yield key, record
 
 
 def list_page(
@@ -157,11 +128,20 @@ def list_page(
     """
     page: list[Any] = []
     page_bytes = 0
-    for key, record in _live_rows(txn, store, now_ms, database, prefix, start_key, skip, forward):
-        if len(page) >= rows or page_bytes >= PAGE_BYTES_MAX:
+    for row in _walk(txn.cursor(db=store.databases[database]), prefix, start_key, forward):
+        key, record = row
+        if not key.startswith(prefix):
+            break
+        if 0 < deadline_of(record)[0] <= now_ms:
+            continue
+        if skip and (skip != AFTER or key == start_key):
+            skip = False
+        elif not rows or page_bytes >= PAGE_BYTES_MAX:
             return page, True
-        page.append((key, record) if with_values else key)
-        page_bytes += len(key) + (len(record) if with_values else 0)
+        else:
+            rows -= 1
+            page.append(row if with_values else key)
+            page_bytes += len(key) + len(record) if with_values else len(key)
     return page, False
 
 
@@ -181,22 +161,36 @@ def count(
     Returns:
         ``(number, last)``: the next slice starts at ``last`` with ``skip`` "after"; None at the end.
     """
-    slice_rows = min(limit or COUNT_SLICE_ROWS, COUNT_SLICE_ROWS)
     cursor, end = txn.cursor(db=store.databases[database]), end_of_prefix(prefix)
-    if forward and end and hasattr(cursor, "iternext") and _all_live(txn, store, now_ms, database):
-        # Fast path: no record is read, and the loop over the keys runs in C. A script's cursor has no such loop.
+    # The fast path looks past the end of the range, which would make a script conflict with writes there.
+    if forward and end and isinstance(cursor, lmdb.Cursor) and _all_live(txn, store, now_ms, database):
+        slice_rows = min(limit or _FAST_COUNT_ROWS, _FAST_COUNT_ROWS)
         found = cursor.set_range(max(start_key, prefix))
         if found and skip and (skip != AFTER or cursor.key() == start_key):
             found = cursor.next()
-        keys: list[bytes] = []
-        following = islice(cursor.iternext(True, False), slice_rows if found else 0)
-        while (not keys or keys[-1] < end) and (more := list(islice(following, 16 + len(keys)))):
-            keys += more
-        del keys[bisect_left(keys, end) :]
+        number, last = _count_keys(cursor, end, slice_rows) if found else (0, None)
     else:
-        rows = _live_rows(txn, store, now_ms, database, prefix, start_key, skip, forward)
-        keys = [key for key, _ in islice(rows, slice_rows)]
-    return len(keys), keys[-1] if len(keys) == slice_rows != limit else None
+        slice_rows = min(limit or COUNT_SLICE_ROWS, COUNT_SLICE_ROWS)
+        keys, _ = list_page(txn, store, now_ms, database, prefix, start_key, skip, forward, slice_rows, False)
+        number, last = len(keys), keys[-1] if keys else None
+    return number, last if number == slice_rows != limit else None
+
+
+def _count_keys(cursor: Any, end: bytes, most: int) -> tuple[int, bytes | None]:
+    """Count the keys from the cursor up to ``end``. Return their number, and the last one if that is ``most``.
+
+    Fast path: no record is read, and C code skips over the keys in growing strides.
+    """
+    number, last, keys = 0, cursor.key(), cursor.iternext(True, False)
+    while number < most:
+        stride = min(16 + 4 * number, 256, most - number)
+        key = next(islice(keys, stride - 1, None), end)
+        if key >= end:
+            cursor.set_range(last)
+            rest = takewhile(end.__gt__, islice(cursor.iternext(True, False), 1 if number else 0, None))
+            return number + len(list(rest)), None
+        number, last = number + stride, key
+    return number, last
 
 
 def _all_live(txn: Any, store: Environment, now_ms: int, database: int) -> bool:
@@ -229,6 +223,9 @@ def range_digest(txn: Any, store: Environment, now_ms: int, database: int, low: 
 
 
 COUNT_SLICE_ROWS: Final = PAGE_ROWS_MAX
+"""So many keys always fit into a page."""
+_FAST_COUNT_ROWS: Final = 4 * COUNT_SLICE_ROWS
+"""The fast path counts these in the same time."""
 
 
 def status(txn: Any, store: Environment, now_ms: int) -> StoreStatus:

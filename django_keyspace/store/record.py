@@ -92,6 +92,8 @@ deadline_of = struct.Struct("<14xQ").unpack_from
 """``deadline_of(record) -> (deadline_ms,)``: the one field that every read needs."""
 flags_and_bucket = struct.Struct("<xB20xI").unpack_from
 """``flags_and_bucket(record) -> (flags, bucket)``: what an overwrite needs of the record that it replaces."""
+flags_and_deadline = struct.Struct("<xB12x12s").unpack_from
+"""``(flags, bytes of the deadline and the bucket)`` of a record."""
 flags_and_revision = struct.Struct("<xB4xQ").unpack_from
 """``flags_and_revision(record) -> (flags, revision)``: what eviction needs."""
 revision_of = struct.Struct("<6xQ").unpack_from

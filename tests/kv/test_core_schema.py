@@ -197,3 +197,38 @@ def test_a_record_of_something_else_is_told(alias: Place, ask: Ask) -> None:
         alias.engine.execute("set", book._storage().database, key, (int(Tag.MSGPACK), 0, payload), None, "always")
         with pytest.raises(DamagedStore, match=r"is not an object of schema.Book"):
             ask(book.objects, "get", pk="Emma")
+
+
+def test_deleting_many_removes_the_entries_of_every_kind_of_index(alias: Place, ask: Ask) -> None:
+    book = define(
+        isbn=f.IntegerField(null=True, unique=True),
+        weight=f.FloatField(db_index=True),
+        price=f.DecimalField(max_digits=6, decimal_places=2, db_index=True),
+        in_print=f.BooleanField(),
+        meta={"indexes": ["pages", ("in_print", "title")]},
+    )
+    book.objects.bulk_create(
+        book(title=f"t{n}", pages=n % 7 - 3, isbn=n if n % 2 else None, weight=n / 4, price=n % 5, in_print=n % 3 > 0)
+        for n in range(2_100)
+    )
+    assert ask(book.objects.filter(weight__gte=10), "delete")[0] == 2_060
+    assert drift(alias.engine, book) == [] and book.objects.count() == 40
+
+
+def test_deleting_many_copes_with_objects_that_lack_an_indexed_field(alias: Place) -> None:
+    old = define()
+    old.objects.bulk_create(old(title=f"t{n}") for n in range(3))
+    book = define(year=f.IntegerField(default=1815, db_index=True))
+    book.objects.create(title="new")
+    assert book.objects.all().delete()[0] == 4 and drift(alias.engine, book) == []
+
+
+def test_deleting_many_reports_a_damaged_record_and_deletes_nothing(alias: Place) -> None:
+    book = define(meta={"indexes": ["pages"]})
+    book.objects.bulk_create(book(title=title) for title in "abc")
+    database, prefix = book._storage().database, book._meta.record_prefix
+    key = sorted(listed(alias.engine, database, prefix))[1]
+    alias.engine.execute("set", database, key, (int(Tag.MSGPACK), 0, b"\x92\x01"), None, "always")
+    with pytest.raises(DamagedStore, match="keyspace_check_models"):
+        book.objects.all().delete()
+    assert len(listed(alias.engine, database, prefix)) == 3

@@ -71,6 +71,11 @@ def test_long_values_are_in_order_up_to_the_hash(links: list[Link]) -> None:
     assert len(found) == len(links)
 
 
+def test_deleting_many_leaves_no_entry_of_a_long_value(links: list[Link], alias: Place) -> None:
+    assert Link.objects.exclude(name=links[0].name).delete()[0] == len(links) - 1
+    assert drift(alias.engine, Link) == [] and names(Link.objects.all()) == [links[0].name]
+
+
 def test_long_values_can_be_changed_deleted_and_are_unique(links: list[Link], alias: Place) -> None:
     link = Link.objects.get(url=URLS[-1])
     with pytest.raises(kv.DuplicateValue):

@@ -8,6 +8,7 @@ import pytest
 
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.operations import MODELS_BASE, Limits, check_call
+from django_keyspace.operations.range_scans import RangeCount
 from django_keyspace.store import Store, StoreOptions
 
 from .helpers import small_options, val
@@ -79,3 +80,16 @@ def test_numbers_beyond_are_refused(database: int) -> None:
     check_call(("exists", MODELS_BASE + 1, b"k"), Limits(databases=2))
     with pytest.raises(InvalidArgument, match="There is no database"):
         check_call(("exists", database, b"k"), Limits(databases=2))
+
+
+def test_a_count_is_exact_wherever_its_range_ends(store: Store) -> None:
+    keys = [b"a%05d" % number for number in range(4_400)]
+    store.write("set_many", MODELS_BASE, [(key, KEPT) for key in keys], None)
+    for is_last_range in (True, False):
+        for left in (*range(100), *range(250, 700, 3), 3_999, 4_000, 4_001, 4_400):
+            for limit in (None, 16, 4_000):
+                total = RangeCount(MODELS_BASE, b"a", keys[-left] if left else b"a9", limit=limit)
+                for call in total:
+                    total.take(store.read(*call))
+                assert total.number == min(left, limit or left), (is_last_range, left, limit)
+        store.write("set_many", MODELS_BASE, [(b"b%d" % number, KEPT) for number in range(300)], None)

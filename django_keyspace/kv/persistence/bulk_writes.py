@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 
 from django_keyspace._utils.units import checked_integer
 from django_keyspace.exceptions import InvalidArgument
-from django_keyspace.kv.errors import DuplicateValue
+from django_keyspace.kv.errors import DuplicateValue, ModelChanged
 from django_keyspace.kv.persistence.indexed_writes import (
+    BLOCK_KEYS,
     BLOCK_OBJECTS,
     BLOCK_OBJECTS_MAX,
     DELETE,
@@ -19,10 +20,13 @@ from django_keyspace.kv.persistence.indexed_writes import (
 )
 from django_keyspace.kv.queries.terms import Term
 from django_keyspace.kv.records import Data, Found
+from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steps
+from django_keyspace.store.record import unchanged
 
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
+    from django_keyspace.kv.persistence.index_status import IndexState
     from django_keyspace.kv.persistence.storage import Storage
 
 
@@ -90,6 +94,35 @@ def change_found(storage: Storage, found: list[Found], where: Term, changes: Dat
         return DELETE if changes is DELETE else storage.changed(data, changes)
 
     return (yield from Writer(storage, edit).run(records.items())) if records else 0
+
+
+def delete_found(storage: Storage, found: list[Found], where: Term) -> Steps[int]:
+    """Delete the results of a query. Fast path for :func:`change_found`: plans whole blocks, not each object."""
+    state, meta = (yield from storage.schema.for_writing()), storage.meta
+    size = min(BLOCK_OBJECTS, BLOCK_KEYS // (1 + len(meta.indexes)))
+    blocks = [found[start : start + size] for start in range(0, len(found), size)]
+    calls = None
+    if meta.version == 1 and state.is_verified and state.ready >= meta.indexes.keys():  # each object owns its entries
+        with contextlib.suppress(KeyError, InvalidArgument, ModelChanged):  # written by another definition of the model
+            calls = [_deletion(storage, state, block) for block in blocks]
+    if calls is None:
+        return (yield from change_found(storage, found, where, DELETE))
+    number = 0
+    for block, call in zip(blocks, calls, strict=True):
+        done, _ = yield call
+        number += len(block) if done else (yield from change_found(storage, block, where, DELETE))
+    return number
+
+
+def _deletion(storage: Storage, state: IndexState, found: list[Found]) -> Call:
+    """Return the atomic block that deletes some objects with their index entries, unless one of them has changed."""
+    database, prefix = storage.database, storage.meta.record_prefix
+    keys, rows = [key for key, _ in found], storage.data_of_many([record for _, record in found])
+    gone = [prefix + key for key in keys]
+    conditions = [(database, unchanged(key, record)) for key, (_, record) in zip(gone, found, strict=True)]
+    for index in storage.meta.indexes.values():
+        gone += index.entries(rows, keys)
+    return "atomic", [*state.conditions, *conditions], [("delete_many", database, sorted(gone))]
 
 
 def load(storage: Storage, items: Sequence[tuple[Model, object]], keep_existing: bool) -> Steps[int]:

@@ -32,7 +32,7 @@ DELETE: Final[Data] = {}
 BLOCK_OBJECTS: Final = 2_000
 BLOCK_OBJECTS_MAX: Final = 10_000
 _BLOCK_BYTES: Final = 4 * 1024 * 1024
-_BLOCK_KEYS: Final = 45_000
+BLOCK_KEYS: Final = 45_000
 _ATTEMPTS_MIN: Final = 100
 RECORD_TAG, ENTRY_TAG = int(Tag.MSGPACK), int(Tag.BYTES)
 
@@ -247,6 +247,6 @@ def _blocks(writes: list[Write], size: int) -> Iterator[list[Write]]:
     for end, write in enumerate(writes, 1):
         total_bytes += len(write.payload or b"")
         keys += 1 + len(write.before) + len(write.after)
-        if end - start >= size or total_bytes >= _BLOCK_BYTES or keys >= _BLOCK_KEYS or end == len(writes):
+        if end - start >= size or total_bytes >= _BLOCK_BYTES or keys >= BLOCK_KEYS or end == len(writes):
             yield writes[start:end]
             start, total_bytes, keys = end, 0, 0

@@ -24,8 +24,9 @@ a hash takes the place of the rest. So such entries are in order up to there, an
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from hashlib import blake2b
+from itertools import repeat
 from operator import itemgetter
 from typing import Any, Final
 
@@ -91,6 +92,21 @@ class Index:
         if not self.unique:
             entry += key_bytes
         return entry if len(entry) <= KEY_BYTES_MAX else short_entry(entry)
+
+    def entries(self, rows: Sequence[Mapping[str, Any]], keys: Sequence[bytes]) -> list[bytes]:
+        """Return the keys of the entries of many objects, as :meth:`entry` makes them. Each value is encoded once."""
+        parts: list[Iterable[bytes]] = [repeat(self.prefix)]
+        for plan in self.plans:
+            column = list(map(itemgetter(plan.name), rows))
+            if plan.plain is float or set(map(type, column)) != {plan.plain}:
+                return list(filter(None, map(self.entry, rows, keys)))
+            distinct = set(column)
+            encoded = dict(zip(distinct, map(ENCODERS[plan.kind], distinct), strict=True))
+            parts.append(map(encoded.__getitem__, column))
+        if not self.unique:
+            parts.append(keys)
+        entries = list(map(b"".join, zip(*parts, strict=False)))
+        return entries if max(map(len, entries)) <= KEY_BYTES_MAX else list(map(short_entry, entries))
 
 
 def short_entry(entry: bytes) -> bytes:

@@ -6,6 +6,7 @@ Methods that use the store are steps (``operations/steps.py``). ``storage._run(s
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -104,6 +105,15 @@ class Storage(Steppable):
     def data_of(self, record: bytes) -> Data:
         """Return the data of a record as it was written."""
         return self.unpack(record[HEADER_BYTES:])
+
+    def data_of_many(self, records: Sequence[bytes]) -> list[Data]:
+        """Return :meth:`data_of` for each record. Fast path: all are unpacked as one array."""
+        array = b"".join([b"\xdd", len(records).to_bytes(4), *[record[HEADER_BYTES:] for record in records]])
+        with contextlib.suppress(ValueError, msgpack.exceptions.UnpackException):
+            rows: list[Data] = msgpack.unpackb(array, strict_map_key=False)
+            if set(map(type, rows)) == {dict}:
+                return rows
+        return list(map(self.data_of, records))  # reports the damaged one
 
     def current_data(self, record: bytes) -> Data:
         """Return the data of a record as the model reads it: see :meth:`completed`."""

@@ -313,18 +313,19 @@ def _size(storage: Storage, plan: QueryPlan, most: int) -> Steps[int]:
 
 
 def _count_range(database: int, wanted: Range, most: int) -> Steps[int]:
-    number, (start, skip), high = 0, wanted.start, wanted.high
+    number, (start, skip), high, is_near_end = 0, wanted.start, wanted.high, False
     while number < most:
         rows = min(most - number, PAGE_ROWS_MAX)
         # The store counts to the end of the prefix. The slice in which the range ends is therefore listed, and so is a first
         # short one, which is all that a narrow range needs.
-        if high is None or number:
+        if high is None or (number and not is_near_end):
             counted, last = yield from ops.count(database, wanted.prefix, start, skip, True, min(most - number, 2**31))
             if last is not None and (high is None or last < high):
                 number, start, skip = number + counted, last, AFTER
                 continue
             if high is None:
                 return number + counted
+            is_near_end = True
         keys, more = yield from ops.list_page(
             database, wanted.prefix, start, skip, True, rows if number else _PROBES[0], False
         )

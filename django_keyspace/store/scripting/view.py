@@ -252,11 +252,24 @@ class ViewCursor:
         """Move to the previous key, or to the last one if the cursor has no position."""
         return self._go_back(self._key)
 
-    def iternext(self, keys: bool = True, values: bool = False) -> Iterator[bytes]:
-        """Yield the keys from the current one on."""
+    def iternext(self, keys: bool = True, values: bool = False) -> Iterator[Any]:
+        """Yield the keys from the current one on, or pairs of key and record."""
+        return self._iterate(self.next, values)
+
+    def iterprev(self, keys: bool = True, values: bool = False) -> Iterator[Any]:
+        """Like :meth:`iternext`, downwards."""
+        return self._iterate(self.prev, values)
+
+    def _iterate(self, step: Callable[[], bool], values: bool) -> Iterator[Any]:
         while self._key is not None:
-            yield self._key
-            self.next()
+            yield (self._key, self.value()) if values else self._key
+            step()
+
+    def pop(self, key: bytes) -> bytes | None:
+        """Delete a key, and return its record."""
+        record: bytes | None = self._view.get(key, None, self._db)
+        self._view.delete(key, db=self._db)
+        return record
 
     def delete(self) -> bool:
         """Delete the current key, and move to the next. Returns whether there was one."""
