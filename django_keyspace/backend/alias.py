@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace.backend.codec import Codec
-from django_keyspace.backend.compression_when_full import Fullness
 from django_keyspace.backend.fallbacks import OutageLog
 from django_keyspace.backend.pending_deletes import InvalidatingEngine
+from django_keyspace.backend.values.codec import Codec
+from django_keyspace.backend.values.compression_when_full import Fullness
 from django_keyspace.client.consistency import LeveledEngine, ReadNote
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.conf import Config, make_config

@@ -16,7 +16,7 @@ from django_keyspace.operations import BATCH_OPERATIONS_MAX, Call
 from django_keyspace.status_codes import Status, status_of_error
 
 if TYPE_CHECKING:
-    from django_keyspace.backend.cache import KeyspaceCache
+    from django_keyspace.backend.interface import CacheCore
     from django_keyspace.operations.steps import Steps
 
 METHODS: Final = frozenset(
@@ -83,7 +83,7 @@ class Batch:
     An exception in the block means that nothing is sent.
     """
 
-    def __init__(self, cache: KeyspaceCache) -> None:
+    def __init__(self, cache: CacheCore) -> None:
         self.replies: list[Reply] = []
         self._cache = cache
         self._calls: list[Call] = []
@@ -168,7 +168,7 @@ class Atomic(Batch):
     An operation that raises undoes the others, and so does a condition that does not hold: ``ConditionFailed``.
     """
 
-    def __init__(self, cache: KeyspaceCache) -> None:
+    def __init__(self, cache: CacheCore) -> None:
         super().__init__(cache)
         self._conditions: list[tuple[int, tuple[Any, ...]]] = []
         self._described: list[str] = []

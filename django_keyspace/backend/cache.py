@@ -24,7 +24,6 @@ from django_keyspace._utils.units import checked_int64, checked_integer
 from django_keyspace.backend.alias import get_runtime
 from django_keyspace.backend.arguments import checked_float, checked_limit, parse_glob, search_word
 from django_keyspace.backend.batch import Atomic, Batch
-from django_keyspace.backend.codec import Unreadable
 from django_keyspace.backend.django_redis.unsupported import REPLACED
 from django_keyspace.backend.fallbacks import MISS_ANSWERS, OUTAGES
 from django_keyspace.backend.former_bases import FormerBases
@@ -38,6 +37,7 @@ from django_keyspace.backend.settings import list_addresses, runs_checks
 from django_keyspace.backend.single_flight import Flight
 from django_keyspace.backend.timeouts import Timeout, duration_ms, expire_of_backend_timeout, make_deadline, make_expire
 from django_keyspace.backend.twins import twins
+from django_keyspace.backend.values.codec import Unreadable
 from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, seconds
 from django_keyspace.build_form import BUILD_FORM
 from django_keyspace.client.consistency import LastRead

@@ -26,7 +26,7 @@ from django_keyspace.status_codes import Status
 from django_keyspace.store.record import Flag, Tag, payload_of, revision_of
 
 if TYPE_CHECKING:
-    from django_keyspace.backend.cache import KeyspaceCache
+    from django_keyspace.backend.interface import CacheCore
 
 Seconds = float | timedelta
 
@@ -48,7 +48,7 @@ class Lease(Waiting):
         timeout_s: how long one acquisition lasts; None for no limit.
     """
 
-    def __init__(self, cache: KeyspaceCache, timeout_s: float | None) -> None:
+    def __init__(self, cache: CacheCore, timeout_s: float | None) -> None:
         super().__init__(cache)
         self._timeout_ms = None if timeout_s is None else lease_ms(timeout_s)
 
@@ -103,9 +103,7 @@ class _HeldByThread(_Held, threading.local):
 class BaseLock(Lease):
     """Waiting, ownership and fencing tokens. Subclasses provide the methods to acquire and extend."""
 
-    def __init__(
-        self, cache: KeyspaceCache, name: str, key: bytes, timeout_s: float | None, thread_local: bool
-    ) -> None:
+    def __init__(self, cache: CacheCore, name: str, key: bytes, timeout_s: float | None, thread_local: bool) -> None:
         super().__init__(cache, timeout_s)
         self.name = name
         self._lock_key = key
@@ -218,7 +216,7 @@ class Lock(BaseLock):
 
     def __init__(
         self,
-        cache: KeyspaceCache,
+        cache: CacheCore,
         name: str,
         timeout: Seconds = LEASE_S_DEFAULT,
         wait: Seconds = WAIT_S_DEFAULT,

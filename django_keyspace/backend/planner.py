@@ -14,7 +14,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Final
 
-from django_keyspace.backend.codec import Codec, Unreadable
+from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.exceptions import NotANumber, WrongType, error_from_code
 from django_keyspace.operations import BLOCKS, Call, Value, created_keys, ops, presence_of
 from django_keyspace.operations.range_scans import delete_range

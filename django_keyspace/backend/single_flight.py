@@ -18,11 +18,11 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace.backend.codec import Unreadable
 from django_keyspace.backend.fallbacks import OUTAGES
 from django_keyspace.backend.locks import Lease, lease_ms, owned_by
 from django_keyspace.backend.memoize import legible_key
 from django_keyspace.backend.planner import latest_records
+from django_keyspace.backend.values.codec import Unreadable
 from django_keyspace.backend.waiting_steps import ENCODE, MAKE, PAUSE, pauses_s
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import Call, Expire, Value, ops
@@ -30,7 +30,7 @@ from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, unchanged
 
 if TYPE_CHECKING:
-    from django_keyspace.backend.cache import KeyspaceCache
+    from django_keyspace.backend.interface import CacheCore
 
 FLIGHT_STEM: Final = "flight:"
 """The lease of a key is under the key after this, or under its digest if it is long or hard to read."""
@@ -55,7 +55,7 @@ class Flight(Lease):
 
     def __init__(
         self,
-        cache: KeyspaceCache,
+        cache: CacheCore,
         key: Any,
         version: Any,
         default: Any,
@@ -87,7 +87,7 @@ class Flight(Lease):
         value: Any = _MISSING
         if not is_looked_up:
             value, is_fresh, _ = yield from self._look()
-            counters = self._cache._counters
+            counters = self._cache._runtime.counters
             if value is _MISSING:
                 counters.misses += 1
             else:

@@ -32,7 +32,7 @@ from django_keyspace.operations.steps import Steppable
 from django_keyspace.status_codes import Status, status_of_error
 
 if TYPE_CHECKING:
-    from django_keyspace.backend.cache import KeyspaceCache
+    from django_keyspace.backend.interface import CacheCore
 
 PAUSE: Final = "pause"
 MAKE: Final = "make"
@@ -55,7 +55,7 @@ class Waiting(Steppable):
 
     _thrown = (BaseException,)
 
-    def __init__(self, cache: KeyspaceCache) -> None:
+    def __init__(self, cache: CacheCore) -> None:
         self._cache = cache
 
     def _execute(self, call: Call) -> Any:

@@ -8,8 +8,8 @@ of them, so that all APIs of this package see one thing:
   :data:`KT_JSON`, :data:`KT_MSGPACK` and :data:`KT_PICKLE`. :data:`KT_BINARY` always makes text of it and :data:`KT_NONE`
   bytes.
 
-Pickles are made by ``backend/codec.py``, which signs them, and are loaded with a signature. ``backend/plain_pickles.py`` loads
-those of plain data without one.
+Pickles are made by ``backend/values/codec.py``, which signs them, and are loaded with a signature.
+``backend/values/plain_pickles.py`` loads those of plain data without one.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured as DjangoImproperlyConfigured
 
 from django_keyspace._utils.checksum import crc32
-from django_keyspace.backend.codec import Codec, Unreadable, keys_of_secrets, signing_keys
-from django_keyspace.backend.plain_pickles import is_plain, load_plain
+from django_keyspace.backend.values.codec import Codec, Unreadable, keys_of_secrets, signing_keys
+from django_keyspace.backend.values.plain_pickles import is_plain, load_plain
 from django_keyspace.conf import Config
 from django_keyspace.exceptions import CannotSerialize, DamagedStore, WrongType
 from django_keyspace.kyoto.errors import ImproperlyConfigured, as_kt_error

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from django_keyspace.aliases import keyspace_cache
 from django_keyspace.backend.cache import KeyspaceCache
-from django_keyspace.backend.codec import Codec, Unreadable
+from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.conf import Config, make_config
 from django_keyspace.exceptions import InvalidArgument, InvalidKey
 from django_keyspace.management.output.value_display import NOT_READ, DisplayedValue, show

@@ -10,7 +10,7 @@ from typing import Final
 from django.core.cache.backends.base import default_key_func
 
 from django_keyspace.aliases import keyspace_cache
-from django_keyspace.backend.codec import resigned_payload, signing_key_index
+from django_keyspace.backend.values.codec import resigned_payload, signing_key_index
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.targets import Target, UnusedStore, target_from
 from django_keyspace.management.transfer.record_pages import Database, write_all

@@ -12,7 +12,7 @@ bucket      4      where the deadline index has its entry for this key (see ``st
 ==========  =====  ==============================================================================================
 
 Little-endian, no padding. The store looks at the header and, to count and to append, at payloads of the native tags; it
-never decodes, decompresses or unpickles anything else. ``backend/codec.py`` does.
+never decodes, decompresses or unpickles anything else. ``backend/values/codec.py`` does.
 """
 
 from __future__ import annotations

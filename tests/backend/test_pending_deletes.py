@@ -21,6 +21,8 @@ from django_keyspace.testing import RunningNode, running_node
 from tests.backend.lines import Interrupted, at_line, interrupt
 from tests.waiting import await_condition
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def node() -> Iterator[RunningNode]:

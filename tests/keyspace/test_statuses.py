@@ -45,6 +45,8 @@ MASTER_MS = 1_500
 READS = {"get", "dirty_get", "list_keys", "count"}
 calls = pytest.mark.parametrize("name", CALLS)
 
+pytestmark = pytest.mark.slow
+
 
 def statuses(client: Client) -> tuple[str, ...]:
     """Command, transport, connectivity and timeout, by name."""

@@ -14,7 +14,7 @@ from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
-    from django_keyspace.backend.cache import KeyspaceCache
+    from django_keyspace.backend.interface import CacheCore
 
 
 class DjangoRedisLock(BaseLock):
@@ -25,7 +25,7 @@ class DjangoRedisLock(BaseLock):
 
     def __init__(
         self,
-        cache: KeyspaceCache,
+        cache: CacheCore,
         key: bytes,
         timeout: Seconds | None,
         sleep: Seconds,

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgpack
 
-from django_keyspace.backend.codec import SIGNATURE_BYTES
+from django_keyspace.backend.values.codec import SIGNATURE_BYTES
 from django_keyspace.exceptions import DamagedStore
 from django_keyspace.management.output.tables import duration, plain, size
 from django_keyspace.operations import VALUE_BYTES_MAX_DEFAULT

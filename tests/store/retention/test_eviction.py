@@ -24,6 +24,8 @@ MakeStore = Callable[..., Store]
 PAGE = b"x" * 2_000
 LEASE = int(Flag.LEASE | Flag.EVICTABLE)
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def make_store(store_folder: Path) -> MakeStore:

@@ -11,7 +11,7 @@ import pytest
 from asgiref.sync import sync_to_async
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.backend.read_cache import ReadCache, shared_read_cache
+from django_keyspace.backend.values.read_cache import ReadCache, shared_read_cache
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.operations import UNCHANGED, Limits, check_call
 from django_keyspace.store.record import HEADER_BYTES

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.backend import compression_when_full
-from django_keyspace.backend.compression_when_full import Fullness
+from django_keyspace.backend.values import compression_when_full
+from django_keyspace.backend.values.compression_when_full import Fullness
 from django_keyspace.exceptions import NoConnection
 
 

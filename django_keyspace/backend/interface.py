@@ -1,0 +1,56 @@
+"""The part of the cache that its locks, batches and single flights may use."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from django_keyspace.backend.alias import AliasState
+    from django_keyspace.operations import Call, Value
+    from django_keyspace.operations.steps import Steps
+    from django_keyspace.status_codes import Status
+
+
+class CacheCore(Protocol):
+    """Implemented by ``KeyspaceCache``. The names have underscores because they are not part of its API for sites."""
+
+    @property
+    def _runtime(self) -> AliasState:
+        """The configuration, codec and counters of the alias."""
+
+    @property
+    def _database(self) -> int:
+        """The number of the alias's database."""
+
+    @property
+    def _encode(self) -> Callable[[Any], Value]:
+        """Converts a value to its stored form."""
+
+    @property
+    def _decode(self) -> Callable[[bytes, bytes], Any]:
+        """Converts a record and its stored key to a value."""
+
+    @property
+    def _note(self) -> Callable[[Status], object]:
+        """Sets ``last_status``."""
+
+    @property
+    def _do(self) -> Callable[..., Any]:
+        """Sends an operation as it is. An outage raises, whatever ``on_error`` says."""
+
+    @property
+    def _ado(self) -> Callable[..., Awaitable[Any]]:
+        """Async version of :attr:`_do`."""
+
+    def _key(self, key: Any, version: Any) -> bytes:
+        """Return the stored key."""
+
+    def _plan(self, call: Call) -> Steps[Any]:
+        """Return the steps of an operation, with ``MAX_ENTRIES`` and unreadable records taken into account."""
+
+    def _execute(self, call: Call) -> Any:
+        """Plan and send an operation. With ``on_error="miss"``, an outage is a miss."""
+
+    async def _aexecute(self, call: Call) -> Any:
+        """Async version of :meth:`_execute`."""

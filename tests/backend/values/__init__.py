@@ -1,0 +1,1 @@
+"""Serializers, signatures, compression and the read cache."""
