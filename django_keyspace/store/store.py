@@ -328,7 +328,8 @@ class Store:
             return False
         if environment.checkpoints.catch_up():
             return True
-        limit_bytes = self._disk_limit.after_refusal(environment.committed_bytes())
+        limit_bytes = self._disk_limit.after_refusal(environment.committed_bytes(), self.counters.writes)
+        self._admission.evict_less_at_once()
         if limit_bytes is not None:
             self._admission.limit_to(limit_bytes)
         return limit_bytes is not None

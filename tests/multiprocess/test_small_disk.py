@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import random
+import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -82,6 +84,20 @@ def test_a_cache_goes_on_when_other_programs_fill_the_disk(make: Any, disk: Path
     assert cache.set("again", 1)
     cache.clear()
     assert cache.get("again") is None and cache.set("after", 1)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_small_records_are_evicted_in_commits_that_fit_a_full_disk(make: Any, disk: Path, seed: int) -> None:
+    random.seed(seed)
+    cache = make()
+    for start in range(0, 28_000, 20):
+        cache.set_many({f"k{number}": os.urandom(300) for number in range(start, start + 20)})
+    fill(disk)
+    for number in range(600):
+        if number % 50 == 0:
+            cache._runtime.engine.store.fit_to_disk()  # as upkeep does each second
+        assert cache.set(f"n{number}", os.urandom(300))
+    assert shutil.disk_usage(disk).free > 0, "eviction has used up the reserve, so the next commit may not fit"
 
 
 @pytest.mark.exhaustive

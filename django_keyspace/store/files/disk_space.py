@@ -64,7 +64,7 @@ class DiskLimit:
         self._folder = folder
         self._max_bytes = self._limit_bytes = max_bytes
         self._reserve = os.path.join(folder, RESERVE_FILE)
-        self._refusals = 0
+        self._refusals = self._writes = 0
         self._last_refusal_s = 0.0
 
     def look(self, data_bytes: Callable[[], int]) -> int | None:
@@ -81,31 +81,42 @@ class DiskLimit:
         except OSError:
             return None
         if limit_bytes < self._max_bytes:  # little at a time: what evicts takes pages itself
-            limit_bytes = max(limit_bytes, min(data_bytes() - _STEP_BYTES, self._max_bytes))
+            used_bytes = data_bytes()
+            limit_bytes = max(limit_bytes, min(used_bytes - _step_bytes(used_bytes), self._max_bytes))
         if abs(limit_bytes - self._limit_bytes) <= self._limit_bytes >> 6:
             return None
         self._limit_bytes = limit_bytes
         return limit_bytes
 
-    def after_refusal(self, data_bytes: int) -> int | None:
+    def after_refusal(self, data_bytes: int, writes: int = 0) -> int | None:
         """The disk has refused a write: give it the reserve back, and evict a little with the next attempt.
 
         Arguments:
             data_bytes: how much the store holds.
+            writes: how many writes of this process have succeeded.
         Returns:
             The new limit; None if that has not helped several times in a row.
         """
         now_s = monotonic()
-        self._refusals = self._refusals + 1 if now_s - self._last_refusal_s < _IN_A_ROW_S else 1
-        self._last_refusal_s = now_s
+        is_in_a_row = now_s - self._last_refusal_s < _IN_A_ROW_S and writes == self._writes
+        self._refusals = self._refusals + 1 if is_in_a_row else 1
+        self._last_refusal_s, self._writes = now_s, writes
         with contextlib.suppress(OSError):
             os.remove(self._reserve)
         if self._refusals > _REFUSALS_MAX:
             return None
         # A file that is mostly free has pages enough for the next attempts: evicting would not help them.
         taken = os.stat(os.path.join(self._folder, DATA_FILE)).st_blocks * 512
-        self._limit_bytes = max(data_bytes - self._refusals * _STEP_BYTES // 16, taken // 2)
+        self._limit_bytes = max(data_bytes - self._refusals * _step_bytes(data_bytes) // _REFUSALS_MAX, taken // 2)
         return self._limit_bytes
+
+
+def _step_bytes(data_bytes: int) -> int:
+    """Return how far the limit may drop below the data.
+
+    A store that is more than a 32nd above its limit evicts the excess in one commit, which can take all pages that are left.
+    """
+    return min(_STEP_BYTES, data_bytes // 40)
 
 
 def _keep_reserve(folder: str, path: str) -> None:

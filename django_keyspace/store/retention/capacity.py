@@ -67,6 +67,7 @@ class Admission:
         self._limit = self._goal = self._max_bytes = options.max_bytes
         self._file_bytes = 0
         self._is_full = False
+        self._round_records = _ROUND_RECORDS_MAX
         self._rounds_ahead = 0
         self._has_aged = False
         self._planned: dict[Address, int] = {}
@@ -82,6 +83,14 @@ class Admission:
         """
         self._limit = self._goal = min(limit_bytes, self._max_bytes)
         self.room_bytes = self._step_bytes = 0
+
+    def evict_less_at_once(self) -> None:
+        """Shorten the rounds of eviction after the disk has refused a commit. They grow again slowly.
+
+        Each evicted record takes a fresh page, and the pages that the last two commits have freed become usable only after
+        further commits. So a small commit may fit where a larger one is refused forever.
+        """
+        self._round_records = max(self._round_records // 2, 1)
 
     @property
     def limit_bytes(self) -> int:
@@ -297,8 +306,9 @@ class Admission:
         """
         # Each round writes pages, too: where the goal was lowered, many in one transaction would lengthen the file further.
         target, enough = self._goal - min(limit >> 5, _STEP_BYTES), limit + (limit >> 5)
+        records_max, self._round_records = self._round_records, min(self._round_records + 1, _ROUND_RECORDS_MAX)
         for _ in range(_ROUNDS_MAX):
-            chosen = self._evictor.choose(context, used + incoming - target, records_max=_ROUND_RECORDS_MAX)
+            chosen = self._evictor.choose(context, used + incoming - target, records_max=records_max)
             if not chosen:
                 return used, False
             self._counters.evicted += int(apply(context, ("evict", list(chosen))))
