@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
     from django_keyspace.store.write_transaction import WriteContext
 
-EXPIRY_MS: Final = 3_600_000
+EXPIRY_MS = 3_600_000  # not Final, which the compiler would inline: the simulator shortens it
 """A session ends so long after its last use, by the log clock."""
 SESSIONS_MAX: Final = 65_536
 """More records than this, and no new session begins."""
