@@ -8,6 +8,7 @@ from importlib import import_module
 
 import pytest
 
+from django_keyspace.backend import KeyspaceCache
 from django_keyspace.former_names import MODULES
 
 SCRIPT = """
@@ -32,6 +33,26 @@ else:
 @pytest.mark.parametrize("name", sorted(MODULES))
 def test_both_names_give_the_same_module(name: str) -> None:
     assert import_module(f"django_keyspace.{name}") is import_module(f"django_keyspace.{MODULES[name]}")
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "bulk_commands.BulkMethods",
+        "commands.ExtraMethods",
+        "dirty_reads.DirtyMethods",
+        "django_redis_names.RedisNames",
+        "key_search.SearchMethods",
+        "keys.KeyMethods",
+        "mixin_base.Methods",
+        "scans.ListingMethods",
+        "scripts.ScriptMethods",
+        "single_flight.FlightMethods",
+    ],
+)
+def test_a_former_base_of_the_cache_is_found_where_it_was(path: str) -> None:
+    module, name = path.split(".")
+    assert issubclass(KeyspaceCache, getattr(import_module(f"django_keyspace.backend.{module}"), name))
 
 
 def test_in_a_fresh_process() -> None:

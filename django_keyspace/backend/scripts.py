@@ -13,6 +13,7 @@ from typing import Any
 from django.conf import settings
 from django.core.signals import setting_changed
 
+from django_keyspace.backend.former_bases import ScriptMethods as ScriptMethods
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.store.scripting import Source, read_sources
 

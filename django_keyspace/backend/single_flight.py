@@ -19,6 +19,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.backend.fallbacks import OUTAGES
+from django_keyspace.backend.former_bases import FlightMethods as FlightMethods
 from django_keyspace.backend.locks import Lease, lease_ms, owned_by
 from django_keyspace.backend.memoize import legible_key
 from django_keyspace.backend.planner import latest_records
