@@ -620,7 +620,7 @@ class KeyspaceCache(FormerBases, KeyMethods):
         else:
             content = self._runtime.codec.content(self._encode(old))
             condition = ("equal", full, old) if content is None else ("value", full, *content)
-        return bool((yield from ops.cas(self._database, condition, value, expire))[0])
+        return (yield from ops.cas(self._database, condition, value, expire))[0]
 
     cas, acas = twins(_cas)
 
@@ -863,7 +863,7 @@ class KeyspaceCache(FormerBases, KeyMethods):
 
     # ------------------------------------------------------------------------------------------- dirty reads
 
-    def _dirtily(self, steps: Steps[R], max_staleness_ms: int | None) -> Steps[R]:
+    def _with_dirty_reads(self, steps: Steps[R], max_staleness_ms: int | None) -> Steps[R]:
         """Run steps with dirty reads, which any node may answer."""
         runtime = self._runtime
         try:
@@ -902,7 +902,7 @@ class KeyspaceCache(FormerBases, KeyMethods):
         Raises:
             TooStale: no node is fresh enough.
         """
-        return (yield from self._dirtily(self._get(key, default, version), max_staleness_ms))
+        return (yield from self._with_dirty_reads(self._get(key, default, version), max_staleness_ms))
 
     dirty_get, adirty_get = twins(_dirty_get)
 
@@ -919,7 +919,7 @@ class KeyspaceCache(FormerBases, KeyMethods):
     ) -> Steps[list[str]]:
         """Like ``list_keys``, but may be stale."""
         steps = self._list_keys(prefix, start_key, count, skip, forward, version)
-        return (yield from self._dirtily(steps, max_staleness_ms))
+        return (yield from self._with_dirty_reads(steps, max_staleness_ms))
 
     dirty_list_keys, adirty_list_keys = twins(_dirty_list_keys)
 
@@ -936,7 +936,7 @@ class KeyspaceCache(FormerBases, KeyMethods):
     ) -> Steps[dict[str, Any]]:
         """Like ``list_key_values``, but may be stale."""
         steps = self._list_key_values(prefix, start_key, count, skip, forward, version)
-        return (yield from self._dirtily(steps, max_staleness_ms))
+        return (yield from self._with_dirty_reads(steps, max_staleness_ms))
 
     dirty_list_key_values, adirty_list_key_values = twins(_dirty_list_key_values)
 
@@ -953,7 +953,7 @@ class KeyspaceCache(FormerBases, KeyMethods):
     ) -> Steps[int]:
         """Like ``count``, but may be stale."""
         steps = self._count(prefix, start_key, count, skip, forward, version)
-        return (yield from self._dirtily(steps, max_staleness_ms))
+        return (yield from self._with_dirty_reads(steps, max_staleness_ms))
 
     dirty_count, adirty_count = twins(_dirty_count)
 

@@ -133,7 +133,7 @@ def delete_range(
             size.take((yield call))
         try:
             if size.number <= BATCH_OPERATIONS_MAX:
-                return int((yield from ops.prune(database, prefix)))
+                return (yield from ops.prune(database, prefix))
         except NoSpace:  # on a full disk, each slice can use the pages that the previous ones freed
             if atomic:
                 raise

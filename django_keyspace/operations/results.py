@@ -24,7 +24,7 @@ class Members(TypedDict):
     nodes: list[MemberRow]
 
 
-class Usage(TypedDict):
+class UsageStats(TypedDict):
     """Reads and evictions by all processes of a store."""
 
     hits: int
@@ -36,7 +36,7 @@ class Usage(TypedDict):
     """How long the most recently evicted records had gone unused; None if none was evicted."""
 
 
-class StoreStatus(Usage):
+class StoreStatus(UsageStats):
     """The result of ``status``. Each list has one number per database."""
 
     path: str

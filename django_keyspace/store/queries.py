@@ -223,9 +223,9 @@ def range_digest(txn: Any, store: Environment, now_ms: int, database: int, low: 
 
 
 COUNT_SLICE_ROWS: Final = PAGE_ROWS_MAX
-"""So many keys always fit into a page."""
+"""The most keys that one ``count`` visits while it reads records. They always fit into one page of a listing."""
 _FAST_COUNT_ROWS: Final = 4 * COUNT_SLICE_ROWS
-"""The fast path counts these in the same time."""
+"""The same limit for the fast path, which reads no records."""
 
 
 def status(txn: Any, store: Environment, now_ms: int) -> StoreStatus:

@@ -329,7 +329,7 @@ class Store:
         if environment.checkpoints.catch_up():
             return True
         limit_bytes = self._disk_limit.after_refusal(environment.committed_bytes(), self.counters.writes)
-        self._admission.evict_less_at_once()
+        self._admission.shorten_eviction_rounds()
         if limit_bytes is not None:
             self._admission.limit_to(limit_bytes)
         return limit_bytes is not None

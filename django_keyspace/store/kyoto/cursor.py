@@ -48,11 +48,11 @@ class CursorState:
 
     def set_value(self, value: Value, expire: Expire) -> Steps[bool]:
         """Replace the current value. Returns False if the record is gone."""
-        return self.key is not None and bool((yield from ops.set(self.database, self.key, value, expire, "present")))
+        return self.key is not None and (yield from ops.set(self.database, self.key, value, expire, "present"))
 
     def remove(self) -> Steps[bool]:
         """Delete the current record, and move on. Returns False if it was gone already."""
-        existed = self.key is not None and bool((yield from ops.delete(self.database, self.key)))
+        existed = self.key is not None and (yield from ops.delete(self.database, self.key))
         yield from self.step(self.forward)
         return existed
 

@@ -32,8 +32,8 @@ from threading import get_ident
 from typing import Any, Final
 
 from django_keyspace._utils.checksum import crc32
-from django_keyspace.operations import results
 from django_keyspace.operations.arguments import KEY_SCORES_MAX
+from django_keyspace.operations.results import UsageStats
 from django_keyspace.store.files.closed_descriptors import map_file
 from django_keyspace.store.files.file_ownership import create_file
 
@@ -297,7 +297,7 @@ class Usage:
 
     # ------------------------------------------------------------------------------------------------ figures
 
-    def figures(self) -> results.Usage:
+    def figures(self) -> UsageStats:
         """Return the reads and evictions by all processes of the store."""
         shared = self._figures
         hits, misses = self.hits - self._told[0], self.misses - self._told[1]

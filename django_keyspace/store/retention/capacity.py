@@ -84,7 +84,7 @@ class Admission:
         self._limit = self._goal = min(limit_bytes, self._max_bytes)
         self.room_bytes = self._step_bytes = 0
 
-    def evict_less_at_once(self) -> None:
+    def shorten_eviction_rounds(self) -> None:
         """Shorten the rounds of eviction after the disk has refused a commit. They grow again slowly.
 
         Each evicted record takes a fresh page, and the pages that the last two commits have freed become usable only after
