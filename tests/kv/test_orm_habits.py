@@ -20,6 +20,7 @@ from django.db.models.functions import MD5, Lower, Now
 from django.template import Context, Engine
 
 from django_keyspace import kv
+from django_keyspace.exceptions import NoSpace
 from django_keyspace.kv import checks
 from tests.kv import samples
 from tests.kv.samples import Note, Person, people
@@ -279,3 +280,12 @@ def test_receivers_of_djangos_signals_are_reported() -> None:
     found = checks.check_receivers()
     signals.post_save.disconnect(receiver, Token)
     assert [(message.id, message.obj) for message in found] == [("keyspace.W112", Token)]
+
+
+def test_many_objects_can_be_deleted_from_a_full_store(settings: Any) -> None:
+    settings.CACHES = {"default": settings.CACHES["default"] | {"OPTIONS": {"max_bytes": 1_000_000}}}
+    with pytest.raises(NoSpace):
+        for start in range(0, 100_000, 100):
+            Player.objects.bulk_create(Player(name=n, score=n, team=0, active=True) for n in range(start, start + 100))
+    assert Player.objects.all().delete()[0] == start > 0
+    assert Player.objects.create(name="0", score=0, team=0, active=True) == Player.objects.get(team=0)

@@ -10,10 +10,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import lmdb
 import pytest
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import NoSpace
+from django_keyspace.store import Store
 
 MIB = 1 << 20
 
@@ -145,3 +147,23 @@ def test_large_values_leave_room_for_others_and_for_a_clear(make: Any) -> None:
         assert cache.set(f"page{number}", os.urandom(20_000))
     assert cache.clear() > 1_000
     assert cache.set("large", os.urandom(2_000_000))
+
+
+def test_eviction_shrinks_to_the_commits_that_the_disk_takes(
+    store_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache = KeyspaceCache(str(store_folder), {"OPTIONS": {"max_bytes": 8 * MIB}})
+    for start in range(0, 20_000, 50):
+        cache.set_many({f"k{number}": os.urandom(300) for number in range(start, start + 50)})
+    commit, refused = Store._commit, []
+
+    def commit_small(store: Store, context: Any, *arguments: Any) -> None:
+        if context.touched > 40:
+            refused.append(context.touched)
+            raise lmdb.DiskError("mdb_txn_commit: No space left on device")
+        commit(store, context, *arguments)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(Store, "_commit", commit_small)
+        assert all(cache.set(f"n{number}", os.urandom(300)) for number in range(1_000))
+    assert refused and cache.get("n999") is not None
