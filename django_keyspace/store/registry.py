@@ -49,7 +49,7 @@ def open_store(
         if store is None:
             # A signal handler or a destructor may have come here in the meantime, in this thread.
             store = _stores.setdefault(real_path, make(real_path, options or StoreOptions()))
-            store.before_opening = _close_unused
+            store.before_opening = _before_opening
         elif options is not None and store.options != options:
             raise ConfigurationError(
                 f"Two aliases use the folder {real_path} with different options: {store.options} and {options}. "
@@ -64,6 +64,13 @@ def forget_store(store: Store) -> None:
         store.shutdown()
         if _stores.get(store.path) is store:
             del _stores[store.path]
+
+
+def _before_opening() -> None:
+    # A store that opens reuses closed descriptors. Another one that still has those numbers would write into its files.
+    for store in list(_stores.values()):
+        store.close_if_descriptors_lost()
+    _close_unused()
 
 
 def _close_unused() -> None:

@@ -202,11 +202,7 @@ class Store:
 
     def _opened(self) -> Environment:
         """The open environment; opens it, or opens it anew in a forked child."""
-        if self._pid and self._pid != process_id():
-            # Every lock that this process inherited may be held by a thread that it did not inherit: a lock of its own.
-            with _child_locks.setdefault(process_id(), threading.Lock()):
-                if self._pid and self._pid != process_id():
-                    self.after_fork(announced=False)
+        self._leave_parent()
         if self._refusal is not None:
             raise UnsafeFork(self._refusal)
         environment = self._environment if self._pid else None  # set last
@@ -221,6 +217,14 @@ class Store:
         if environment is None:
             raise StorageError(f"The store {self.path} was closed while it was opened. Try again.")
         return environment
+
+    def _leave_parent(self) -> None:
+        """In a child that was forked without Python's hooks: let go of what it has inherited. Raises UnsafeFork."""
+        if self._pid and self._pid != process_id():
+            # Every lock that this process inherited may be held by a thread that it did not inherit: a lock of its own.
+            with _child_locks.setdefault(process_id(), threading.Lock()):
+                if self._pid and self._pid != process_id():
+                    self.after_fork(announced=False)
 
     def _open_once(self) -> Environment | None:
         """Open the store unless it is open. Runs where no signal handler comes in between."""
@@ -382,13 +386,19 @@ class Store:
 
     def reopen_if_replaced(self) -> bool:
         """Close the store if its files were replaced or deleted, or its descriptors closed. Return True if so."""
+        if self._environment is None or self.folder.identities() == self._identities:
+            return self.close_if_descriptors_lost()
+        logger.warning("A file of the store %s was replaced or deleted. Reopening the store.", self.path)
+        self._close()
+        return True
+
+    def close_if_descriptors_lost(self) -> bool:
+        """Close the store if the program has closed its descriptors, as daemons do. Return True if so."""
         environment = self._environment
-        if environment is None:
+        if environment is None or not environment.readers.is_lost():
             return False
-        if self.folder.identities() != self._identities:
-            logger.warning("A file of the store %s was replaced or deleted. Reopening the store.", self.path)
-        elif not environment.readers.is_lost():
-            return False
+        with contextlib.suppress(UnsafeFork):  # raised again by the next operation
+            self._leave_parent()
         self._close()
         return True
 

@@ -17,7 +17,6 @@ the outer write notices and starts over.
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 import threading
@@ -30,6 +29,7 @@ from typing import Any, Final
 from django_keyspace.exceptions import LockTimeout, StorageError
 from django_keyspace.store.clock import steady_s
 from django_keyspace.store.errors import advice
+from django_keyspace.store.files.closed_descriptors import identity_of
 from django_keyspace.store.files.file_ownership import create_file, move_up
 
 _EXCLUSIVE_NOW = LOCK_EX | LOCK_NB
@@ -80,6 +80,7 @@ class WriterLock:
                 f"The lock file {path} cannot be opened by this user (uid {os.geteuid()}): {error.strerror}. "
                 f"{advice(error.errno)}"
             ) from error
+        self._identity = identity_of(self._file)
         self._closed = False
 
     def acquire(self, wait_s: float) -> None:
@@ -225,9 +226,8 @@ class WriterLock:
 
     def _close_file(self) -> None:
         file, self._file = self._file, -1
-        if file >= 0:
-            with contextlib.suppress(OSError):  # a daemon has closed it
-                os.close(file)
+        if file >= 0 and identity_of(file) == self._identity:  # otherwise a daemon has closed it
+            os.close(file)
 
     def _wait_for_file(self, wait_s: float) -> None:
         """Lock the file. Succeeds if this process has already locked it."""

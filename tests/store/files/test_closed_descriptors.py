@@ -43,11 +43,43 @@ print("done", flush=True)
 @pytest.mark.parametrize("end", ["200", "4096"])
 @pytest.mark.parametrize("how", ["writes", "ends", "reads"])
 def test_a_daemon_that_closes_all_descriptors(tmp_path: Path, how: str, end: str) -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", DAEMON, str(tmp_path / "store"), how, end],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    run(DAEMON, str(tmp_path / "store"), how, end)
+
+
+TWO_STORES = """
+import ctypes, os, subprocess, sys
+from django_keyspace.store import open_store, shutdown_all
+from tests.store.helpers import got, put, small_options
+folder, fork, end = sys.argv[1:]
+first, second = (open_store(f"{folder}/{name}", small_options(durability="interval")) for name in "12")
+for store in (first, second):
+    put(store, b"before")
+    store._maintenance.stop()
+if child := fork == "fork" and ctypes.PyDLL(None).fork():
+    os._exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+os.closerange(3, int(end))
+put(second, b"second")  # takes the numbers that the first store had
+put(first, b"first")
+# LMDB locks the byte whose offset is the process id.
+IS_LOCKED = "import os, sys; file = open(sys.argv[1]); file.seek(os.getppid()); os.lockf(file.fileno(), os.F_TEST, 1)"
+for store in (first, second):
+    said = subprocess.run([sys.executable, "-c", IS_LOCKED, store.folder.file("lock.mdb")], capture_output=True).stderr
+    assert b"PermissionError" in said or b"BlockingIOError" in said, "LMDB's lock is still held"
+shutdown_all()
+assert [got(first, key) for key in (b"before", b"first", b"second")] == [b"v", b"v", None]
+assert [got(second, key) for key in (b"before", b"first", b"second")] == [b"v", None, b"v"]
+print("done", flush=True)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["200", "4096"])
+@pytest.mark.parametrize("fork", ["fork", "no fork"])
+def test_two_stores_do_not_get_each_others_descriptors(tmp_path: Path, fork: str, end: str) -> None:
+    run(TWO_STORES, str(tmp_path), fork, end)
+
+
+def run(program: str, *arguments: str) -> None:
+    command = [sys.executable, "-c", program, *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout) == (0, "done\n"), done.stderr
