@@ -329,6 +329,7 @@ class Environment:
         self._close_files()
 
     def _close_files(self) -> None:
+        self.readers.release_slot()
         with protect_strangers(self._descriptors | self.readers.descriptors):
             self.lmdb.close()
             self.readers.close()

@@ -56,7 +56,6 @@ from django_keyspace.store.errors import (
     explain,
 )
 from django_keyspace.store.files.backup import StoreCopy
-from django_keyspace.store.files.checkpoints import Checkpoints
 from django_keyspace.store.files.compaction import renew
 from django_keyspace.store.files.disk_space import DiskLimit
 from django_keyspace.store.files.folder import LOCK_FILE, Folder
@@ -334,9 +333,7 @@ class Store:
             return True
         limit_bytes = self._disk_limit.after_refusal(environment.committed_bytes(), self.counters.writes)
         self._admission.shorten_eviction_rounds()
-        if limit_bytes is not None:
-            self._admission.limit_to(limit_bytes)
-        return limit_bytes is not None
+        return self._limit_to(environment, limit_bytes)
 
     def fit_to_disk(self) -> bool:
         """Keep the store below what its disk has room for: when it is opened, and from time to time.
@@ -347,9 +344,13 @@ class Store:
         environment = self._environment
         if environment is None or self.options.replicated:
             return False
-        limit_bytes = self._disk_limit.look(environment.committed_bytes)
+        return self._limit_to(environment, self._disk_limit.look(environment.committed_bytes))
+
+    def _limit_to(self, environment: Environment, limit_bytes: int | None) -> bool:
+        """Apply a new limit, unless it is None. Return True if there was one."""
         if limit_bytes is not None:
             self._admission.limit_to(limit_bytes)
+        environment.checkpoints.limit_to(self._admission.limit_bytes)  # the environment may be newer than the limit
         return limit_bytes is not None
 
     def _leave_damaged_file(self, error: lmdb.Error) -> None:
@@ -616,7 +617,7 @@ class Store:
 
     def _transact_one(self, context: WriteContext, lock: WriterLock, name: str, arguments: Sequence[Any]) -> Any:
         """Run the transaction of :meth:`_write_one`, which cleans up after an interrupt."""
-        result, pin = _NOT_DONE, None
+        result = _NOT_DONE
         try:
             txn = context.txn = (lock.begin or lock.bind(context.store.begin))()
             txn_id = txn.id()
@@ -630,7 +631,7 @@ class Store:
             if not (flags & ~META_CLEAN or lock.overtaken or log_ms < self._floor_ms):
                 if flags:
                     context.touched, context.needs_checkpoint = 1, False
-                    pin = context.store.checkpoints.pin(txn, self._admission.limit_bytes)
+                    context.store.checkpoints.pin(txn, txn_id)
                 try:
                     result = WRITES[name](context, *arguments)
                 except KeyspaceError as error:
@@ -641,17 +642,11 @@ class Store:
             else:
                 txn.commit()
             lock.begin.cache_clear()
-            if pin is not None:
-                pin.abort()
-        except BaseException as error:
-            if pin is not None:
-                pin.abort()
-            if not isinstance(error, lmdb.Error):
-                raise
+        except lmdb.Error:
             self._clean_up(lock, None)
             return _NOT_DONE
         if flags & META_CLEAN:
-            self._follow_up(context.store.checkpoints)
+            self._follow_up(context.store)
         return result
 
     def _write_calls(self, calls: Sequence[Call], wait_s: float) -> list[Any]:
@@ -712,12 +707,18 @@ class Store:
             return None
 
     def _clean_up(self, lock: WriterLock, outer: str | None) -> None:
-        """After an exception in a write: leave no transaction and no announcement."""
+        """After an exception in a write: leave no transaction, no pin and no announcement."""
         if lock.is_mine():
             self._sessions, self._plain_context = {}, None  # both may hold changes of a transaction that was aborted
             self._cancel_copies()  # an abort waits for their end
             lock.abort()
+            self._unpin()
         self.gate.leave(outer)
+
+    def _unpin(self) -> None:
+        environment = self._environment
+        if environment is not None:
+            environment.readers.unpin()
 
     def _write_within(self, lock: WriterLock, calls: Sequence[Call], wait_s: float) -> list[Any]:
         """Do operations in a transaction of their own while an outer call of this thread holds the writer lock.
@@ -739,6 +740,7 @@ class Store:
             except BaseException as error:
                 was_overtaken = lock.overtaken
                 lock.leave_again()
+                self._unpin()
                 self.gate.leave(outer)
                 if not isinstance(error, lmdb.Error):
                     raise
@@ -776,25 +778,17 @@ class Store:
         context = WriteContext(txn, environment, now_ms, revision + 1, flags & META_OVERLAY != 0)
         if expected_id == txn_id:
             context.sessions = self._sessions
-        pin = None
-        try:
-            if flags & META_CLEAN:
-                pin = environment.checkpoints.pin(txn, self._admission.limit_bytes)
-                context.touched = sum(map(written_keys, calls))
-            results = self._apply(context, calls)
-            if context.changed:
-                self._commit(context, txn_id, version, flags, boot_ms, log_ms)
-            else:
-                txn.commit()  # writes nothing; an abort would wait for the end of a copy
-            lock.begin.cache_clear()
-            if pin is not None:
-                pin.abort()
-        except BaseException:
-            if pin is not None:
-                pin.abort()
-            raise
         if flags & META_CLEAN:
-            self._follow_up(environment.checkpoints)
+            environment.checkpoints.pin(txn, txn_id)
+            context.touched = sum(map(written_keys, calls))
+        results = self._apply(context, calls)
+        if context.changed:
+            self._commit(context, txn_id, version, flags, boot_ms, log_ms)
+        else:
+            txn.commit()  # writes nothing; an abort would wait for the end of a copy
+        lock.begin.cache_clear()
+        if flags & META_CLEAN:
+            self._follow_up(environment)
         if results is None:
             return self._transact(environment, calls)
         if context.changed:
@@ -819,8 +813,10 @@ class Store:
                 results.append(_outcome(context, call))
         return results
 
-    def _follow_up(self, checkpoints: Checkpoints) -> None:
-        """Take or request the checkpoint that a commit has asked for."""
+    def _follow_up(self, environment: Environment) -> None:
+        """Remove the pin after a commit, and take or request the checkpoint that the commit has asked for."""
+        environment.readers.unpin()
+        checkpoints = environment.checkpoints
         if checkpoints.is_urgent:
             with contextlib.suppress(lmdb.Error, StorageError):  # logged; the write is done and must not run again
                 checkpoints.catch_up()
@@ -847,8 +843,11 @@ class Store:
         if context.kept:
             self._note_kept_records(context, flags)
             context.kept = {}
-        if flags or context.has_overlay:
-            flags = self._flags_after(context, flags)
+        if flags & META_CLEAN and not context.store.checkpoints.cover(context, txn_id):
+            self.folder.mark_dirty()
+            flags ^= META_CLEAN
+        if context.has_overlay != (flags & META_OVERLAY != 0):
+            flags ^= META_OVERLAY
         sessions = deduplication.remembered(context) if context.sessions else context.sessions
         meta = (version, flags, context.revision, log_ms, boot_ms)
         txn.put(META_KEY, pack_meta(*meta))
@@ -859,15 +858,6 @@ class Store:
         self._floor_ms = log_ms
         self._admission.room_bytes -= context.written_bytes
         self.counters.commits += 1
-
-    def _flags_after(self, context: WriteContext, flags: int) -> int:
-        """Return the flags of the meta record after a transaction. Marks the folder dirty if no checkpoint covers it."""
-        if flags & META_CLEAN and not context.store.checkpoints.cover(
-            context.txn, context.written_bytes, context.touched, context.needs_checkpoint
-        ):
-            self.folder.mark_dirty()
-            flags ^= META_CLEAN
-        return flags | META_OVERLAY if context.has_overlay else flags & ~META_OVERLAY
 
     def _note_kept_records(self, context: WriteContext, flags: int) -> None:
         """Before a commit: the state file must know that the store holds records which must not be dropped."""

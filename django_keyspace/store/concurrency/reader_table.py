@@ -14,15 +14,18 @@ import mmap
 import os
 import struct
 from collections.abc import Iterator
-from typing import Final
+from typing import Any, Final
 
 import lmdb
 
 from django_keyspace.store.files.closed_descriptors import find_descriptors, identity_of, lowest_free
 
 _SLOT_BYTES: Final = 64
-_SLOT: Final = struct.Struct("@NiP")
+_OWNER: Final = struct.Struct("@iP")
 _TRANSACTION: Final = struct.Struct("@N")
+_NO_TRANSACTION: Final = b"\xff" * _TRANSACTION.size
+_PIN_THREAD: Final = 0x70696E
+"""Replaces the thread id in the slot for pins. LMDB only prints that id, and overwrites it when it reuses the slot."""
 _SLOTS_USED: Final = struct.Struct("@IINI")
 """The start of the file: magic, format, last transaction, number of slots."""
 _HEADER_SLOTS_MAX: Final = 4
@@ -50,6 +53,11 @@ class ReaderTable:
     def __init__(self, path: str) -> None:
         self._pid = os.getpid()
         self._maps: list[mmap.mmap] = []  # one, unless a reentrant call has made another; none may be closed early
+        self._table: mmap.mmap | bytes = b""
+        # The slot for pins belongs to a read transaction that never reads. Nothing else may refer to it: see release_slot.
+        self._holder: lmdb.Transaction | None = None
+        self._owner = _OWNER.pack(self._pid, _PIN_THREAD)
+        self._owner_at = self._transaction_at = slice(0)
         self._file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         found = os.fstat(self._file)
         self._identity = found.st_dev, found.st_ino
@@ -75,26 +83,56 @@ class ReaderTable:
             return True
         return identity_of(self._file) != self._identity
 
-    def backdate(self, reader: lmdb.Transaction, transaction: int) -> bool:
-        """Make a read transaction of this thread protect the pages of an earlier state, until it ends.
+    def pin(self, transaction: int) -> bool:
+        """Protect the pages of an earlier state until :meth:`unpin`. The caller holds the writer lock.
 
         Arguments:
-            reader: just begun. The caller holds the writer lock.
             transaction: id of a state whose pages have not been reused yet.
         Returns:
-            False if the reader's slot was not found.
+            False if this process has no slot: call :meth:`reserve_slot`. Resizing the map frees the slot.
         """
-        slot = _SLOT.pack(reader.id(), self._pid, _thread_id())
+        table: Any = self._table
+        if table[self._owner_at] != self._owner:
+            return False
+        table[self._transaction_at] = _TRANSACTION.pack(transaction)
+        return True
+
+    def unpin(self) -> None:
+        """End what :meth:`pin` began. May be repeated."""
+        table: Any = self._table
+        if table[self._owner_at] == self._owner:
+            table[self._transaction_at] = _NO_TRANSACTION
+
+    def reserve_slot(self, environment: lmdb.Environment) -> None:
+        """Try to get a slot for pins, which protects nothing between them. The caller holds the writer lock."""
+        self.release_slot()
         try:
             table = self._maps[0] if self._maps else self._open_map()
-            end = (_SLOTS_USED.unpack_from(table)[3] + _HEADER_SLOTS_MAX) * _SLOT_BYTES
-            first = at = table.find(slot, 0, end)
-            while at >= 0:  # an outer read of this thread has a slot that looks the same
-                table[at : at + _TRANSACTION.size] = _TRANSACTION.pack(transaction)
-                at = table.find(slot, at + _SLOT_BYTES, end)
-        except (OSError, ValueError):  # no descriptor is left, or a reentrant call has closed the store
-            return False
-        return first >= 0
+            others = self._own_slots(table)  # an outer read of this thread
+            self._holder = environment.begin()
+            (at,) = self._own_slots(table) - others
+            self._transaction_at, self._owner_at = slice(at - _TRANSACTION.size, at), slice(at, at + _OWNER.size)
+            table[at - _TRANSACTION.size : at + _OWNER.size] = _NO_TRANSACTION + self._owner
+            self._table = table
+        except BaseException as error:
+            self.release_slot()
+            # No descriptor is left, or a reentrant call has written or closed the store.
+            if not isinstance(error, OSError | ValueError):
+                raise
+
+    def release_slot(self) -> None:
+        """Give up the slot for pins. Must precede closing the environment.
+
+        In a forked child, closing would free the parent's slot. Dropping the last reference to the transaction does not.
+        """
+        self._table, self._holder = b"", None
+
+    def _own_slots(self, table: mmap.mmap) -> set[int]:
+        """Return the offset of the process id in each slot of this thread."""
+        owner = _OWNER.pack(self._pid, _thread_id())
+        end = (_SLOTS_USED.unpack_from(table)[3] + _HEADER_SLOTS_MAX) * _SLOT_BYTES
+        offsets = range(_TRANSACTION.size, min(end, len(table)), _SLOT_BYTES)
+        return {at for at in offsets if table[at : at + _OWNER.size] == owner}
 
     def _open_map(self) -> mmap.mmap:
         first = lowest_free()

@@ -1,7 +1,7 @@
 """Keeps the last synced state of a store intact, so that the store can return to it after a power cut.
 
-LMDB never reuses a page that a reader may see. So each write transaction runs beside a *pin*: a read transaction that is
-backdated to the checkpoint. No process holds a pin between writes, so idle and frozen processes do not make the file grow.
+LMDB never reuses a page that a reader may see. So each write transaction runs beside a *pin*: a slot of the reader table that
+names the checkpoint. No process holds a pin between writes, so idle and frozen processes do not make the file grow.
 Writers tell each other where to pin through the *stamp*, a record that each covered commit rewrites.
 
 While a checkpoint covers the store, the meta record keeps ``META_CLEAN``. A writer that does not pin, of any release, therefore
@@ -28,6 +28,7 @@ from django_keyspace.store.record import META_KEY
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
+    from django_keyspace.store.write_transaction import WriteContext
 
 logger = logging.getLogger("django_keyspace.store")
 
@@ -43,7 +44,7 @@ _CAPTURES_MAX: Final = 1000
 
 
 class Checkpoints:
-    """The checkpoints of one environment. All methods but :meth:`take` and :meth:`is_abandoned` need the writer lock.
+    """The checkpoints of one environment. Only :meth:`take`, :meth:`is_abandoned` and :meth:`limit_to` need no writer lock.
 
     A write transaction that finds ``META_CLEAN`` calls :meth:`pin` first, and :meth:`cover` just before its commit.
 
@@ -57,52 +58,43 @@ class Checkpoints:
         self._folder = environment.folder
         self._path = self._folder.file(CHECKPOINT_FILE)
         self._durability = environment.options.durability
-        self._budget_bytes = BUDGET_BYTES_MAX
         self._latest = (0, 0)  # id and bytes written of the last checkpoint that this process took
         self._pinned: tuple[int, int, int] | None = None  # the rest of the stamp, for the running transaction
         self._has_started = False  # a stamp from before this process opened the store proves nothing
         self._seen: Checkpoint | None = None
         self.is_urgent = self.is_due = False
+        self.limit_to(environment.options.max_bytes)
 
-    def pin(self, txn: lmdb.Transaction, limit_bytes: int) -> lmdb.Transaction | None:
-        """Keep a write transaction from reusing pages of the checkpoint.
+    def limit_to(self, limit_bytes: int) -> None:
+        """Set the budget between two checkpoints by how much data the store may hold."""
+        self._budget_bytes = min(max(limit_bytes >> 4, _BUDGET_BYTES_MIN), BUDGET_BYTES_MAX)
 
-        Arguments:
-            txn: it has written nothing yet.
-            limit_bytes: how much data the store may hold.
-        Returns:
-            The pin, to be aborted after the transaction. None if :meth:`cover` has to take a new checkpoint instead.
+    def pin(self, txn: lmdb.Transaction, txn_id: int) -> None:
+        """Keep a write transaction that has written nothing yet from reusing pages of the checkpoint.
+
+        ``ReaderTable.unpin`` must follow. If a pin is not possible, :meth:`cover` takes a new checkpoint instead.
         """
         self._pinned = None
         stamp = txn.get(STAMP_KEY) if self._has_started else None
         if stamp is None:
-            return None
+            return
         stamped, written_bytes, checkpoint, checkpoint_bytes = STAMP.unpack(stamp)
         if self._latest[0] > checkpoint:
             checkpoint, checkpoint_bytes = self._latest
-        self._budget_bytes = min(max(limit_bytes >> 4, _BUDGET_BYTES_MIN), BUDGET_BYTES_MAX)
-        if stamped + 1 != txn.id() or written_bytes - checkpoint_bytes >= self._budget_bytes:
-            return None
-        reader: lmdb.Transaction | None = None
-        try:
-            reader = self._environment.lmdb.begin()
-            if self._environment.readers.backdate(reader, checkpoint):
-                self._pinned = written_bytes, checkpoint, checkpoint_bytes
-            return reader
-        except BaseException:  # a traceback that is kept must not keep the pin
-            if reader is not None:
-                reader.abort()
-            raise
+        if stamped + 1 != txn_id or written_bytes - checkpoint_bytes >= self._budget_bytes:
+            return
+        readers = self._environment.readers
+        if not readers.pin(checkpoint):
+            readers.reserve_slot(self._environment.lmdb)
+            if not readers.pin(checkpoint):
+                return
+        self._pinned = written_bytes, checkpoint, checkpoint_bytes
 
-    def cover(self, txn: lmdb.Transaction, size_bytes: int, records: int, is_urgent: bool) -> bool:
+    def cover(self, context: WriteContext, txn_id: int) -> bool:
         """Make a transaction safe to commit without marking the state file dirty.
 
         One without a pin gets a checkpoint of the state before it, whose pages LMDB does not reuse in any case.
 
-        Arguments:
-            txn: about to be committed.
-            size_bytes, records: how many bytes it has written, and how many records it has changed.
-            is_urgent: a power cut must not undo it once it has returned.
         Returns:
             False if that is not possible, or not wanted.
         """
@@ -114,12 +106,12 @@ class Checkpoints:
                 return False
             pinned = self._latest[1], *self._latest
         written_bytes, checkpoint, checkpoint_bytes = pinned
-        self.is_urgent = is_urgent or self._durability == "commit"
+        size_bytes = context.written_bytes + (_PAGES_PER_COMMIT + context.touched) * self._environment.page_bytes
+        self.is_urgent = context.needs_checkpoint or self._durability == "commit"
         if self.is_urgent:
-            size_bytes = BUDGET_BYTES_MAX  # if this process is killed first, the next writer takes the checkpoint
-        size_bytes += (_PAGES_PER_COMMIT + records) * self._environment.page_bytes
+            size_bytes += BUDGET_BYTES_MAX  # if this process is killed first, the next writer takes the checkpoint
         self.is_due = 0 < checkpoint_bytes + self._budget_bytes // 2 - written_bytes <= size_bytes
-        txn.put(STAMP_KEY, STAMP.pack(txn.id(), written_bytes + size_bytes, checkpoint, checkpoint_bytes))
+        context.txn.put(STAMP_KEY, STAMP.pack(txn_id, written_bytes + size_bytes, checkpoint, checkpoint_bytes))
         return True
 
     def is_possible(self) -> bool:

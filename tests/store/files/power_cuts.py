@@ -309,7 +309,7 @@ def main() -> None:
     instrument()
     listeners.append(lambda *event: None)
     if arguments.without_pins:
-        ReaderTable.backdate = lambda *_: True
+        ReaderTable.pin = lambda *_: True
     counts: Counter[str] = Counter()
     for seed in range(arguments.seed, arguments.seed + -(-arguments.cuts // CUTS_PER_RUN)):
         with tempfile.TemporaryDirectory() as path:

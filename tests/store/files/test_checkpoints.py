@@ -149,11 +149,53 @@ def test_writes_go_on_while_checkpoints_fail_and_upkeep_resumes_them(
 
 
 def test_without_a_pin_each_write_takes_a_checkpoint(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ReaderTable, "backdate", lambda *_: False)
+    monkeypatch.setattr(ReaderTable, "pin", lambda *_: False)
     for number in range(10):
         put(store, b"k", b"%d" % number, kept=True)
     cut_power(store)
     assert got(store, b"k") == b"8"
+
+
+def pinned(store: Store) -> list[str]:
+    """Return the transaction in each slot for pins."""
+    return [row.split()[2] for row in store.reader_table()[0].splitlines() if " 70696e " in row]
+
+
+def pins_of_a_write(store: Store, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    seen: list[str] = []
+    commit = store._commit
+    with monkeypatch.context() as patch:
+        patch.setattr(store, "_commit", lambda *arguments: (seen.extend(pinned(store)), commit(*arguments)))
+        put(store, b"k")
+    return seen
+
+
+def fork_a_child_that_closes_the_store(store: Store) -> None:
+    if not (child := os.fork()):
+        store.after_fork(announced=True)
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("event", ["nothing", "resize", "fork", "failed write"])
+def test_a_process_pins_in_one_slot_and_only_while_it_writes(
+    store: Store, monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    put(store, b"k")
+    checkpoint = str(read_checkpoint(store.folder.file(CHECKPOINT_FILE)).transaction)
+    if event == "resize":
+        store._resize(2**30)
+    elif event == "fork":
+        fork_a_child_that_closes_the_store(store)
+    elif event == "failed write":
+        with pytest.raises(TypeError):
+            store.write("incr", 0, b"n")
+    assert pinned(store) == ([] if event == "resize" else ["-"])
+    with store.snapshot() as snapshot:  # may get the slot that the resize has freed, and must keep its own state
+        assert pins_of_a_write(store, monkeypatch) == [checkpoint]
+        assert f" {snapshot.txn.id()}\n" in store.reader_table()[0]
+    assert pinned(store) == ["-"]
 
 
 @pytest.mark.parametrize("by", ["upkeep", "opening"])
