@@ -105,6 +105,8 @@ class ReaderTable:
 
     def reserve_slot(self, environment: lmdb.Environment) -> None:
         """Try to get a slot for pins, which protects nothing between them. The caller holds the writer lock."""
+        if self._holder is not None and not self._table:
+            return  # an outer call is about to write to the slot, so it must not be freed
         self.release_slot()
         try:
             table = self._maps[0] if self._maps else self._open_map()
