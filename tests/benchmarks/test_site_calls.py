@@ -32,6 +32,11 @@ def test_calls_and_their_chart(tmp_path: Path) -> None:
     assert f"{found['incr']['node']:,.0f}" in texts
 
 
+def test_checkpoints(tmp_path: Path) -> None:
+    found = run("checkpoints.py", tmp_path, "--writes=20")
+    assert all(us > 0 for row in found.values() for us, _ in row.values())
+
+
 def test_a_whole_site(tmp_path: Path) -> None:
     found = run("whole_site.py", tmp_path, "--only=folder", "--servers=gunicorn", "--workers=1", "--seconds=0.1")
     assert min(found["gunicorn"]["folder"].values()) > 0
