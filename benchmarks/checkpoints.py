@@ -10,6 +10,7 @@ import json
 import os
 import random
 import sys
+import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -35,8 +36,13 @@ CALLS: dict[str, Callable[[Any], object]] = {
 
 
 def disk_bytes() -> int:
-    """Return how many bytes this process has caused to be written to disks."""
-    return int(Path("/proc/self/io").read_text().partition("\nwrite_bytes:")[2].split()[0])
+    """Return how many bytes all processes have written to the temporary folder's disk; 0 if it is no block device.
+
+    The figure in ``/proc/self/io`` would count a whole folio of the page cache for each changed block.
+    """
+    device = os.stat(tempfile.gettempdir()).st_dev
+    stat = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
+    return int(stat.read_text().split()[6]) * 512 if stat.exists() else 0
 
 
 def measure(call: Callable[[Any], object], rounds: int, count: int) -> dict[str, list[float]]:
@@ -47,6 +53,7 @@ def measure(call: Callable[[Any], object], rounds: int, count: int) -> dict[str,
             cache, began_s, began_bytes = caches[alias], time.process_time(), disk_bytes()
             for _ in range(count):
                 call(cache)
+            cache._runtime.engine.store.sync()  # otherwise the next turn would pay for it
             if turn:  # the first one warms up
                 total[0] += (time.process_time() - began_s) * 1e6 / (rounds * count)
                 total[1] += (disk_bytes() - began_bytes) / 1e3 / (rounds * count)
@@ -72,11 +79,11 @@ def main() -> None:
         found = {title: measure(call, options.rounds, options.writes) for title, call in CALLS.items()}
         for alias in aliases:
             caches[alias].shutdown()
-    print("| | Processor time, times a pure cache's | kB to disk, pure cache | kB to disk, with checkpoints |")
+    print("| | Processor time, times a pure cache's | kB to disk | kB to disk, pure cache |")
     print("|---|---:|---:|---:|")
     for title, row in found.items():
         (pure_us, pure_kb), (us, kb) = row.values()
-        print(f"| {title} | {us / pure_us:.1f} | {pure_kb:.1f} | {kb:.0f} |")
+        print(f"| {title} | {us / pure_us:.1f} | {kb:.0f} | {pure_kb:.1f} |")
     if options.json:
         options.json.write_text(json.dumps(found, indent=1))
 
