@@ -29,7 +29,7 @@ from typing import Any, Final
 from django_keyspace.exceptions import LockTimeout, StorageError
 from django_keyspace.store.clock import steady_s
 from django_keyspace.store.errors import advice
-from django_keyspace.store.files.closed_descriptors import identity_of
+from django_keyspace.store.files.closed_descriptors import close_unless_reused, identity_of
 from django_keyspace.store.files.file_ownership import create_file, move_up
 
 _EXCLUSIVE_NOW = LOCK_EX | LOCK_NB
@@ -226,8 +226,7 @@ class WriterLock:
 
     def _close_file(self) -> None:
         file, self._file = self._file, -1
-        if file >= 0 and identity_of(file) == self._identity:  # otherwise a daemon has closed it
-            os.close(file)
+        close_unless_reused(file, self._identity)
 
     def _wait_for_file(self, wait_s: float) -> None:
         """Lock the file. Succeeds if this process has already locked it."""

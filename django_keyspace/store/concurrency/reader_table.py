@@ -18,7 +18,12 @@ from typing import Any, Final
 
 import lmdb
 
-from django_keyspace.store.files.closed_descriptors import find_descriptors, identity_of, lowest_free
+from django_keyspace.store.files.closed_descriptors import (
+    close_unless_reused,
+    find_descriptors,
+    identity_of,
+    lowest_free,
+)
 
 _SLOT_BYTES: Final = 64
 _OWNER: Final = struct.Struct("@iP")
@@ -71,8 +76,7 @@ class ReaderTable:
         for table in self._maps:
             table.close()
         file, self._file = self._file, -1
-        with contextlib.suppress(OSError):  # a daemon has closed it
-            os.close(file)
+        close_unless_reused(file, self._identity)
 
     def is_lost(self) -> bool:
         """Return whether the program has closed this descriptor, and so LMDB's, which were opened just before it."""

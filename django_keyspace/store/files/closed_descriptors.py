@@ -27,6 +27,12 @@ def identity_of(descriptor: int) -> Identity | None:
     return found.st_dev, found.st_ino
 
 
+def close_unless_reused(descriptor: int, identity: Identity | None) -> None:
+    """Close a descriptor, unless a daemon has closed it and the number is free or belongs to another file."""
+    if descriptor >= 0 and identity is not None and identity_of(descriptor) == identity:
+        os.close(descriptor)
+
+
 def find_descriptors(files: Collection[Identity], count: int, first: int) -> dict[int, Identity]:
     """Find the descriptors that a library has just opened.
 

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Final
 
 from django_keyspace.store.errors import OUT_OF_FILES
-from django_keyspace.store.files.closed_descriptors import Identity, identity_of
+from django_keyspace.store.files.closed_descriptors import Identity, close_unless_reused, identity_of
 
 _NOW: Final = fcntl.LOCK_NB
 
@@ -38,8 +38,7 @@ class Presence:
     def close(self) -> None:
         """Give the lock up."""
         folder, self._folder = self._folder, -1
-        if folder >= 0 and identity_of(folder) == self._identity:  # otherwise a daemon has closed it
-            os.close(folder)
+        close_unless_reused(folder, self._identity)
 
 
 def is_in_use(path: str, readers_file: str) -> bool:
