@@ -333,7 +333,9 @@ class Store:
             return True
         limit_bytes = self._disk_limit.after_refusal(environment.committed_bytes(), self.counters.writes)
         self._admission.shorten_eviction_rounds()
-        return self._limit_to(environment, limit_bytes)
+        if limit_bytes is not None:
+            self._admission.limit_to(limit_bytes)
+        return limit_bytes is not None
 
     def fit_to_disk(self) -> bool:
         """Keep the store below what its disk has room for: when it is opened, and from time to time.
@@ -344,13 +346,9 @@ class Store:
         environment = self._environment
         if environment is None or self.options.replicated:
             return False
-        return self._limit_to(environment, self._disk_limit.look(environment.committed_bytes))
-
-    def _limit_to(self, environment: Environment, limit_bytes: int | None) -> bool:
-        """Apply a new limit, unless it is None. Return True if there was one."""
+        limit_bytes = self._disk_limit.look(environment.committed_bytes)
         if limit_bytes is not None:
             self._admission.limit_to(limit_bytes)
-        environment.checkpoints.limit_to(self._admission.limit_bytes)  # the environment may be newer than the limit
         return limit_bytes is not None
 
     def _leave_damaged_file(self, error: lmdb.Error) -> None:
@@ -631,7 +629,7 @@ class Store:
             if not (flags & ~META_CLEAN or lock.overtaken or log_ms < self._floor_ms):
                 if flags:
                     context.touched, context.needs_checkpoint = 1, False
-                    context.store.checkpoints.pin(txn, txn_id)
+                    context.store.checkpoints.pin(txn, txn_id, self._admission.limit_bytes)
                 try:
                     result = WRITES[name](context, *arguments)
                 except KeyspaceError as error:
@@ -779,7 +777,7 @@ class Store:
         if expected_id == txn_id:
             context.sessions = self._sessions
         if flags & META_CLEAN:
-            environment.checkpoints.pin(txn, txn_id)
+            environment.checkpoints.pin(txn, txn_id, self._admission.limit_bytes)
             context.touched = sum(map(written_keys, calls))
         results = self._apply(context, calls)
         if context.changed:
@@ -846,8 +844,7 @@ class Store:
         if flags & META_CLEAN and not context.store.checkpoints.cover(context, txn_id):
             self.folder.mark_dirty()
             flags ^= META_CLEAN
-        if context.has_overlay != (flags & META_OVERLAY != 0):
-            flags ^= META_OVERLAY
+        flags = flags | META_OVERLAY if context.has_overlay else flags & ~META_OVERLAY
         sessions = deduplication.remembered(context) if context.sessions else context.sessions
         meta = (version, flags, context.revision, log_ms, boot_ms)
         txn.put(META_KEY, pack_meta(*meta))

@@ -44,7 +44,7 @@ _CAPTURES_MAX: Final = 1000
 
 
 class Checkpoints:
-    """The checkpoints of one environment. Only :meth:`take`, :meth:`is_abandoned` and :meth:`limit_to` need no writer lock.
+    """The checkpoints of one environment. All methods but :meth:`take` and :meth:`is_abandoned` need the writer lock.
 
     A write transaction that finds ``META_CLEAN`` calls :meth:`pin` first, and :meth:`cover` just before its commit.
 
@@ -58,21 +58,20 @@ class Checkpoints:
         self._folder = environment.folder
         self._path = self._folder.file(CHECKPOINT_FILE)
         self._durability = environment.options.durability
+        self._budget_bytes = BUDGET_BYTES_MAX
         self._latest = (0, 0)  # id and bytes written of the last checkpoint that this process took
         self._pinned: tuple[int, int, int] | None = None  # the rest of the stamp, for the running transaction
         self._has_started = False  # a stamp from before this process opened the store proves nothing
         self._seen: Checkpoint | None = None
         self.is_urgent = self.is_due = False
-        self.limit_to(environment.options.max_bytes)
 
-    def limit_to(self, limit_bytes: int) -> None:
-        """Set the budget between two checkpoints by how much data the store may hold."""
-        self._budget_bytes = min(max(limit_bytes >> 4, _BUDGET_BYTES_MIN), BUDGET_BYTES_MAX)
-
-    def pin(self, txn: lmdb.Transaction, txn_id: int) -> None:
+    def pin(self, txn: lmdb.Transaction, txn_id: int, limit_bytes: int) -> None:
         """Keep a write transaction that has written nothing yet from reusing pages of the checkpoint.
 
         ``ReaderTable.unpin`` must follow. If a pin is not possible, :meth:`cover` takes a new checkpoint instead.
+
+        Arguments:
+            limit_bytes: how much data the store may hold.
         """
         self._pinned = None
         stamp = txn.get(STAMP_KEY) if self._has_started else None
@@ -81,6 +80,7 @@ class Checkpoints:
         stamped, written_bytes, checkpoint, checkpoint_bytes = STAMP.unpack(stamp)
         if self._latest[0] > checkpoint:
             checkpoint, checkpoint_bytes = self._latest
+        self._budget_bytes = min(max(limit_bytes >> 4, _BUDGET_BYTES_MIN), BUDGET_BYTES_MAX)
         if stamped + 1 != txn_id or written_bytes - checkpoint_bytes >= self._budget_bytes:
             return
         readers = self._environment.readers
