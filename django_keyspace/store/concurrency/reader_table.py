@@ -27,6 +27,7 @@ from django_keyspace.store.files.closed_descriptors import (
 
 _SLOT_BYTES: Final = 64
 _OWNER: Final = struct.Struct("@iP")
+"""The process id and the thread id, which follow the transaction id in a slot."""
 _TRANSACTION: Final = struct.Struct("@N")
 _NO_TRANSACTION: Final = b"\xff" * _TRANSACTION.size
 _PIN_THREAD: Final = 0x70696E
@@ -58,7 +59,7 @@ class ReaderTable:
     def __init__(self, path: str) -> None:
         self._pid = os.getpid()
         self._maps: list[mmap.mmap] = []  # one, unless a reentrant call has made another; none may be closed early
-        self._table: mmap.mmap | bytes = b""
+        self._table: mmap.mmap | bytes = b""  # empty while there is no slot for pins
         # The slot for pins belongs to a read transaction that never reads. Nothing else may refer to it: see release_slot.
         self._holder: lmdb.Transaction | None = None
         self._owner = _OWNER.pack(self._pid, _PIN_THREAD)
@@ -108,7 +109,7 @@ class ReaderTable:
             table[self._transaction_at] = _NO_TRANSACTION
 
     def reserve_slot(self, environment: lmdb.Environment) -> None:
-        """Try to get a slot for pins, which protects nothing between them. The caller holds the writer lock."""
+        """Try to reserve a slot for pins. It protects no pages until :meth:`pin`. The caller holds the writer lock."""
         if self._holder is not None and not self._table:
             return  # an outer call is about to write to the slot, so it must not be freed
         self.release_slot()

@@ -15,7 +15,7 @@ import pytest
 
 from django_keyspace.exceptions import UncleanStore
 from django_keyspace.store import Store, clock
-from django_keyspace.store.concurrency.reader_table import ReaderTable
+from django_keyspace.store.concurrency.reader_table import _PIN_THREAD, ReaderTable
 from django_keyspace.store.files import checkpoint_file, checkpoints
 from django_keyspace.store.files.checkpoint_file import Checkpoint, read_checkpoint, save_checkpoint
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE_FILE
@@ -158,7 +158,7 @@ def test_without_a_pin_each_write_takes_a_checkpoint(store: Store, monkeypatch: 
 
 def pinned(store: Store) -> list[str]:
     """Return the transaction in each slot for pins."""
-    return [row.split()[2] for row in store.reader_table()[0].splitlines() if " 70696e " in row]
+    return [row.split()[2] for row in store.reader_table()[0].splitlines() if f" {_PIN_THREAD:x} " in row]
 
 
 def pins_of_a_write(store: Store, monkeypatch: pytest.MonkeyPatch) -> list[str]:
@@ -196,6 +196,24 @@ def test_a_process_pins_in_one_slot_and_only_while_it_writes(
         assert pins_of_a_write(store, monkeypatch) == [checkpoint]
         assert f" {snapshot.txn.id()}\n" in store.reader_table()[0]
     assert pinned(store) == ["-"]
+
+
+def test_a_reentrant_call_does_not_free_the_slot_that_is_being_reserved(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    environment, slots_seen = store._opened(), []
+    readers, own_slots = environment.readers, environment.readers._own_slots
+
+    def interrupted(table: Any) -> set[int]:
+        slots_seen.append(found := own_slots(table))
+        if len(slots_seen) == 2:  # the outer call has found its slot, and has not written to it yet
+            readers.reserve_slot(environment.lmdb)
+            assert own_slots(table) == found != set()
+        return found
+
+    monkeypatch.setattr(readers, "_own_slots", interrupted)
+    readers.reserve_slot(environment.lmdb)
+    assert len(slots_seen) == 2 and pinned(store) == ["-"]
 
 
 @pytest.mark.parametrize("by", ["upkeep", "opening"])
