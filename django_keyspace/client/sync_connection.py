@@ -16,7 +16,9 @@ import sys
 from collections.abc import Sequence
 from time import monotonic
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
+from django_keyspace._utils.file_identity import identity_of
 from django_keyspace._utils.process_id import process_id
 from django_keyspace.client.errors import closed_before_hello, connection_broke, socket_error, socket_errors
 from django_keyspace.client.session_protocol import Answer, Failure, Link
@@ -37,6 +39,9 @@ HEAVY_FRAME_BYTES: Final = 8 * 1024 * 1024
 PATIENCE_S_MOST: Final = 1.0
 KEEPALIVE: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
 """Seconds and attempts of the system's probes on idle connections: they keep entries in firewalls alive."""
+
+_sockets: WeakValueDictionary[int, socket.socket] = WeakValueDictionary()
+"""The latest socket of a connection with each descriptor number."""
 
 
 def patience_s(timeout_ms: int) -> float:
@@ -77,6 +82,7 @@ class BlockingConnection:
 
     __slots__ = (
         "__weakref__",
+        "_identity",
         "_own_timeout_s",
         "_patience_s",
         "_poller",
@@ -101,6 +107,8 @@ class BlockingConnection:
         self.used_at_s = monotonic()
         self._patience_s = patience_s(timeout_ms)
         self._socket = self._connect(deadline_at_s, security.context())
+        self._identity = identity_of(self._socket.fileno())
+        _claim_descriptor(self._socket)
         self._receive = self._socket.recv
         self._poller: Any = None
         try:
@@ -279,8 +287,14 @@ class BlockingConnection:
             return Failure(found, self.sent, reached=True)
         raise error
 
+    def _has_lost_descriptor(self) -> bool:
+        """Return True if a daemon has closed the socket. Its number may now belong to a file, or lead to another node."""
+        return identity_of(self._socket.fileno()) != self._identity
+
     def is_stale(self) -> bool:
-        """Return True if the node has closed an idle connection, or sent something unexpected."""
+        """Return True if the node or a daemon has closed an idle connection, or the node has sent something unexpected."""
+        if self._has_lost_descriptor():
+            return True
         if self._poller is None:
             if not hasattr(select, "poll"):  # Windows
                 return bool(select.select([self._socket], [], [], 0)[0])
@@ -291,7 +305,17 @@ class BlockingConnection:
     def close(self) -> None:
         """Close the connection; in a forked child, this process's copy of it."""
         self.usable = False
+        if self._has_lost_descriptor():
+            self._socket.detach()
         self._socket.close()
+
+
+def _claim_descriptor(new: socket.socket) -> None:
+    """Disable an earlier socket with this number, which a daemon has closed. Its calls would reach the new socket's node."""
+    earlier = _sockets.get(new.fileno())
+    if earlier is not None:
+        earlier.detach()
+    _sockets[new.fileno()] = new
 
 
 def _connect_path(path: str, timeout_s: float) -> socket.socket:

@@ -13,18 +13,10 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final
 
-Identity = tuple[int, int]
-"""Device and inode."""
+from django_keyspace._utils.file_identity import Identity as Identity
+from django_keyspace._utils.file_identity import identity_of as identity_of
+
 _LOOKED_AT: Final = 256
-
-
-def identity_of(descriptor: int) -> Identity | None:
-    """The file that a descriptor stands for now; None if it is closed."""
-    try:
-        found = os.fstat(descriptor)
-    except OSError:
-        return None
-    return found.st_dev, found.st_ino
 
 
 def close_unless_reused(descriptor: int, identity: Identity | None) -> None:

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from django_keyspace.testing import running_node
+
 DAEMON = """
 import os, sys
 from pathlib import Path
@@ -77,6 +79,28 @@ print("done", flush=True)
 @pytest.mark.parametrize("fork", ["fork", "no fork"])
 def test_two_stores_do_not_get_each_others_descriptors(tmp_path: Path, fork: str, end: str) -> None:
     run(TWO_STORES, str(tmp_path), fork, end)
+
+
+TWO_NODES = """
+import os, sys
+from django_keyspace.backend import KeyspaceCache
+first, second = (KeyspaceCache(location, {}) for location in sys.argv[1:3])
+first.set("name", "first")
+second.set("name", "second")
+os.closerange(3, 4096)
+assert second.get("name") == "second"  # takes the number of the first cache's socket
+log = open(sys.argv[3], "w")
+assert [first.get("name"), second.get("name")] == ["first", "second"]
+log.write("still open")
+log.close()
+print("done", flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_two_clients_do_not_get_each_others_sockets(tmp_path: Path) -> None:
+    with running_node() as first, running_node() as second:
+        run(TWO_NODES, first.location, second.location, str(tmp_path / "log"))
 
 
 def run(program: str, *arguments: str) -> None:
