@@ -1,4 +1,4 @@
-"""Parses ``LOCATION``: the folder of a store, or the addresses of nodes.
+"""Parses locations for settings, commands and clients: the folder of a store, or the addresses of nodes.
 
 A location may be written as for another cache (``127.0.0.1:11211``), as in a shell (``~/cache``), or with a stray line break.
 Each form is either accepted, or refused with a message that shows the right one. A folder that already holds a store is
@@ -60,11 +60,28 @@ def find_place(location: Any) -> StoreLocation:
         return _folder(path.removeprefix("//") if path.startswith("///") else path, location)
     if holds_store(location):
         return _folder(location, location)
-    nodes = parse_addresses(location)
+    addresses, slash, database = location.strip().partition("/")
+    nodes = parse_addresses(addresses) if not slash or (":" in addresses and database.isdigit()) else None
     if nodes is not None:
-        return find_place(f"keyspace://{','.join(map(str, nodes))}/0")
+        return find_place(f"keyspace://{','.join(map(str, nodes))}/{database or 0}")
     _refuse_url(location)
     return _folder(location, location)
+
+
+def find_folder(location: Any) -> str:
+    """Return the absolute path of a location that must be a folder. Raises :class:`ConfigurationError`."""
+    found = find_place(location)
+    if found.is_remote:
+        raise ConfigurationError(f"{shown(location)} is the address of a node. Give the path of a folder.")
+    return found.location
+
+
+def is_path(location: object) -> bool:
+    """Return whether a location is written as a path, for callers that also accept a bare host name."""
+    if not isinstance(location, str):
+        return isinstance(location, os.PathLike)
+    has_prefix = location.lstrip().lower().startswith((EMBEDDED_SCHEME, ".", "~"))
+    return has_prefix or (os.sep in location and not is_remote(location))
 
 
 def folder_path(path: str | os.PathLike[str]) -> str:

@@ -8,13 +8,14 @@ from __future__ import annotations
 import math
 import re
 from datetime import timedelta
+from fractions import Fraction
 from typing import Any, Final
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import ConfigurationError, InvalidArgument, KeyspaceError
 from django_keyspace.operations import INT64_MAX, INT64_MIN
 
-_SIZE: Final = re.compile(r"(\d+)\s*([KMGT]?)(?:I?B)?", re.IGNORECASE | re.ASCII)
+_SIZE: Final = re.compile(r"(\d{1,30}|\d{0,30}\.\d{1,30}(?=\s*[KMGT]))\s*([KMGT]?)(?:I?B)?", re.IGNORECASE | re.ASCII)
 _SIZE_STEPS: Final = {"": 0, "K": 1, "M": 2, "G": 3, "T": 4}
 _DURATION: Final = re.compile(
     r"(\d+(?:\.\d+)?)\s*(ms|s|sec|seconds?|m|min|minutes?|h|hours?|d|days?)?", re.IGNORECASE | re.ASCII
@@ -63,16 +64,16 @@ def checked_int64(name: str, number: Any) -> int:
 
 
 def parse_size(text: str) -> int:
-    """Return the bytes of ``1073741824``, ``512M``, ``1GB`` or ``2GiB``. All units are powers of 1,024.
+    """Return the bytes of ``1073741824``, ``512M``, ``1.5GB`` or ``2GiB``. All units are powers of 1,024.
 
     Raises:
         ConfigurationError: the text is not a size.
     """
     match = _SIZE.fullmatch(text.strip())
     if match is None:
-        raise ConfigurationError(f"{shown(text, 80)} is not a size in bytes, such as 536870912, 512M or 2G.")
+        raise ConfigurationError(f"{shown(text, 80)} is not a size in bytes, such as 536870912, 512M or 1.5G.")
     factor: int = 1024 ** _SIZE_STEPS[match[2].upper()]
-    return int(match[1]) * factor
+    return int(Fraction(match[1]) * factor)
 
 
 def duration_s(length: Any) -> float | int | None:

@@ -18,11 +18,9 @@ from django_keyspace.management.cluster.diagnosis import lag_of
 from django_keyspace.management.cluster.health import Verdict, health_of_nodes, health_of_store
 from django_keyspace.management.cluster.node_client import ask_all
 from django_keyspace.management.cluster.node_reports import ask_reports
-from django_keyspace.management.commands.keyspace_slowlog import slow_calls
-from django_keyspace.management.commands.keyspace_status import figures_of
 from django_keyspace.management.output.tables import duration, plain, size
 from django_keyspace.management.targets import Target, target_from
-from django_keyspace.management.top import look
+from django_keyspace.management.top import look, slow_calls
 from django_keyspace.store.stats import fill_history
 from django_keyspace.store.stats.slow_calls import KEY_BYTES_KEPT
 
@@ -76,7 +74,7 @@ def figures_of_alias(target: Target) -> dict[str, Any]:
 def health_and_nodes(target: Target) -> tuple[Verdict, list[dict[str, Any]]]:
     """Return the health of the store, and its nodes; no nodes for a folder."""
     if target.place is None:
-        figures = figures_of(target)
+        figures = target.folder_status()
         return health_of_store("The folder can be read", figures["records"], figures["disk_free_bytes"]), []
     answers = ask_all(target.place)
     nodes = []

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 from collections.abc import Sequence
 from time import monotonic, sleep
 from typing import Any, Final
@@ -14,7 +13,7 @@ from django_keyspace.client.embedded import EmbeddedEngine, Engine, open_for_rec
 from django_keyspace.client.errors import time_is_over
 from django_keyspace.client.remote import RemoteEngine, check_timeout_ms, meet_node, remote_engine
 from django_keyspace.exceptions import ConfigurationError, NoLeader, TransportError
-from django_keyspace.locations import folder_path
+from django_keyspace.locations import find_place
 from django_keyspace.protocol.addresses import Endpoint, parse_location
 from django_keyspace.protocol.frames import NodeHello
 from django_keyspace.protocol.security import Security, make_security
@@ -26,7 +25,6 @@ _OF_NODES: Final = frozenset({"databases", "value_bytes_max", "secret", "tls"})
 _CONNECT_MS_MAX: Final = 2_000
 """The timeout for one address, when there are others to try."""
 _PAUSE_S: Final = 0.1
-_ADDRESS: Final = re.compile(r"[A-Za-z0-9_.-]+:\d{1,5}")
 
 
 class Master:
@@ -186,13 +184,14 @@ class Master:
         raise NoLeader(f"No node was found within {limit_ms:,} ms. Last error: {last}")
 
 
-def _folder(path: str) -> str:
-    if _ADDRESS.fullmatch(path):
-        raise ConfigurationError(f"{path!r} looks like the address of a node. Give a list of addresses: [{path!r}].")
-    path = path.removeprefix("embedded:")
-    if not path or "://" in path:
-        raise ConfigurationError(f"{path!r:.200} is not a folder. Give a folder, or a list of addresses of nodes.")
-    return folder_path(path)
+def _folder(location: str) -> str:
+    found = find_place(location)
+    if found.is_remote:
+        addresses = list(map(str, parse_location(found.location).endpoints))
+        raise ConfigurationError(
+            f"{location!r} looks like the address of a node. Give a list of addresses: {addresses}."
+        )
+    return found.location
 
 
 def _endpoints(nodes: Any) -> tuple[Endpoint, ...]:

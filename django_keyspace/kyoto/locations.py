@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -13,7 +12,7 @@ from django_keyspace.client.remote import remote_engine
 from django_keyspace.client.session_protocol import TIMEOUT_MS_DEFAULT
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.kyoto.errors import as_kt_error
-from django_keyspace.locations import EMBEDDED_SCHEME, folder_path
+from django_keyspace.locations import find_folder, is_path
 from django_keyspace.operations import MODELS_BASE, VALUE_BYTES_MAX_DEFAULT
 from django_keyspace.protocol.addresses import is_remote, parse_location
 from django_keyspace.protocol.security import make_security
@@ -61,12 +60,6 @@ def timeout_ms_of(timeout: Any) -> int:
     return rounded
 
 
-def _is_folder(host: Any) -> bool:
-    return isinstance(host, os.PathLike) or (
-        isinstance(host, str) and not is_remote(host) and (os.sep in host or host.startswith((EMBEDDED_SCHEME, ".")))
-    )
-
-
 def resolve_target(host: Any, port: Any, timeout: Any, options: dict[str, Any]) -> Target:
     """Resolve a client's arguments, without opening or connecting.
 
@@ -82,18 +75,15 @@ def resolve_target(host: Any, port: Any, timeout: Any, options: dict[str, Any]) 
     """
     timeout_ms = timeout_ms_of(timeout)
     try:
-        if _is_folder(host):
-            return _folder(os.fspath(host), timeout_ms, options)
+        if is_path(host):
+            return _folder(find_folder(host), timeout_ms, options)
         return _node(host, port, timeout_ms, options)
     except KeyspaceError as error:
         raise as_kt_error(error) from None
 
 
-def _folder(host: str, timeout_ms: int, options: dict[str, Any]) -> Target:
-    path = host.removeprefix(EMBEDDED_SCHEME)
-    if not path:
-        raise ConfigurationError(f"host {host!r} names no folder.")
-    store = open_for_records(folder_path(path), options)
+def _folder(path: str, timeout_ms: int, options: dict[str, Any]) -> Target:
+    store = open_for_records(path, options)
     opened = store.options
     return Target(
         EmbeddedEngine(store, timeout_ms), opened.databases, opened.value_bytes_max, is_local=True, name=store.path

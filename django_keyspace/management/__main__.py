@@ -1,41 +1,19 @@
 """The commands about nodes without a Django project: ``python -m django_keyspace.management keyspace_status ...``.
 
-They are the same as with ``manage.py``, with settings that have nothing in them but this package.
+They are the same as with ``manage.py``, with settings that have nothing in them but this package, unless ``--settings`` is given.
 """
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from typing import Final
 
 import django
 from django.conf import settings
-from django.core.management import ManagementUtility
+from django.core.management import ManagementUtility, load_command_class
 from django.core.management.base import BaseCommand
 
-COMMANDS: Final = (
-    "keyspace_status",
-    "keyspace_members",
-    "keyspace_cluster",
-    "keyspace_recover",
-    "keyspace_backup",
-    "keyspace_restore",
-    "keyspace_copy",
-    "keyspace_salvage",
-    "keyspace_get",
-    "keyspace_set",
-    "keyspace_delete",
-    "keyspace_ttl",
-    "keyspace_keys",
-    "keyspace_count",
-    "keyspace_clear",
-    "keyspace_monitoring",
-    "keyspace_top",
-    "keyspace_slowlog",
-    "keyspace_clients",
-)
-"""Those that need nothing of a site."""
+from django_keyspace.management.base import COMMANDS
 
 
 class _Utility(ManagementUtility):
@@ -49,7 +27,9 @@ class _Utility(ManagementUtility):
                 "manage.py.\n"
             )
             sys.exit(2)
-        return super().fetch_command(subcommand)
+        if self.settings_exception is not None:
+            sys.exit(f"The settings cannot be loaded: {self.settings_exception}")
+        return load_command_class("django_keyspace", subcommand)
 
 
 def main(arguments: Sequence[str]) -> None:
@@ -58,7 +38,7 @@ def main(arguments: Sequence[str]) -> None:
     Arguments:
         arguments: its name and flags.
     """
-    if not settings.configured:
+    if not settings.configured and not any(word.partition("=")[0] == "--settings" for word in arguments):
         settings.configure(INSTALLED_APPS=["django_keyspace"], USE_TZ=True)
         django.setup()
     utility = _Utility(["python -m django_keyspace.management", *arguments])

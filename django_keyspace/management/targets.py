@@ -15,8 +15,8 @@ from django.core.management.base import CommandError
 from django_keyspace.aliases import entry_config, keyspace_aliases
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.client.remote import remote_engine
-from django_keyspace.conf import EMBEDDED_SCHEME
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoConnection, StorageError
+from django_keyspace.locations import find_place, is_path
 from django_keyspace.management.cluster.node_client import NodeGroup, add_security_arguments, config_from, place_from
 from django_keyspace.node.data_folder import STORE_FOLDER
 from django_keyspace.node.identity import IDENTITY_FILE
@@ -24,6 +24,7 @@ from django_keyspace.operations import DATABASES_DEFAULT
 from django_keyspace.protocol.addresses import SOCKET_FILE, is_remote, parse_location
 from django_keyspace.store import Store, StoreOptions, forget_store, open_store
 from django_keyspace.store.environment import Environment, state_of_data
+from django_keyspace.store.errors import free_disk_bytes
 from django_keyspace.store.files.folder import STATE_FILE, Folder
 
 TIMEOUT_MS: Final = 10_000
@@ -68,6 +69,11 @@ class Target:
         figures: dict[str, Any] = self.engine.execute("status")
         return figures
 
+    def folder_status(self) -> dict[str, Any]:
+        """Return the figures of a folder's store, with the site's limit and the free disk space."""
+        figures = self.status()
+        return figures | {"max_bytes": self.max_bytes, "disk_free_bytes": free_disk_bytes(figures["path"])}
+
     def record_counts(self) -> list[int]:
         """Return the number of records in each database, including those of models."""
         figures = self.status()
@@ -91,20 +97,8 @@ class Target:
         return self._is_at(other.name)
 
 
-def set_example(parser: ArgumentParser, example: str) -> None:
-    """Put an example below a command's help.
-
-    Arguments:
-        parser: the command's.
-        example: a whole command line behind ``manage.py``.
-    """
-    without_site = "Without a site, use python -m django_keyspace.management instead of manage.py."
-    parser.epilog = f"Example: manage.py {example} -- {without_site}"
-
-
-def add_target_arguments(parser: ArgumentParser, example: str) -> None:
-    """Add ``--alias``, ``--location``, the security flags, and an example below the help."""
-    set_example(parser, example)
+def add_target_arguments(parser: ArgumentParser) -> None:
+    """Add ``--alias``, ``--location`` and the security flags."""
     flag = parser.add_argument
     flag(
         "--alias",
@@ -116,7 +110,7 @@ def add_target_arguments(parser: ArgumentParser, example: str) -> None:
     flag(
         "--location",
         metavar="LOCATION",
-        help="Store to use instead of an alias: a folder, or keyspace://HOST:PORT,HOST:PORT/DATABASE.",
+        help="Store to use instead of an alias, written as in LOCATION: a folder, or keyspace://HOST:PORT,HOST:PORT/DATABASE.",
     )
     add_security_arguments(parser)
 
@@ -150,16 +144,11 @@ def target_from(options: Mapping[str, Any], *, may_be_new: bool = False, makes_f
         raise CommandError(str(error)) from error
 
 
-def folder_of(location: str) -> str | None:
-    """The folder that a location names; None if it names nodes."""
-    if location.startswith(EMBEDDED_SCHEME):
-        path = location.removeprefix(EMBEDDED_SCHEME)
-        return os.path.abspath(path.removeprefix("//") if path.startswith("///") else path)
-    if "://" in location:
-        return None
-    expanded = os.path.expanduser(location)
-    is_path = os.sep in location or location.startswith((".", "~")) or os.path.isdir(expanded)
-    return os.path.abspath(expanded) if is_path else None
+def folder_of(location: Any) -> str | None:
+    """Return the folder that ``--location`` names, or None for nodes. A bare word is a host, unless it is a directory."""
+    found = find_place(location)
+    is_folder = not found.is_remote and (is_path(location) or os.path.isdir(found.location))
+    return found.location if is_folder else None
 
 
 def _target_of_alias(options: Mapping[str, Any], may_be_new: bool) -> Target:
@@ -178,7 +167,7 @@ def _target_of_nodes(options: Mapping[str, Any]) -> Target:
     place = place_from(dict(options))
     engine = remote_engine(place.location, timeout_ms=TIMEOUT_MS, security=place.security)
     database = parse_location(place.location).database
-    is_named = bool(database or re.search(r"/0/?\s*$", place.location))
+    is_named = bool(database or re.search(r"[/=]0/?$", place.location))
     return Target(place.location, engine, database, place=place, names_database=is_named)
 
 

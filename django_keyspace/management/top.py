@@ -1,4 +1,4 @@
-"""Collects the largest prefixes and most used keys of a folder or of nodes."""
+"""Collects the load of a folder or of nodes: largest prefixes, most used keys and slow calls."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from time import sleep
 from typing import Any, Final
+
+from django.core.management.base import CommandError
 
 from django_keyspace.management.cluster.node_reports import ask_reports
 from django_keyspace.management.output.tables import counted, duration, size
@@ -15,6 +17,7 @@ from django_keyspace.store import Store
 from django_keyspace.store.clock import steady_s
 from django_keyspace.store.stats.call_counts import between, report, watch_folder
 from django_keyspace.store.stats.size_by_prefix import survey
+from django_keyspace.store.stats.slow_calls import read_folder
 
 SHORT_IDLE_S: Final = 3_600
 """Records that are evicted after so short a time are worth a hint."""
@@ -64,6 +67,28 @@ class Top:
     def as_json(self) -> dict[str, Any]:
         """For ``--json``."""
         return {"store": self.figures, "prefixes": self.groups, "keys": self.keys}
+
+
+def window_of(seconds: float) -> int:
+    """Milliseconds of ``--seconds``. Raises :class:`CommandError`."""
+    if not 0 < seconds <= 60:
+        raise CommandError(f"--seconds must be greater than 0 and at most 60, not {seconds}.")
+    return max(round(seconds * 1000), 1)
+
+
+def slow_calls(target: Target) -> tuple[list[dict[str, Any]], list[str]]:
+    """The slow calls of a place, the latest first, and sentences about nodes that told none.
+
+    Raises:
+        KeyspaceError: no node reports.
+    """
+    if target.place is None:
+        return [{**call, "node": "-"} for call in read_folder(target.name)], []
+    reports, silent = ask_reports(target.place, "slow_calls")
+    calls = [{**call, "node": node} for node, report in reports.items() for call in report]
+    for call in calls:
+        call["keys"] = [key.decode(errors="surrogateescape") for key in call["keys"]]
+    return sorted(calls, key=lambda call: -float(call["at_s"])), silent
 
 
 def look(target: Target, window_ms: int) -> Top:

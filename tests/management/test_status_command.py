@@ -130,7 +130,7 @@ def test_the_nodes_of_an_alias(cluster: FakeCluster) -> None:
             "No alias in CACHES uses django-keyspace",
         ),
         (caches(LOCATION), ["--using", "default", "--location", LOCATION], "not both"),
-        (caches(LOCATION), ["--location", "redis://127.0.0.1"], "the scheme must be one of"),
+        (caches(LOCATION), ["--location", "redis://127.0.0.1"], "Use a path, or a keyspace://"),
         (caches(LOCATION), ["--location", LOCATION, "--tls-ca", "ca.pem"], "write keyspaces:// in LOCATION"),
         (caches(LOCATION), ["--location", LOCATION, "--secret-file", "/does/not/exist"], "/does/not/exist"),
     ],

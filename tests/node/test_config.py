@@ -87,13 +87,24 @@ def test_wrong_listen(text: str) -> None:
 
 @pytest.mark.parametrize(
     ("text", "size_bytes"),
-    [("5", 5), ("512M", 512 * 2**20), ("1k", 1024), ("2GiB", 2**31), ("1 TB", 2**40), (" 7 ", 7), ("8B", 8)],
+    [
+        ("5", 5),
+        ("512M", 512 * 2**20),
+        ("1k", 1024),
+        ("2GiB", 2**31),
+        ("1 TB", 2**40),
+        (" 7 ", 7),
+        ("8B", 8),
+        ("1.5G", 3 * 2**29),
+        (".5 kb", 512),
+        ("0.1K", 102),
+    ],
 )
 def test_sizes(text: str, size_bytes: int) -> None:
     assert parse_size(text) == size_bytes
 
 
-@pytest.mark.parametrize("text", ["", "x", "1.5G", "-1", "5P", "G"])
+@pytest.mark.parametrize("text", ["", "x", "1.5", "1,5G", "-1", "5P", "G"])
 def test_wrong_sizes(text: str) -> None:
     with pytest.raises(ConfigurationError, match="size in bytes"):
         parse_size(text)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from argparse import ArgumentParser
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -22,6 +23,7 @@ from django_keyspace.exceptions import (
     NotLeader,
     NotSupported,
 )
+from django_keyspace.locations import find_place
 from django_keyspace.management.cluster.diagnosis import Answer, Answers, why_no_leader
 from django_keyspace.protocol.addresses import Endpoint, parse_location
 from django_keyspace.protocol.security import Security, make_security
@@ -100,8 +102,18 @@ def place_from(options: dict[str, Any]) -> NodeGroup:
         raise CommandError(str(error)) from error
 
 
+def _node_url(location: Any) -> str:
+    """Return the URL of nodes. It has a database number only if the location has one."""
+    found = find_place(location)
+    if found.is_remote:
+        return found.location if "/" in str(location) else found.location.removesuffix("/0")
+    if not found.is_relative or os.path.isdir(found.location):
+        raise NotSupported(f"{found.location} is a folder. Name the nodes with --location keyspace://HOST:PORT.")
+    return f"keyspace://{location}"
+
+
 def _place_of_location(options: dict[str, Any]) -> NodeGroup:
-    location = options["location"] if "://" in options["location"] else f"keyspace://{options['location']}"
+    location = _node_url(options["location"])
     found = parse_location(location)
     tls = {name: options[f"tls_{name}"] for name in ("ca", "cert", "key") if options.get(f"tls_{name}")}
     security = make_security(uses_tls=found.uses_tls, tls=tls or None)

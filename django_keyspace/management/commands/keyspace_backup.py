@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 from argparse import ArgumentParser
 from collections.abc import Callable
@@ -11,10 +10,11 @@ from dataclasses import asdict
 from typing import Any
 from urllib.parse import quote
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_keyspace.aliases import keyspace_aliases
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import size
 from django_keyspace.management.targets import Target, UnusedStore, add_target_arguments, target_from
@@ -23,7 +23,7 @@ from django_keyspace.management.transfer.backup_file import SUFFIX, Description,
 from django_keyspace.store.files.file_ownership import make_folders
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Copies a store while it is used."""
 
     help = (
@@ -31,11 +31,11 @@ class Command(BaseCommand):
         "databases, models and expiries, with every write acknowledged before the command began. Use --all to back up "
         "every alias of the site."
     )
-    requires_system_checks = []
+    example = "keyspace_backup --location keyspace://10.0.0.1:7080 --to /backup/shop.keyspace"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
-        add_target_arguments(parser, "keyspace_backup --location keyspace://10.0.0.1:7080 --to /backup/shop.keyspace")
+        add_target_arguments(parser)
         flag = parser.add_argument
         flag(
             "--to",
@@ -50,9 +50,8 @@ class Command(BaseCommand):
             action="store_true",
             help="Back up even without a leader. The latest acknowledged writes may be missing.",
         )
-        flag("--json", action="store_true", help="Print the result as JSON.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Back up one store or all, and name the aliases that were left out."""
         if options["all"]:
             self._back_up_all(options)
@@ -60,12 +59,12 @@ class Command(BaseCommand):
         backup = self._back_up(target_from(options), options["to"], options)
         left_out = [alias for alias in keyspace_aliases() if alias not in backup.description.aliases]
         if options["json"]:
-            self.stdout.write(json.dumps(as_json(backup) | {"aliases_left_out": left_out}, indent=2))
+            self.write_json(as_json(backup) | {"aliases_left_out": left_out})
         elif left_out and options["verbosity"]:
             warning = f"Aliases not in this backup: {', '.join(left_out)}. Use --all to back up every alias."
             self.stdout.write(self.style.WARNING(warning))
 
-    def _back_up_all(self, options: dict[str, Any]) -> None:
+    def _back_up_all(self, options: Options) -> None:
         if options["using"] or options["location"] or options["node"]:
             raise CommandError("--all cannot be combined with --alias, --location or --node.")
         if not keyspace_aliases():
@@ -84,14 +83,14 @@ class Command(BaseCommand):
                 backups.append(self._back_up(target_from({"using": alias}), path, options))
             except UnusedStore as error:
                 self.stderr.write(f"Skipped {alias}: {error}", self.style.WARNING)
-            except CommandError as error:  # one store's outage must not cost the others their backups
+            except (CommandError, KeyspaceError) as error:  # one store's outage must not cost the others their backups
                 failures.append(f"The alias {alias!r} was not backed up: {error}")
         if options["json"]:
-            self.stdout.write(json.dumps([as_json(backup) for backup in backups], indent=2))
+            self.write_json([as_json(backup) for backup in backups])
         if failures or not backups:
             raise CommandError("\n".join(failures) or "No alias has a store yet. Nothing was backed up.")
 
-    def _back_up(self, target: Target, path: str, options: dict[str, Any]) -> Backup:
+    def _back_up(self, target: Target, path: str, options: Options) -> Backup:
         quiet = options["json"] or not options["verbosity"]
         shown = ExitStack()
 
@@ -100,12 +99,9 @@ class Command(BaseCommand):
             return shown.enter_context(progress).advance
 
         site = Description(database=target.database if target.names_database else None, aliases=target.aliases())
-        try:
-            source = source_of(target, options["node"], may_be_stale=options["stale"])
-            with shown:
-                backup = make_backup(source, path, begun, site)
-        except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+        source = source_of(target, options["node"], may_be_stale=options["stale"])
+        with shown:
+            backup = make_backup(source, path, begun, site)
         if not quiet:
             self.stdout.write("\n".join(sentences(backup)))
         return backup

@@ -4,48 +4,39 @@ from __future__ import annotations
 
 import json
 from argparse import ArgumentParser
-from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
-
-from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.keys import keys_from
 from django_keyspace.management.output.confirmation import add_yes_argument, confirm
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.targets import add_target_arguments
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Deletes what a database holds."""
 
     help = "Delete the evictable records of a database, after confirmation. Objects of models are never deleted."
-    requires_system_checks = []
+    example = "keyspace_clear --database 2"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
-        add_target_arguments(parser, "keyspace_clear --database 2")
+        add_target_arguments(parser)
         parser.add_argument("--database", type=int, metavar="N", required=True, help="Database to clear.")
         parser.add_argument("--everything", action="store_true", help="Also delete non-evictable records.")
         add_yes_argument(parser)
-        parser.add_argument("--json", action="store_true", help="Print the result as JSON.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Confirm, clear, and print the count."""
-        try:
-            keys = keys_from(options)
-            do, database = keys.target.engine.execute, keys.database
-            figures = do("status")
-            kept = 0 if options["everything"] else figures["kept_records_by_database"][database]
-            number = figures["records_by_database"][database] - kept
-            if number > 0:
-                stay = f" {counted(kept, 'record')} that cannot be evicted will stay." if kept else ""
-                what = (
-                    f"{counted(number, 'record')} of database {database} of {keys.target.name} will be deleted.{stay}"
-                )
-                confirm(what, yes=options["yes"])
-            deleted = do("clear", database, options["everything"])
-        except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+        keys = keys_from(options)
+        do, database = keys.target.engine.execute, keys.database
+        figures = do("status")
+        kept = 0 if options["everything"] else figures["kept_records_by_database"][database]
+        number = figures["records_by_database"][database] - kept
+        if number > 0:
+            stay = f" {counted(kept, 'record')} that cannot be evicted will stay." if kept else ""
+            what = f"{counted(number, 'record')} of database {database} of {keys.target.name} will be deleted.{stay}"
+            confirm(what, yes=options["yes"])
+        deleted = do("clear", database, options["everything"])
         self.stdout.write(
             json.dumps({"deleted": deleted}) if options["json"] else f"{counted(deleted, 'record')} deleted."
         )

@@ -12,9 +12,7 @@ from time import sleep
 from types import FrameType
 from typing import Any, Final
 
-from django.core.management.base import BaseCommand, CommandError
-
-from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.cluster.local_cluster import ASK_TIMEOUT_MS, LocalCluster, make_plan
 from django_keyspace.management.cluster.node_client import ask_all
 from django_keyspace.management.commands.keyspace_status import as_json, status_lines
@@ -24,14 +22,14 @@ DATA_DEFAULT: Final = "keyspace-cluster"
 INTERVAL_S: Final = 1.0
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Starts the nodes as processes of its own; they end with it."""
 
     help = (
         "Run a development cluster on this machine and show each node's role, term, lag and call rate. Ctrl-C "
         "shuts the nodes down cleanly. The data is kept for the next run."
     )
-    requires_system_checks = []
+    json_help = "Once a leader is elected, print the location and nodes as one line of JSON instead of the table."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
@@ -53,28 +51,20 @@ class Command(BaseCommand):
         parser.add_argument(
             "--once", action="store_true", help="Start, wait for a leader, show the nodes, and stop them."
         )
-        parser.add_argument(
-            "--json",
-            action="store_true",
-            help="Once a leader is elected, print the location and nodes as one line of JSON instead of the table.",
-        )
         parser.add_argument("flags", nargs="*", metavar="-- FLAG", help="Flags after -- are passed to every node.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Start, show, and stop."""
-        try:
-            plan = make_plan(Path(options["data"]).absolute(), options["nodes"], options["port"])
-            cluster = LocalCluster(plan, options["flags"])
-            with _ended_by_signals(), contextlib.suppress(KeyboardInterrupt):
-                try:
-                    cluster.start()
-                    self._run(cluster, options)
-                finally:
-                    self._stop(cluster, options)
-        except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+        plan = make_plan(Path(options["data"]).absolute(), options["nodes"], options["port"])
+        cluster = LocalCluster(plan, options["flags"])
+        with _ended_by_signals(), contextlib.suppress(KeyboardInterrupt):
+            try:
+                cluster.start()
+                self._run(cluster, options)
+            finally:
+                self._stop(cluster, options)
 
-    def _run(self, cluster: LocalCluster, options: dict[str, Any]) -> None:
+    def _run(self, cluster: LocalCluster, options: Options) -> None:
         answers = cluster.await_leader()
         if options["json"]:
             nodes = {node.name: {"address": node.address, "process": node.pid} for node in cluster.nodes}
@@ -84,17 +74,16 @@ class Command(BaseCommand):
             self.stdout.write(json.dumps(facts))
             self.stdout.flush()
         elif options["once"]:
-            for line in status_lines(answers):
-                self.stdout.write(line)
+            self.write_lines(status_lines(answers))
         else:
             self.stdout.write(f'"LOCATION": "{cluster.location}"')
             self.stdout.write(f"The data and the logs are in {cluster.plan.folder}. Ctrl-C stops all nodes.")
         if not options["once"]:
-            self._watch(cluster, quiet=options["json"])
+            self._watch(cluster, quiet=options["json"], no_color=options["no_color"])
 
-    def _watch(self, cluster: LocalCluster, *, quiet: bool) -> None:
+    def _watch(self, cluster: LocalCluster, *, quiet: bool, no_color: bool) -> None:
         title = f"{cluster.location}   Ctrl-C stops all nodes"
-        with LiveTable(self.stdout, title) as table:
+        with LiveTable(self.stdout, title, no_color=no_color) as table:
             while True:
                 if not quiet:
                     processes = {
@@ -104,7 +93,7 @@ class Command(BaseCommand):
                     table.show(ask_all(cluster.place, ASK_TIMEOUT_MS), processes)
                 sleep(INTERVAL_S)
 
-    def _stop(self, cluster: LocalCluster, options: dict[str, Any]) -> None:
+    def _stop(self, cluster: LocalCluster, options: Options) -> None:
         if options["verbosity"] >= 1 and not options["json"] and not options["once"]:
             self.stderr.write("Stopping the nodes ...")
         # A second Ctrl-C must not leave half of them running: they get their time, and no more.

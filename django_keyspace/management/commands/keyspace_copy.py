@@ -2,36 +2,36 @@
 
 from __future__ import annotations
 
-import json
-import os
 from argparse import ArgumentParser
+from pathlib import Path
 from typing import Any
 
 from django.conf import settings
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
+from django_keyspace.locations import find_place
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.cluster.node_client import add_security_arguments
 from django_keyspace.management.output.confirmation import add_yes_argument, confirm
 from django_keyspace.management.output.progress import Progress
-from django_keyspace.management.output.tables import counted, plain
-from django_keyspace.management.targets import Target, set_example, target_from
+from django_keyspace.management.output.tables import counted
+from django_keyspace.management.targets import Target, target_from
 from django_keyspace.management.transfer.copy_plan import CopyPlan, choose_databases, plan_warnings, records_at_risk
 from django_keyspace.management.transfer.record_copy import MarkFile, RecordCopy
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Reads from one place and writes to another, page by page."""
 
     help = (
         "Copy records between folders, nodes and clusters, with their types, timeouts and models. Both sides may "
         "be in use. For a consistent snapshot, use keyspace_backup and keyspace_restore."
     )
-    requires_system_checks = []
+    example = "keyspace_copy /srv/shop/cache keyspace://10.0.0.1:7080 --mark copy.mark"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
-        set_example(parser, "keyspace_copy /srv/shop/cache keyspace://10.0.0.1:7080 --mark copy.mark")
         flag = parser.add_argument
         flag("source", metavar="FROM", help="A folder, keyspace://HOST:PORT, or an alias.")
         flag("target", metavar="TO", help="A folder, keyspace://HOST:PORT, or an alias. A missing folder is created.")
@@ -48,9 +48,8 @@ class Command(BaseCommand):
         add_yes_argument(parser)
         add_security_arguments(parser)
         flag("--to-secret-file", metavar="FILE", help="File with the target's secret, if it differs from the source's.")
-        flag("--json", action="store_true", help="Print the result as JSON.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Confirm, copy, and print the count."""
         try:
             source = _target(options["source"], options)
@@ -75,30 +74,27 @@ class Command(BaseCommand):
             more_words = f" To resume, run the command again with --mark {options['mark']}." if options["mark"] else ""
             raise CommandError(f"{error}{more_words}") from error
         if options["json"]:
-            self.stdout.write(
-                json.dumps({"from": source.name, "to": target.name, "records": number, "warnings": warnings}, indent=2)
-            )
+            self.write_json({"from": source.name, "to": target.name, "records": number, "warnings": warnings})
         else:
             self.stdout.write(
                 f"{counted(number, 'record')} copied from {source.name} to {target.name}{plan.renumbering}."
             )
-            for warning in warnings:
-                self.stdout.write(self.style.WARNING(plain(warning)))
+            self.write_warnings(warnings)
 
 
-def _target(name: str, options: dict[str, Any], *, makes_folder: bool = False) -> Target:
+def _target(name: str, options: Options, *, makes_folder: bool = False) -> Target:
     """Return the target that an argument names: an alias, or a location."""
     named: dict[str, Any] = {"using": name, "location": None}
     if name not in settings.CACHES:
         named = {"using": None, "location": name}
-        if ":" not in name:  # a folder beside this one, also one that does not exist yet
-            named["location"] = os.path.abspath(os.path.expanduser(name))
-    if not name.startswith("keyspaces://"):  # certificates are for the other side
+        if not (found := find_place(name)).is_remote:  # a bare word is a folder here, which may not exist yet
+            named["location"] = Path(found.location)
+    if not name.strip().lower().startswith("keyspaces://"):  # certificates are for the other side
         named |= {"tls_ca": None, "tls_cert": None, "tls_key": None}
     return target_from({**options, **named}, may_be_new=makes_folder, makes_folder=makes_folder)
 
 
-def _plan(source: Target, target: Target, options: dict[str, Any]) -> CopyPlan:
+def _plan(source: Target, target: Target, options: Options) -> CopyPlan:
     databases, into = choose_databases(source, target, options["database"], options["to_database"])
     if source.is_same_as(target) and into in (None, *databases):
         raise ConfigurationError(f"{source.name} and {target.name} are the same store. Nothing was copied.")

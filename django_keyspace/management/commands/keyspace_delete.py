@@ -4,51 +4,46 @@ from __future__ import annotations
 
 import json
 from argparse import ArgumentParser
-from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
-from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.keys import add_database_argument, keys_from
 from django_keyspace.management.output.confirmation import add_yes_argument, confirm
 from django_keyspace.management.output.tables import counted, plain
 from django_keyspace.management.targets import add_target_arguments
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Deletes keys, or all with a prefix."""
 
     help = "Delete the named keys, or all keys with a prefix, after confirmation."
-    requires_system_checks = []
+    example = "keyspace_delete news:1 news:2"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
-        add_target_arguments(parser, "keyspace_delete news:1 news:2")
+        add_target_arguments(parser)
         parser.add_argument("keys", metavar="KEY", nargs="*")
         parser.add_argument("--prefix", metavar="PREFIX", help="Delete all keys with this prefix.")
         add_database_argument(parser)
         add_yes_argument(parser)
-        parser.add_argument("--json", action="store_true", help="Print the result as JSON.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Confirm, delete, and print the count."""
         names, prefix = options["keys"], options["prefix"]
         if bool(names) == bool(prefix):
             raise CommandError("Give either keys or a non-empty --prefix. Nothing was changed.")
-        try:
-            keys = keys_from(options)
-            do, database = keys.target.engine.execute, keys.database
-            stored = [keys.stored(name) for name in names]
-            number = (
-                keys.count(prefix) if prefix else sum(record is not None for record in do("get_many", database, stored))
-            )
-            if number:
-                what = f"All {counted(number, 'key')} with the prefix {prefix!r}" if prefix else counted(number, "key")
-                confirm(f"{plain(what)} will be deleted from {keys.target.name}.", yes=options["yes"])
-            if prefix:
-                number = do("prune", database, keys.stored_prefix(prefix))
-            else:
-                number = do("delete_many", database, stored)
-        except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+        keys = keys_from(options)
+        do, database = keys.target.engine.execute, keys.database
+        stored = [keys.stored(name) for name in names]
+        number = (
+            keys.count(prefix) if prefix else sum(record is not None for record in do("get_many", database, stored))
+        )
+        if number:
+            what = f"All {counted(number, 'key')} with the prefix {prefix!r}" if prefix else counted(number, "key")
+            confirm(f"{plain(what)} will be deleted from {keys.target.name}.", yes=options["yes"])
+        if prefix:
+            number = do("prune", database, keys.stored_prefix(prefix))
+        else:
+            number = do("delete_many", database, stored)
         self.stdout.write(json.dumps({"deleted": number}) if options["json"] else f"{counted(number, 'key')} deleted.")

@@ -7,32 +7,35 @@ from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.dump import dumped
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.models import storages
 from django_keyspace.management.output.files import writing
 from django_keyspace.management.output.progress import Progress
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Writes a line per object; a file is there only once it is complete."""
 
     help = (
         "Write the objects of key-value models as JSON lines, in Django's serialization convention. keyspace_load_models reads "
         "them. The site can keep running, but the dump is not a snapshot."
     )
+    json_help = None
+    requires_system_checks = "__all__"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Its flags."""
         parser.add_argument("models", nargs="*", metavar="app.Model", help="Models or apps (default: all models).")
-        parser.add_argument("--using", help="Alias in CACHES (default: each model's own).")
+        parser.add_argument("--using", "--alias", metavar="ALIAS", help="Alias in CACHES (default: each model's own).")
         parser.add_argument(
             "--output", "-o", metavar="FILE", default="-", help="File to write, or - for standard output (default: -)."
         )
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Write, model by model."""
         chosen = storages(options["models"], options["using"])
         number = 0

@@ -2,45 +2,39 @@
 
 from __future__ import annotations
 
-import json
 from argparse import ArgumentParser
-from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
-from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.keys import add_database_argument, keys_from
 from django_keyspace.management.output.tables import plain
 from django_keyspace.management.targets import add_target_arguments
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Reads one key."""
 
     help = (
         "Show a record's type, size, expiry and value. With --location, give the key as it is stored, such as "
         ":1:news. Exits with code 1 if the key does not exist."
     )
-    requires_system_checks = []
+    example = "keyspace_get news:1"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
-        add_target_arguments(parser, "keyspace_get news:1")
+        add_target_arguments(parser)
         parser.add_argument("key", metavar="KEY")
         add_database_argument(parser)
-        parser.add_argument("--json", action="store_true", help="Print the result as JSON.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Read, and show."""
         key = options["key"]
-        try:
-            found = keys_from(options).get(key)
-        except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+        found = keys_from(options).get(key)
         if found is None:
             raise CommandError(f"There is no key {key!r}.")
         if options["json"]:
-            self.stdout.write(json.dumps({"key": key, **found.as_json()}, indent=2))
+            self.write_json({"key": key, **found.as_json()})
             return
         self.stdout.write(f"{plain(key)}: {found.summary}")
         lines = found.value.split("\n") if isinstance(found.value, str) else [found.text()]

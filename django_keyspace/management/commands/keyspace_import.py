@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 import sys
 from argparse import ArgumentParser
 from collections.abc import Iterator
@@ -11,13 +10,13 @@ from dataclasses import replace
 from typing import Any, Final
 
 from django.core.management import call_command
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_keyspace._utils.quoting import printable, without_passwords
 from django_keyspace.aliases import keyspace_cache
-from django_keyspace.backend.cache import KeyspaceCache
-from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.locations import find_place, holds_store
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.importers.sources import Page, Source, open_source
 from django_keyspace.management.importers.values import PICKLED, VALUES
 from django_keyspace.management.importers.writer import Importer, ImportOptions, common_head
@@ -36,7 +35,7 @@ _FLAGS: Final = {
 """The flags that must not change when an import resumes, by their names in a mark."""
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Reads page by page; each page is written in one go, and then the mark is noted."""
 
     help = (
@@ -44,12 +43,14 @@ class Command(BaseCommand):
         "memcached://host:11211, kyoto://host:1978/0 or tokyo://host:1978. The source is not changed. A "
         "django-keyspace folder or node is copied as by keyspace_copy."
     )
+    json_help = None
+    requires_system_checks = "__all__"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
         flag = parser.add_argument
         flag("source", help="URL of the server to read.")
-        flag("--alias", default="default", help="Alias in CACHES to write to (default: default).")
+        flag("--alias", "--using", default="default", help="Alias in CACHES to write to (default: default).")
         flag(
             "--raw",
             action="store_true",
@@ -80,16 +81,13 @@ class Command(BaseCommand):
         flag("--dry-run", action="store_true", help="Read and count everything, write nothing.")
         flag("--no-input", "--noinput", action="store_false", dest="interactive", help="Do not prompt for input.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Import, and say what was imported and what was not."""
-        if is_remote(options["source"]) or holds_store(os.path.expanduser(options["source"].strip())):
+        if _is_own_store(options["source"]):
             self._copy(options)
             return
-        cache = _cache(options["alias"])
-        try:
-            source = open_source(options["source"])
-        except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+        cache = keyspace_cache(options["alias"])
+        source = open_source(options["source"])
         importer = None
         try:
             for warning in source.warnings():
@@ -107,9 +105,7 @@ class Command(BaseCommand):
         finally:
             source.close()
 
-    def _choices(
-        self, pages: Iterator[Page], marks: _Mark, options: dict[str, Any]
-    ) -> tuple[Iterator[Page], ImportOptions]:
+    def _choices(self, pages: Iterator[Page], marks: _Mark, options: Options) -> tuple[Iterator[Page], ImportOptions]:
         """Return the pages, and how to write them. Asks about a prefix that most keys have."""
         choices = ImportOptions(
             strip=marks.strip,
@@ -141,7 +137,7 @@ class Command(BaseCommand):
         return input().strip().lower() in ("", "y", "yes")
 
     def _import(
-        self, source: Source, pages: Iterator[Page], importer: Importer, marks: _Mark, options: dict[str, Any]
+        self, source: Source, pages: Iterator[Page], importer: Importer, marks: _Mark, options: Options
     ) -> None:
         total = source.total()
         quiet = options["verbosity"] < 1
@@ -152,7 +148,7 @@ class Command(BaseCommand):
                 if not options["dry_run"]:
                     marks.note(page.mark, progress.done)
 
-    def _report(self, importer: Importer, options: dict[str, Any]) -> None:
+    def _report(self, importer: Importer, options: Options) -> None:
         gone, is_exact = (0, True) if options["dry_run"] else importer.gone()
         verb = "Would import" if options["dry_run"] else "Imported"
         about = "" if is_exact else "about "
@@ -169,7 +165,7 @@ class Command(BaseCommand):
         if unnamed > 0:
             self.stdout.write(f"  and {unnamed:,} more")
 
-    def _copy(self, options: dict[str, Any]) -> None:
+    def _copy(self, options: Options) -> None:
         """Hand over to the command that copies between stores of this package."""
         for name in ("strip", "key_version", "raw", "trust_pickles", "dry_run"):
             if options[name]:
@@ -177,11 +173,8 @@ class Command(BaseCommand):
                     f"--{name.replace('_', '-')} does not apply to a django-keyspace source, whose records are copied "
                     "unchanged. See keyspace_copy."
                 )
-        cache = _cache(options["alias"])
-        try:
-            database = find_place(options["source"]).database or 0
-        except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+        cache = keyspace_cache(options["alias"])
+        database = find_place(options["source"]).database or 0
         call_command(
             "keyspace_copy",
             options["source"],
@@ -197,11 +190,12 @@ class Command(BaseCommand):
         )
 
 
-def _cache(alias: str) -> KeyspaceCache:
+def _is_own_store(source: str) -> bool:
+    """Return whether the source is a django-keyspace node, or a folder that holds a store."""
     try:
-        return keyspace_cache(alias)
-    except KeyspaceError as error:
-        raise CommandError(str(error)) from error
+        return is_remote(source) or holds_store(find_place(source).location)
+    except ConfigurationError:  # the URL of another server
+        return False
 
 
 class _Mark:
@@ -214,7 +208,7 @@ class _Mark:
         says: what the user should know about it.
     """
 
-    def __init__(self, source: Source, options: dict[str, Any]) -> None:
+    def __init__(self, source: Source, options: Options) -> None:
         self._notes = NoteFile(options["mark"], "an import")
         self._source = without_passwords(options["source"].strip()).replace("***@", "")
         self._server = source.identity() if self._notes else None

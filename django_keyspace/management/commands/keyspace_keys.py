@@ -7,9 +7,9 @@ from argparse import ArgumentParser
 from itertools import islice
 from typing import Any, Final
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
-from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.keys import Row, add_database_argument, keys_from
 from django_keyspace.management.output.tables import csv_line, size, table
 from django_keyspace.management.targets import add_target_arguments
@@ -19,15 +19,16 @@ ROWS_DEFAULT: Final = 100
 VALUE_CHARACTERS_MAX: Final = 60
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Lists keys."""
 
     help = "List the keys with a prefix in byte order, with their type, size, expiry and the start of the value."
-    requires_system_checks = []
+    example = "keyspace_keys news: --limit 20"
+    json_help = None
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
-        add_target_arguments(parser, "keyspace_keys news: --limit 20")
+        add_target_arguments(parser)
         flag = parser.add_argument
         flag("prefix", metavar="PREFIX", nargs="?", default="")
         flag(
@@ -42,20 +43,17 @@ class Command(BaseCommand):
         form.add_argument("--json", action="store_true", help="Print one JSON object per line, with complete values.")
         form.add_argument("--csv", action="store_true", help="Print CSV, with complete values.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """List, page by page."""
         limit = options["limit"]
         if limit < 0:
             raise CommandError("--limit must be positive, or 0 for all keys.")
-        try:
-            rows = keys_from(options).rows(options["prefix"])
-            self._write(islice(rows, limit or None), options)
-            if limit and not options["json"] and not options["csv"] and next(rows, None) is not None:
-                self.stderr.write("There are more keys. Use --limit 0 to list all.", str)
-        except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+        rows = keys_from(options).rows(options["prefix"])
+        self._write(islice(rows, limit or None), options)
+        if limit and not options["json"] and not options["csv"] and next(rows, None) is not None:
+            self.stderr.write("There are more keys. Use --limit 0 to list all.", str)
 
-    def _write(self, rows: Any, options: dict[str, Any]) -> None:
+    def _write(self, rows: Any, options: Options) -> None:
         if options["json"]:
             for row in rows:
                 self.stdout.write(json.dumps({"key": row.key, **row.shown.as_json()}))
@@ -75,8 +73,7 @@ class Command(BaseCommand):
                 ]
                 for row in rows
             ]
-            for line in table(HEADS, cells_of):
-                self.stdout.write(line)
+            self.write_lines(table(HEADS, cells_of))
 
 
 def _expires_s(row: Row) -> str:

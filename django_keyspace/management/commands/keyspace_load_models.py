@@ -7,13 +7,14 @@ import os
 import sys
 from argparse import ArgumentParser
 from collections.abc import Iterator
-from typing import Any, BinaryIO
+from typing import BinaryIO
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_keyspace._utils.quoting import printable
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.dump import EXPIRED, KEPT, LOADED
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.models import check_alias
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import counted
@@ -21,7 +22,7 @@ from django_keyspace.management.transfer.model_loading import InvalidEntry, Load
 from django_keyspace.management.transfer.resume_files import NoteFile
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Loads objects in batches, and stops at the first one that cannot be stored."""
 
     help = (
@@ -29,11 +30,15 @@ class Command(BaseCommand):
         "output of dumpdata. Signals are sent with raw=True. The command stops at the first object that cannot be stored; "
         "earlier objects are kept."
     )
+    json_help = None
+    requires_system_checks = "__all__"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Its flags."""
         parser.add_argument("files", nargs="+", metavar="FILE", help="Files to read, or - for standard input.")
-        parser.add_argument("--using", help="Alias in CACHES to write to (default: each model's own).")
+        parser.add_argument(
+            "--using", "--alias", metavar="ALIAS", help="Alias in CACHES to write to (default: each model's own)."
+        )
         parser.add_argument("--keep-existing", action="store_true", help="Skip objects whose key exists.")
         parser.add_argument(
             "--ignorenonexistent",
@@ -43,7 +48,7 @@ class Command(BaseCommand):
         )
         parser.add_argument("--mark", metavar="FILE", help="Save progress in this file, and resume from it.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Load, file by file."""
         if options["using"] is not None:
             check_alias(options["using"])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 from argparse import ArgumentParser
 from collections.abc import Callable
@@ -11,16 +10,16 @@ from dataclasses import replace
 from time import monotonic, sleep
 from typing import Any, Final
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_keyspace.client.remote import ask_node
 from django_keyspace.exceptions import (
     ChangeRefused,
     ConfigurationError,
     DeadlineExceeded,
-    KeyspaceError,
     UnknownOperation,
 )
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.cluster.diagnosis import Answers, warnings_of, why_no_leader
 from django_keyspace.management.cluster.node_client import (
     NodeGroup,
@@ -47,7 +46,7 @@ REFUSALS_S: Final = 10.0
 """How long to retry while the leader is new, or another change is under way."""
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Changes are done by the leader, one at a time; this command finds it, and returns when the change is committed."""
 
     help = (
@@ -55,7 +54,7 @@ class Command(BaseCommand):
         "and an empty folder joins as a learner: it receives all data but does not vote. A change that would "
         "leave too few reachable voters is refused."
     )
-    requires_system_checks = []
+    json_help = None
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
@@ -89,20 +88,17 @@ class Command(BaseCommand):
                 action.add_argument("--learner", action="store_true", help="Do not promote the node to voter.")
             add_place_arguments(action)
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Do what was asked."""
         if options.get("data"):
             self._move_folder(options)
             return
         place = place_from(options)
-        try:
-            ACTIONS[options["action"]][1](self, place, options)
-        except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+        ACTIONS[options["action"]][1](self, place, options)
 
     # --- What it does -------------------------------------------------------------------------------------------------
 
-    def list(self, place: NodeGroup, options: dict[str, Any]) -> None:
+    def list(self, place: NodeGroup, options: Options) -> None:
         """Show the members as the leader knows them, or as the longest log does."""
         answers = ask_all(place, options["timeout"])
         if answers.freshest is None:
@@ -110,14 +106,13 @@ class Command(BaseCommand):
         if options["json"]:
             known = answers.freshest
             found = {"cluster": known["cluster"], "leader": known["leader"], "members": known["members"]}
-            self.stdout.write(json.dumps(found, indent=2))
+            self.write_json(found)
             return
-        for line in member_lines(answers):
-            self.stdout.write(line)
+        self.write_lines(member_lines(answers))
         if answers.leader is None:
             self.stdout.write(self.style.WARNING("! There is no leader. Run keyspace_status to see why."))
 
-    def create(self, place: NodeGroup, options: dict[str, Any]) -> None:
+    def create(self, place: NodeGroup, options: Options) -> None:
         """Make a node that runs alone the first member of a cluster."""
         answers = ask_all(place, options["timeout"])
         if answers.freshest is not None:
@@ -134,7 +129,7 @@ class Command(BaseCommand):
             f"  {adding_command([node.name], options['location'] or '', options)}"
         )
 
-    def add(self, place: NodeGroup, options: dict[str, Any]) -> None:
+    def add(self, place: NodeGroup, options: Options) -> None:
         """Wait for a node that joins, and promote it."""
         name, give_up_s = options["member"], monotonic() + options["wait"]
         told = False
@@ -161,7 +156,7 @@ class Command(BaseCommand):
         else:
             self.promote(place, options)
 
-    def promote(self, place: NodeGroup, options: dict[str, Any]) -> None:
+    def promote(self, place: NodeGroup, options: Options) -> None:
         """Wait until a learner has caught up, and make a voter of it."""
         name, give_up_s = options["member"], monotonic() + options["wait"]
         refused_since_s: float | None = None
@@ -179,13 +174,13 @@ class Command(BaseCommand):
                 sleep(LOOK_AGAIN_S)
         self._changed(place, options, f"{name} is a voter now.")
 
-    def remove(self, place: NodeGroup, options: dict[str, Any]) -> None:
+    def remove(self, place: NodeGroup, options: Options) -> None:
         """Remove a member."""
         name = options["member"]
         self._ask(place, "change_member", "remove", name)
         self._changed(place, options, f"{name} is no longer a member. Stop it; its data folder cannot be reused.")
 
-    def move(self, place: NodeGroup, options: dict[str, Any]) -> None:
+    def move(self, place: NodeGroup, options: Options) -> None:
         """Write down the new address of a member."""
         name, address = options["member"], options["address"]
         try:
@@ -196,22 +191,19 @@ class Command(BaseCommand):
             ) from error
         self._changed(place, options, f"{name} is at {address} from now on. Start it there if it is not running.")
 
-    def _move_folder(self, options: dict[str, Any]) -> None:
+    def _move_folder(self, options: Options) -> None:
         """Record a new address in a node's data folder."""
-        try:
-            address = format_address(*parse_listen(options["address"]))
-            folder = open_folder(options["data"], options["member"])
-            with contextlib.ExitStack() as stack:
-                stack.callback(folder.release)
-                place = read_place(folder.disk) or StartHistory(address)
-                write_place(folder.disk, replace(place, address=address, is_moved=True))
-        except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+        address = format_address(*parse_listen(options["address"]))
+        folder = open_folder(options["data"], options["member"])
+        with contextlib.ExitStack() as stack:
+            stack.callback(folder.release)
+            place = read_place(folder.disk) or StartHistory(address)
+            write_place(folder.disk, replace(place, address=address, is_moved=True))
         self._say(
             f"{options['member']} will use {address} from its next start. Never start another copy of its folder."
         )
 
-    def transfer(self, place: NodeGroup, options: dict[str, Any]) -> None:
+    def transfer(self, place: NodeGroup, options: Options) -> None:
         """Transfer leadership."""
         self._ask(place, "transfer_leadership", options["member"])
         give_up_s = monotonic() + REFUSALS_S
@@ -234,7 +226,7 @@ class Command(BaseCommand):
         except DeadlineExceeded as error:
             raise CommandError(f"{error} The outcome is unknown: check with keyspace_members list.") from error
 
-    def _wait_until_caught_up(self, place: NodeGroup, options: dict[str, Any], give_up_s: float) -> None:
+    def _wait_until_caught_up(self, place: NodeGroup, options: Options, give_up_s: float) -> None:
         name = options["member"]
         quiet = options["verbosity"] < 1
         first = find(_of_leader(ask_all(place, options["timeout"])), name)
@@ -258,7 +250,7 @@ class Command(BaseCommand):
                     )
                 sleep(LOOK_AGAIN_S)
 
-    def _changed(self, place: NodeGroup, options: dict[str, Any], sentence: str) -> None:
+    def _changed(self, place: NodeGroup, options: Options, sentence: str) -> None:
         self._say(sentence)
         if options["verbosity"] >= 1:
             for warning in warnings_of(ask_all(place, options["timeout"])):
@@ -268,7 +260,7 @@ class Command(BaseCommand):
         self.stdout.write(self.style.SUCCESS(sentence))
 
 
-def _needs(place: NodeGroup, options: dict[str, Any]) -> str:
+def _needs(place: NodeGroup, options: Options) -> str:
     """Return what a new node has to be given besides its command."""
     needs = (
         ["the cluster's secret in KEYSPACE_SECRET_FILE"] if place.security.secret and not options["secret_file"] else []

@@ -4,27 +4,25 @@ from __future__ import annotations
 
 from argparse import ArgumentParser
 from importlib.resources import files
-from typing import Any, Final
+from typing import Final
 
-from django.core.management.base import BaseCommand
-
-from django_keyspace.management.targets import set_example
+from django_keyspace.management.base import KeyspaceCommand, Options
 
 FILES: Final = {"alerts": "alerts.yml", "dashboard": "dashboard.json"}
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Prints one of the files that come with the package."""
 
     help = "Print Prometheus alert rules or a Grafana dashboard for the nodes' /metrics."
-    requires_system_checks = []
+    example = "keyspace_monitoring alerts > /etc/prometheus/rules/keyspace.yml"
+    json_help = None
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
-        set_example(parser, "keyspace_monitoring alerts > /etc/prometheus/rules/keyspace.yml")
         parser.add_argument("what", choices=sorted(FILES))
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Print it as it is."""
         file = files("django_keyspace.management") / "monitoring" / FILES[options["what"]]
         self.stdout.write(file.read_text(encoding="utf-8"), ending="")

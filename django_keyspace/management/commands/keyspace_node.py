@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from django.conf import settings
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
+from django_keyspace.management.base import KeyspaceCommand
 from django_keyspace.node.app import run
 from django_keyspace.node.cli import add_arguments, command_of, config_from, log_format_of
 from django_keyspace.node.config import parse_listen
@@ -35,13 +36,11 @@ CACHES = {
 """
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Serves until SIGTERM or SIGINT. Flags that are not given come from ``settings.KEYSPACE["NODE"]``."""
 
     help = "Run a keyspace node: a process that serves one store. Without arguments, a development node on loopback."
-    # The node needs nothing of the site but its settings.
-    requires_system_checks = []
-    stealth_options = ()
+    json_help = None
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """The node's flags, with the site's defaults."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shlex
 import sys
@@ -12,13 +11,15 @@ from contextlib import closing
 from datetime import UTC, datetime
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.client.remote import ask_node
 from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, NoConnection
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.cluster.diagnosis import Answer
 from django_keyspace.management.cluster.node_client import ASK_TIMEOUT_MS, endpoint_of
+from django_keyspace.management.output.confirmation import add_yes_argument
 from django_keyspace.management.output.tables import duration
 from django_keyspace.management.transfer.record_copy import TOKEN_COUNTER_FLAGS
 from django_keyspace.node.cluster.disaster_recovery import Findings, Recovery
@@ -35,7 +36,7 @@ from django_keyspace.store.clock import revision_floor
 from django_keyspace.store.record import Tag
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Reads the old folder, and makes a new one. The node must not run."""
 
     help = (
@@ -43,7 +44,6 @@ class Command(BaseCommand):
         "The old folder is not changed. Writes that had not reached this node are lost, so choose the node with the longest "
         "log (see --look). The other nodes join with empty folders."
     )
-    requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's flags."""
@@ -54,8 +54,7 @@ class Command(BaseCommand):
             "--advertise", metavar="HOST:PORT", help="The node's new address (default: as given when the node starts)."
         )
         parser.add_argument("--look", action="store_true", help="Only show what the folder contains.")
-        parser.add_argument("--json", action="store_true", help="Print the result as JSON.")
-        parser.add_argument("--yes", action="store_true", help="Do not ask for confirmation.")
+        add_yes_argument(parser)
         parser.add_argument(
             "--force", action="store_true", help="Recover even if a majority of the old cluster is available."
         )
@@ -70,28 +69,24 @@ class Command(BaseCommand):
             help="The cluster's secret, for contacting the other nodes (default: from the environment).",
         )
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Inspect the folder, confirm, and create the new one."""
         if not options["look"] and not options["to"]:
             raise CommandError("Name the new folder with --to DIR, or use --look.")
-        try:
-            with Recovery(options["data"]) as recovery:
-                answers = _ask_others(recovery.findings, options)
-                if options["look"]:
-                    self._show(recovery.findings, answers, options)
-                    return
-                self._make(recovery, answers, options)
-        except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+        with Recovery(options["data"]) as recovery:
+            answers = _ask_others(recovery.findings, options)
+            if options["look"]:
+                self._show(recovery.findings, answers, options)
+                return
+            self._make(recovery, answers, options)
 
-    def _show(self, findings: Findings, answers: Sequence[Answer], options: dict[str, Any]) -> None:
+    def _show(self, findings: Findings, answers: Sequence[Answer], options: Options) -> None:
         if options["json"]:
-            self.stdout.write(json.dumps(as_json(findings, answers), indent=2))
+            self.write_json(as_json(findings, answers))
             return
-        for line in sentences(findings, answers):
-            self.stdout.write(line)
+        self.write_lines(sentences(findings, answers))
 
-    def _make(self, recovery: Recovery, answers: Sequence[Answer], options: dict[str, Any]) -> None:
+    def _make(self, recovery: Recovery, answers: Sequence[Answer], options: Options) -> None:
         findings = recovery.findings
         if not options["force"] and not options["copy"]:
             _require_lost(findings, answers)
@@ -100,8 +95,7 @@ class Command(BaseCommand):
             address = format_address(*parse_listen(address))
             _require_free(address, findings, answers, is_copy=options["copy"])
         if not options["json"]:
-            for line in sentences(findings, answers):
-                self.stdout.write(line)
+            self.write_lines(sentences(findings, answers))
         if not options["yes"] and not options["copy"]:
             self._confirm(findings)
         identity = recovery.make(options["to"], address, options["id"] or "")
@@ -113,11 +107,11 @@ class Command(BaseCommand):
                 "address": address,
                 "data": options["to"],
             }
-            self.stdout.write(json.dumps(as_json(findings, answers) | {"made": made}, indent=2))
+            self.write_json(as_json(findings, answers) | {"made": made})
             return
         self._tell(identity, address, options)
 
-    def _tell(self, identity: Identity, address: str, options: dict[str, Any]) -> None:
+    def _tell(self, identity: Identity, address: str, options: Options) -> None:
         made = f"Cluster {identity.cluster} with the voter {identity.member_id} is in {options['to']}."
         self.stdout.write(self.style.SUCCESS(made))
         start = [sys.executable, "-m", "django_keyspace.node", "--id", identity.node, "--data", options["to"]]
@@ -193,7 +187,7 @@ def _raise_tokens(path: str, findings: Findings) -> None:
         journal.append([Batch(HardState(term, "", index), [Entry(index, term, COMMANDS, data)])])
 
 
-def _ask_others(findings: Findings, options: dict[str, Any]) -> list[Answer]:
+def _ask_others(findings: Findings, options: Options) -> list[Answer]:
     """Ask the other members. If they answer, perhaps nothing needs to be recovered."""
     security = make_security(uses_tls=False)
     if options["secret_file"]:

@@ -2,32 +2,30 @@
 
 from __future__ import annotations
 
-import json
 from argparse import ArgumentParser
-from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_keyspace.aliases import keyspace_aliases
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.cluster.node_client import add_security_arguments
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, resign, resign_store
 from django_keyspace.management.targets import target_from
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Re-signs the records of all aliases, or of one."""
 
     help = (
         "Re-sign records that depend on SECRET_KEY_FALLBACKS with the current SECRET_KEY. Run it once every process uses "
         "the new key, before you remove the old one. Values and timeouts do not change, and the site can keep writing."
     )
-    requires_system_checks = []
+    example = "keyspace_resign --dry-run"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
-        parser.epilog = "Example: manage.py keyspace_resign --dry-run"
         flag = parser.add_argument
         flag("--alias", "--using", dest="using", metavar="ALIAS", help="Re-sign only this alias (default: all).")
         flag(
@@ -37,9 +35,8 @@ class Command(BaseCommand):
         )
         add_security_arguments(parser)
         flag("--dry-run", action="store_true", help="Count the records without changing them.")
-        flag("--json", action="store_true", help="Print the result as JSON.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Re-sign, and fail if an alias is unreachable or has records that no key verifies."""
         results, problems = {}, []
         location = options["location"]
@@ -60,6 +57,6 @@ class Command(BaseCommand):
             if counts.unknown:
                 problems.append(f"{counts.unknown_sentence(None if location else name)} {UNKNOWN_KEY_REMEDY}")
         if options["json"]:
-            self.stdout.write(json.dumps(results, indent=2))
+            self.write_json(results)
         if problems:
             raise CommandError("\n".join(problems))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 import sys
 from argparse import ArgumentParser
@@ -11,14 +10,16 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_keyspace.aliases import keyspace_aliases
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.exceptions import DamagedStore, KeyspaceError, UncleanStore
+from django_keyspace.locations import find_folder
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.output.confirmation import add_yes_argument, confirm
 from django_keyspace.management.output.progress import Progress
-from django_keyspace.management.output.tables import counted, plain
+from django_keyspace.management.output.tables import counted
 from django_keyspace.management.targets import Target, add_target_arguments, folder_of, target_from
 from django_keyspace.management.transfer.backup_file import SUFFIX, Description, content_of, open_backup
 from django_keyspace.management.transfer.copy_plan import CopyPlan, choose_databases, plan_warnings, records_at_risk
@@ -40,18 +41,18 @@ Result = tuple[str, dict[str, Any]]
 """A sentence to print, and the result for ``--json``."""
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Restores a backup after verifying it."""
 
     help = (
         "Restore a backup. --data creates a new store, for a site's LOCATION or a node's --data; with --id and --advertise, "
         "it creates the first member of a new cluster. --alias, --location and --all merge the records into stores in use."
     )
-    requires_system_checks = []
+    example = "keyspace_restore /backup/shop.keyspace --data /var/lib/keyspace"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
-        add_target_arguments(parser, "keyspace_restore /backup/shop.keyspace --data /var/lib/keyspace")
+        add_target_arguments(parser)
         flag = parser.add_argument
         flag("file", metavar="FILE", help="The backup; with --all, the folder of backups.")
         flag("--data", metavar="DIR", help="Folder for the new store. It must be new or empty.")
@@ -70,9 +71,8 @@ class Command(BaseCommand):
         )
         flag("--check", action="store_true", help="Verify the file and describe it, without restoring.")
         add_yes_argument(parser)
-        flag("--json", action="store_true", help="Print the result as JSON.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Restore, and say what is there now."""
         goes_into = bool(options["location"] or options["using"])
         if [bool(options["data"]), goes_into, options["all"], options["check"]].count(True) != 1:
@@ -83,21 +83,18 @@ class Command(BaseCommand):
             raise CommandError("--database and --to-database require --alias or --location.")
         if not 0 <= options["skip_ids"] <= 2**53:
             raise CommandError("--skip-ids must be between 0 and 2**53.")
-        try:
-            sentence, result = self._check(options) if options["check"] else self._restore(options)
-        except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+        sentence, result = self._check(options) if options["check"] else self._restore(options)
         if options["json"]:
-            self.stdout.write(json.dumps(result, indent=2))
+            self.write_json(result)
         elif options["verbosity"]:
             self.stdout.write(sentence)
-        for warning in () if options["json"] else result.get("warnings", ()):
-            self.stdout.write(self.style.WARNING(plain(warning)))
+        if not options["json"]:
+            self.write_warnings(result.get("warnings", ()))
 
-    def _progress(self, noun: str, options: dict[str, Any], verb: str = "Read") -> Progress:
+    def _progress(self, noun: str, options: Options, verb: str = "Read") -> Progress:
         return Progress(self.stderr, verb, noun, quiet=options["json"] or not options["verbosity"])
 
-    def _check(self, options: dict[str, Any]) -> Result:
+    def _check(self, options: Options) -> Result:
         file = options["file"]
         with self._progress("bytes", options) as progress:
             found = describe(file, progress.advance)
@@ -106,11 +103,12 @@ class Command(BaseCommand):
         where = f"a {found.source}, revision {found.revision:,}, made at {found.made_at} by release {found.release}"
         return f"{file} is intact: {content_of(found)} from {where}.", {"file": file, **asdict(found)}
 
-    def _restore(self, options: dict[str, Any]) -> Result:
+    def _restore(self, options: Options) -> Result:
         if options["all"]:
             return self._restore_all(options)
         if not options["data"]:
             return self._restore_into(options)
+        options["data"] = find_folder(options["data"])
         if options["id"]:
             return self._restore_member(options)
         data = options["data"]
@@ -127,7 +125,7 @@ class Command(BaseCommand):
             sentence += f" Set the option 'database' to read these databases: {', '.join(others)}."
         return sentence, facts
 
-    def _restore_member(self, options: dict[str, Any]) -> Result:
+    def _restore_member(self, options: Options) -> Result:
         host, port = parse_listen(options["advertise"])
         data, address = options["data"], format_address(host, port)
         with self._progress("bytes", options) as progress:
@@ -154,7 +152,7 @@ class Command(BaseCommand):
         facts = {"data": data, "cluster": identity.cluster, "member_id": identity.member_id, "address": address}
         return "\n".join(lines), facts
 
-    def _restore_all(self, options: dict[str, Any]) -> Result:
+    def _restore_all(self, options: Options) -> Result:
         """Restore each alias from the newest backup that has it."""
         backups = [(str(path), _description(str(path))) for path in Path(options["file"]).glob(f"*{SUFFIX}")]
         backups.sort(key=lambda backup: backup[1].made_at)
@@ -187,7 +185,7 @@ class Command(BaseCommand):
             warnings += results[alias].pop("warnings")
         return "\n".join(lines), {"aliases": results, "warnings": warnings}
 
-    def _restore_into(self, options: dict[str, Any]) -> Result:
+    def _restore_into(self, options: Options) -> Result:
         file, about = options["file"], _description(options["file"])
         target = _open_target(options)
         database = about.aliases.get(target.alias or "", about.database)
@@ -225,7 +223,7 @@ def _description(file: str) -> Description:
         return description or Description()
 
 
-def _open_target(options: dict[str, Any]) -> Target:
+def _open_target(options: Options) -> Target:
     """Return the store to restore into. If its folder refuses to open, explain how to replace it."""
     folder = folder_of(options["location"]) if options.get("location") else None
     try:

@@ -2,29 +2,26 @@
 
 from __future__ import annotations
 
-import json
 import os
 from argparse import ArgumentParser
 from collections.abc import Iterator
 from dataclasses import asdict
-from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
-
-from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.locations import find_folder
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.output.tables import counted
 from django_keyspace.node.data_folder import STORE_FOLDER
 from django_keyspace.store.files.salvage import Report, salvage
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Salvages a store."""
 
     help = (
         "Copy the readable non-evictable records of a store that no longer opens into a new folder, and report what was saved. "
         "The old folder is not changed."
     )
-    requires_system_checks = []
+    json_help = "Print the report as JSON."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's flags."""
@@ -34,19 +31,15 @@ class Command(BaseCommand):
         parser.add_argument(
             "--to", metavar="NEW_FOLDER", required=True, help="Folder for the new store. It must be new or empty."
         )
-        parser.add_argument("--json", action="store_true", help="Print the report as JSON.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Salvage, and print the report."""
-        source, target = os.path.expanduser(options["folder"]), os.path.expanduser(options["to"])
+        source, target = find_folder(options["folder"]), find_folder(options["to"])
         if os.path.isdir(os.path.join(source, STORE_FOLDER)):
             source = os.path.join(source, STORE_FOLDER)
-        try:
-            report = salvage(source, target)
-        except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+        report = salvage(source, target)
         if options["json"]:
-            self.stdout.write(json.dumps({"folder": target, **asdict(report)}, indent=2))
+            self.write_json({"folder": target, **asdict(report)})
         elif options["verbosity"]:
             self.stdout.write("\n".join(_sentences(report, source, target)))
 

@@ -2,31 +2,29 @@
 
 from __future__ import annotations
 
-import json
 from argparse import ArgumentParser
-from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
-from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.keys import TYPES, add_database_argument, keys_from
 from django_keyspace.management.output.confirmation import add_yes_argument, confirm
 from django_keyspace.management.output.tables import plain
 from django_keyspace.management.targets import add_target_arguments
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Writes one key."""
 
     help = (
         "Store a value as the site would, asking before it replaces one. With --location, give the key as it is "
         "stored; the record is then never evicted."
     )
-    requires_system_checks = []
+    example = "keyspace_set maintenance on --timeout 600"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
-        add_target_arguments(parser, "keyspace_set maintenance on --timeout 600")
+        add_target_arguments(parser)
         flag = parser.add_argument
         flag("key", metavar="KEY")
         flag("value", metavar="VALUE")
@@ -34,9 +32,8 @@ class Command(BaseCommand):
         flag("--timeout", type=float, metavar="SECONDS", help="Seconds until the key expires (default: never).")
         add_database_argument(parser)
         add_yes_argument(parser)
-        flag("--json", action="store_true", help="Print the result as JSON.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Write, and say what was there."""
         key, kind, timeout = options["key"], options["type"], options["timeout"]
         try:
@@ -45,20 +42,17 @@ class Command(BaseCommand):
             raise CommandError(f"{options['value']!r:.80} is not a valid {kind}. Nothing was changed.") from None
         if timeout is not None and not 0 < timeout < 10**11:
             raise CommandError(f"--timeout must be a positive number of seconds, not {timeout}. Nothing was changed.")
-        try:
-            keys = keys_from(options, may_be_new=True)
-            stored, encoded = keys.stored(key), keys.encode(value)
-            before = keys.get(key)
-            if before is not None:
-                confirm(
-                    f"The value of {plain(key)} will be replaced: {before.summary}, {before.text(60)}",
-                    yes=options["yes"],
-                )
-            expire = None if timeout is None else max(round(timeout * 1000), 1)
-            keys.target.engine.execute("set", keys.database, stored, encoded, expire, "always")
-        except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+        keys = keys_from(options, may_be_new=True)
+        stored, encoded = keys.stored(key), keys.encode(value)
+        before = keys.get(key)
+        if before is not None:
+            confirm(
+                f"The value of {plain(key)} will be replaced: {before.summary}, {before.text(60)}",
+                yes=options["yes"],
+            )
+        expire = None if timeout is None else max(round(timeout * 1000), 1)
+        keys.target.engine.execute("set", keys.database, stored, encoded, expire, "always")
         if options["json"]:
-            self.stdout.write(json.dumps({"key": key, "replaced": before is not None}, indent=2))
+            self.write_json({"key": key, "replaced": before is not None})
         else:
             self.stdout.write(f"{plain(key)} is {'replaced' if before is not None else 'stored'}.")

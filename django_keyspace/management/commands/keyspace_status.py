@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from argparse import ArgumentParser
 from typing import Any, Final
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_keyspace.aliases import keyspace_aliases
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.cluster.diagnosis import ETCD, Answer, Answers, lag_of, warnings_of, why_no_leader
 from django_keyspace.management.cluster.health import Health, Verdict, health_of_nodes, health_of_store
 from django_keyspace.management.cluster.node_client import add_timeout_argument, ask_all
@@ -18,7 +18,6 @@ from django_keyspace.management.output.tables import counted, duration, plain, s
 from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, count_signatures
 from django_keyspace.management.targets import Target, add_target_arguments, target_from
 from django_keyspace.management.top import cache_sentences
-from django_keyspace.store.errors import free_disk_bytes
 
 HEADS: Final = (
     "node",
@@ -41,7 +40,7 @@ SIGNATURE_SCAN_S: Final = 2.0
 """How long ``--check`` scans each alias: monitoring has timeouts."""
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Asks every node itself, or reads a folder's figures."""
 
     help = (
@@ -49,11 +48,12 @@ class Command(BaseCommand):
         "member for its role, log position, lag, disk space and release; without a leader, explain why and exit "
         "with code 1."
     )
-    requires_system_checks = []
+    example = "keyspace_status --location keyspace://10.0.0.1:7080 --check"
+    json_help = "Print all details as JSON."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
-        add_target_arguments(parser, "keyspace_status --location keyspace://10.0.0.1:7080 --check")
+        add_target_arguments(parser)
         flag = parser.add_argument
         add_timeout_argument(parser)
         flag(
@@ -61,9 +61,8 @@ class Command(BaseCommand):
             action="store_true",
             help="For monitoring: print one line and exit with 0 (OK), 1 (warning), 2 (no leader) or 3 (unreachable).",
         )
-        flag("--json", action="store_true", help="Print all details as JSON.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Print the report."""
         if options["check"]:
             self._check(options)
@@ -75,48 +74,42 @@ class Command(BaseCommand):
         answers = ask_all(target.place, options["timeout"])
         reasons = why_no_leader(answers)
         if options["json"]:
-            self.stdout.write(json.dumps(as_json(answers), indent=2))
+            self.write_json(as_json(answers))
         else:
-            for line in status_lines(answers):
-                self.stdout.write(line)
-            for line in cache_lines(answers):
-                self.stdout.write(line)
+            self.write_lines(status_lines(answers))
+            self.write_lines(cache_lines(answers))
             for warning in warnings_of(answers):
                 self.stdout.write(self.style.WARNING(f"! {plain(warning)}"))
         if reasons:
             raise CommandError("\n  ".join(["No node leads.", *reasons] if answers.statuses else reasons))
 
-    def _check(self, options: dict[str, Any]) -> None:
+    def _check(self, options: Options) -> None:
         verdict = verdict_of(options)
         if not options["location"]:
             verdict = _with_signatures(verdict, options["using"])
         if options["json"]:
             found = {"status": verdict.health.name.lower(), "code": verdict.health.value, "reason": verdict.sentence}
-            self.stdout.write(json.dumps(found, indent=2))
+            self.write_json(found)
         else:
             self.stdout.write(plain(verdict.line))
         if verdict.health:
             sys.exit(verdict.health.value)
 
-    def _show_store(self, target: Target, options: dict[str, Any]) -> None:
-        try:
-            figures = figures_of(target)
-        except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+    def _show_store(self, target: Target, options: Options) -> None:
+        figures = target.folder_status()
         if options["json"]:
-            self.stdout.write(json.dumps(figures, indent=2))
+            self.write_json(figures)
             return
-        for line in store_lines(figures):
-            self.stdout.write(line)
+        self.write_lines(store_lines(figures))
 
 
-def verdict_of(options: dict[str, Any]) -> Verdict:
+def verdict_of(options: Options) -> Verdict:
     """Return the health of the place that the flags name. An error while asking it is a verdict, too."""
     try:
         target = target_from(options)
         if target.place is not None:
             return health_of_nodes(ask_all(target.place, options["timeout"]))
-        figures = figures_of(target)
+        figures = target.folder_status()
     except (KeyspaceError, CommandError) as error:
         return Verdict(Health.UNKNOWN, str(error))
     return health_of_store(f"The store {figures['path']} can be read", figures["records"], figures["disk_free_bytes"])
@@ -140,13 +133,6 @@ def _with_signatures(verdict: Verdict, named: str | None) -> Verdict:
         elif not counts.is_complete:
             sentence += f" Signatures in {alias!r} were checked in part; check --deploy reads all."
     return Verdict(health, sentence)
-
-
-def figures_of(target: Target) -> dict[str, Any]:
-    """Return the status of a folder's store. Raises :class:`KeyspaceError`."""
-    figures = target.status()
-    figures["max_bytes"] = target.max_bytes
-    return figures | {"disk_free_bytes": free_disk_bytes(figures["path"])}
 
 
 def store_lines(figures: dict[str, Any]) -> list[str]:

@@ -2,35 +2,34 @@
 
 from __future__ import annotations
 
-import json
 from argparse import ArgumentParser
-from typing import Any, Final
+from typing import Final
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
-from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.management.commands.keyspace_clients import window_of
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.output.tables import plain, size, table
 from django_keyspace.management.targets import add_target_arguments, target_from
-from django_keyspace.management.top import Top, look
+from django_keyspace.management.top import Top, look, window_of
 
 HEADS: Final = ("db", "prefix", "keys", "bytes", "largest", "of key", "reads/s", "writes/s")
 KEY_HEADS: Final = ("db", "key", "reads/s", "writes/s")
 KEY_CHARACTERS: Final = 48
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Surveys a store in short steps, and has its calls counted for a moment."""
 
     help = (
         "Show the size and call rate of each key prefix, the most used keys, the hit ratio and evictions. Calls "
         "are counted only while the command runs. With a folder, it takes two seconds longer."
     )
-    requires_system_checks = []
+    example = "keyspace_top --seconds 5 --limit 10"
+    json_help = "Print up to 1,000 prefixes and keys as JSON."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
-        add_target_arguments(parser, "keyspace_top --seconds 5 --limit 10")
+        add_target_arguments(parser)
         flag = parser.add_argument
         flag(
             "--seconds",
@@ -40,23 +39,18 @@ class Command(BaseCommand):
             help="Seconds to count calls for, at most 60 (default: 2).",
         )
         flag("--limit", type=int, default=10, metavar="N", help="Number of prefixes and keys to show (default: 10).")
-        flag("--json", action="store_true", help="Print up to 1,000 prefixes and keys as JSON.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Print the report."""
         limit, window_ms = options["limit"], window_of(options["seconds"])
         if limit < 1:
             raise CommandError("--limit must be at least 1.")
         target = target_from(options)
-        try:
-            found = look(target, window_ms)
-        except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+        found = look(target, window_ms)
         if options["json"]:
-            self.stdout.write(json.dumps(found.as_json(), indent=2))
+            self.write_json(found.as_json())
             return
-        for line in lines_of(found, limit):
-            self.stdout.write(line)
+        self.write_lines(lines_of(found, limit))
         for sentence in found.silent:
             self.stderr.write(f"! {plain(sentence)}", self.style.WARNING)
 

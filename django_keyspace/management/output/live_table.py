@@ -43,7 +43,8 @@ class LiveTable:
         title: what stands above it.
     """
 
-    def __init__(self, stream: OutputWrapper, title: str) -> None:
+    def __init__(self, stream: OutputWrapper, title: str, *, no_color: bool = False) -> None:
+        self._no_color = no_color
         self._stream = stream
         self._title = title
         self._rates = Rates()
@@ -56,7 +57,7 @@ class LiveTable:
 
     def __enter__(self) -> Self:
         if self._is_terminal:
-            self._live = _rich_live(self._stack, self._stream)
+            self._live = _rich_live(self._stack, self._stream, self._no_color)
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -119,7 +120,7 @@ class LiveTable:
         self._stream.flush()
 
 
-def _rich_live(stack: ExitStack, stream: OutputWrapper) -> Any:
+def _rich_live(stack: ExitStack, stream: OutputWrapper, no_color: bool) -> Any:
     """The live display of rich, if that is installed."""
     try:
         live, console = importlib.import_module("rich.live"), importlib.import_module("rich.console")
@@ -127,7 +128,9 @@ def _rich_live(stack: ExitStack, stream: OutputWrapper) -> Any:
         return None
     # Django's wrapper ends each piece with a new line.
     file = getattr(stream, "_out", stream)
-    return stack.enter_context(live.Live(console=console.Console(file=file), auto_refresh=False))
+    return stack.enter_context(
+        live.Live(console=console.Console(file=file, no_color=no_color or None), auto_refresh=False)
+    )
 
 
 def _rich_table(title: str, rows: list[list[str]], reasons: list[str]) -> Any:

@@ -1,0 +1,114 @@
+"""The base class of the ``keyspace_*`` commands."""
+
+from __future__ import annotations
+
+import copy
+import json
+import os
+from argparse import SUPPRESS, ArgumentParser, _SubParsersAction
+from collections.abc import Iterable
+from typing import Any, ClassVar, Final
+
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.output.tables import plain
+
+Options = dict[str, Any]
+
+COMMANDS: Final = (
+    "keyspace_status",
+    "keyspace_members",
+    "keyspace_cluster",
+    "keyspace_recover",
+    "keyspace_backup",
+    "keyspace_restore",
+    "keyspace_copy",
+    "keyspace_salvage",
+    "keyspace_get",
+    "keyspace_set",
+    "keyspace_delete",
+    "keyspace_ttl",
+    "keyspace_keys",
+    "keyspace_count",
+    "keyspace_clear",
+    "keyspace_monitoring",
+    "keyspace_top",
+    "keyspace_slowlog",
+    "keyspace_clients",
+)
+"""The commands that also run without a site."""
+_PATH_OPTIONS: Final = (
+    "file",
+    "to",
+    "data",
+    "output",
+    "secret_file",
+    "to_secret_file",
+    "tls_ca",
+    "tls_cert",
+    "tls_key",
+)
+
+
+class KeyspaceCommand(BaseCommand):
+    """A command that implements :meth:`run`, and takes Django's standard flags before and after a subcommand.
+
+    Attributes:
+        example: a command line without ``manage.py``, shown below the help.
+        json_help: the help of ``--json``; None for a command without that flag.
+    """
+
+    example: ClassVar[str] = ""
+    json_help: ClassVar[str | None] = "Print the result as JSON."
+    requires_system_checks = []
+
+    def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
+        """Add the example and the shared flags to the command's own."""
+        parser = super().create_parser(prog_name, subcommand, **kwargs)
+        if self.example:
+            parser.epilog = f"Example: manage.py {self.example}"
+            if subcommand in COMMANDS:
+                parser.epilog += " -- Without a site, use python -m django_keyspace.management instead of manage.py."
+        if self.json_help and "--json" not in parser._option_string_actions:
+            parser.add_argument("--json", action="store_true", help=self.json_help)
+        _add_standard_flags(parser)
+        return parser
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        """Run the command, and turn the package's errors into ``CommandError``."""
+        for name in _PATH_OPTIONS:
+            if options.get(name):  # a shell does not expand --to=~/backup
+                options[name] = os.path.expanduser(options[name])
+        try:
+            self.run(options)
+        except KeyspaceError as error:
+            raise CommandError(str(error)) from error
+
+    def run(self, options: Options) -> None:
+        """Do the command's work."""
+        raise NotImplementedError
+
+    def write_json(self, result: Any) -> None:
+        """Print the result of ``--json``."""
+        self.stdout.write(json.dumps(result, indent=2))
+
+    def write_lines(self, lines: Iterable[str]) -> None:
+        """Print lines of text."""
+        for line in lines:
+            self.stdout.write(line)
+
+    def write_warnings(self, warnings: Iterable[str]) -> None:
+        """Print warnings, with their control characters escaped."""
+        self.write_lines(self.style.WARNING(plain(warning)) for warning in warnings)
+
+
+def _add_standard_flags(parser: ArgumentParser) -> None:
+    """Add the standard flags that Django leaves out: ``--skip-checks`` without checks, and all of them on subcommands."""
+    standard = [action for action in BaseCommand().create_parser("", "")._actions if action.dest != "help"]
+    groups = [action for action in parser._actions if isinstance(action, _SubParsersAction)]
+    for level in [parser, *(subparser for group in groups for subparser in group.choices.values())]:
+        for action in map(copy.copy, standard):
+            if action.option_strings[-1] not in level._option_string_actions:
+                action.default = SUPPRESS  # keeps a value given before the subcommand
+                level._add_action(action)
