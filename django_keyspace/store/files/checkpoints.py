@@ -68,39 +68,51 @@ class Checkpoints:
     def pin(self, txn: lmdb.Transaction, txn_id: int, limit_bytes: int) -> None:
         """Keep a write transaction that has written nothing yet from reusing pages of the checkpoint.
 
-        ``ReaderTable.unpin`` must follow. If a pin is not possible, :meth:`cover` takes a new checkpoint instead.
+        ``ReaderTable.unpin`` must follow. If a pin is not possible, the checkpoint moves to the last commit, whose pages LMDB
+        does not reuse in any case. That cannot wait for the commit: a large transaction writes pages early, and LMDB remembers
+        the oldest reader even after an abort, so it would ignore a later pin on the old checkpoint.
 
         Arguments:
             limit_bytes: how much data the store may hold.
+        Raises:
+            StorageError: the state file cannot be written.
         """
-        self._pinned = None
-        stamp = txn.get(STAMP_KEY) if self._has_started else None
+        self._budget_bytes = min(max(limit_bytes >> 4, _BUDGET_BYTES_MIN), BUDGET_BYTES_MAX)
+        self._pinned = self._try_to_pin(txn, txn_id) if self._has_started else None
+        if self._pinned is None and self._is_covered():
+            if (self._has_started and self._latest[0] + 1 == txn_id) or self._start():
+                self._pinned = self._latest[1], *self._latest
+            else:
+                self._folder.mark_dirty()
+
+    def _try_to_pin(self, txn: lmdb.Transaction, txn_id: int) -> tuple[int, int, int] | None:
+        """Pin the checkpoint, and return the rest of the stamp. Return None if the stamp is outdated or the budget spent."""
+        stamp = txn.get(STAMP_KEY)
         if stamp is None:
-            return
+            return None
         stamped, written_bytes, checkpoint, checkpoint_bytes = STAMP.unpack(stamp)
         if self._latest[0] > checkpoint:
             checkpoint, checkpoint_bytes = self._latest
-        self._budget_bytes = min(max(limit_bytes >> 4, _BUDGET_BYTES_MIN), BUDGET_BYTES_MAX)
         if stamped + 1 != txn_id or written_bytes - checkpoint_bytes >= self._budget_bytes:
-            return
+            return None
         readers = self._environment.readers
         if not readers.pin(checkpoint):
             readers.reserve_slot(self._environment.lmdb)
             if not readers.pin(checkpoint):
-                return
-        self._pinned = written_bytes, checkpoint, checkpoint_bytes
+                return None
+        return written_bytes, checkpoint, checkpoint_bytes
 
     def cover(self, context: WriteContext, txn_id: int) -> bool:
         """Make a transaction safe to commit without marking the state file dirty.
 
-        One without a pin gets a checkpoint of the state before it, whose pages LMDB does not reuse in any case.
+        If no checkpoint covers the store yet, the state before the transaction becomes the first one.
 
         Returns:
             False if that is not possible, or not wanted.
         """
         pinned = self._pinned
         if pinned is None:
-            if self._durability == "commit" and not self._is_covered():
+            if self._durability == "commit":
                 return True
             if not self._start():
                 return False

@@ -273,3 +273,23 @@ def test_a_stored_checkpoint_of_format_1_is_recovered(tmp_path: Path) -> None:
     store = make(tmp_path)
     assert records(store) == {b"synced": b"v"}
     store.shutdown()
+
+
+def test_a_write_that_is_aborted_without_a_pin_does_not_disable_later_pins(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """LMDB remembers the oldest reader that an aborted transaction saw, and trusts it in later ones."""
+
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    for number in range(8):
+        put(store, b"k%d" % number, bytes(3000), kept=True)
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(ReaderTable, "pin", lambda *_: False)
+        patch.setattr(store, "_commit", interrupt)
+        put(store, b"large", bytes(100_000))
+    for number in range(8):
+        put(store, b"later%d" % number, bytes(3000))
+    cut_power(store)
+    assert got(store, b"synced") == b"v"
