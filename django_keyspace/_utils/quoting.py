@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from django_keyspace._utils.interrupts import reraise_interrupt
+
 SHOWN_MAX: Final = 200
 _PASSWORD: Final = re.compile(r"(//)[^/@\s]*@|((?:password|passwd|pwd|secret|token)=)[^&\s]*", re.IGNORECASE)
 
@@ -17,7 +19,8 @@ def shown(value: object, most: int = SHOWN_MAX) -> str:
         return f"{without_passwords(repr(value[:most]))}... ({len(value):,} {unit})"
     try:
         text = without_passwords(repr(value))
-    except Exception:  # an integer of thousands of digits, or an object that cannot be shown
+    except Exception as error:  # an integer of thousands of digits, or an object that cannot be shown
+        reraise_interrupt(error)
         return f"an unprintable {type(value).__name__}"
     return text if len(text) <= most + 2 else f"{text[:most]}..."
 

@@ -6,6 +6,7 @@ import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, NoConnection, UnknownOutcome
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.security import is_loopback, tls_failed
@@ -63,6 +64,7 @@ def socket_errors(endpoint: Endpoint, timeout_ms: int, *, is_connected: bool) ->
     except KeyspaceError:
         raise
     except (OSError, UnicodeError) as error:
+        reraise_interrupt(error)
         raise socket_error(error, endpoint, timeout_ms, is_connected=is_connected) from error
 
 

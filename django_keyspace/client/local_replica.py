@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from time import monotonic, time_ns
 from typing import Any, Final
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.client.remote import RemoteEngine, ask_node
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoConnection, StorageError, TooStale
@@ -313,6 +314,7 @@ class Replica:
         self.fallbacks += 1
         if isinstance(error, TooStale):
             return
+        reraise_interrupt(error)
         self._log(error)
         if not isinstance(error, StorageError):
             return  # something about this call, of which a node will have its own words

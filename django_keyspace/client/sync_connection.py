@@ -19,6 +19,7 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from django_keyspace._utils.file_identity import identity_of
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.process_id import process_id
 from django_keyspace.client.errors import closed_before_hello, connection_broke, socket_error, socket_errors
 from django_keyspace.client.session_protocol import Answer, Failure, Link
@@ -176,7 +177,8 @@ class BlockingConnection:
         self.sent = True
         try:
             data = self._receive(RECEIVE_BYTES)
-        except (BlockingIOError, TimeoutError):
+        except (BlockingIOError, TimeoutError) as error:
+            reraise_interrupt(error)
             return self._receive_rest(b"", deadline_at_s, may_be_silent=len(frame) < HEAVY_FRAME_BYTES)
         if len(data) == HEADER_BYTES + int.from_bytes(data[:HEADER_BYTES], "big"):
             message = link.decode(data[HEADER_BYTES:])
@@ -215,7 +217,8 @@ class BlockingConnection:
                 raise TimeoutError
             try:
                 sent_bytes = self._socket.send(rest[:HEAVY_FRAME_BYTES])
-            except (BlockingIOError, TimeoutError):
+            except (BlockingIOError, TimeoutError) as error:
+                reraise_interrupt(error)
                 if monotonic() >= deadline_at_s:
                     raise
                 raise self._forgotten() from None
@@ -249,7 +252,8 @@ class BlockingConnection:
             self._socket.settimeout(min(left_s, self._patience_s))
             try:
                 data, is_asked = self._receive(4 * RECEIVE_BYTES), False
-            except (BlockingIOError, TimeoutError):
+            except (BlockingIOError, TimeoutError) as error:
+                reraise_interrupt(error)
                 if is_asked:
                     raise self._forgotten() from None
                 if may_be_silent and left_s > self._patience_s:

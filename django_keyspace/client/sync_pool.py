@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from time import monotonic, sleep
 from typing import Any, Final
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.process_id import process_id
 from django_keyspace.client.deduplication import Request, Sessions
 from django_keyspace.client.retries import Ask, Pause, SingleNode, Steps
@@ -152,6 +153,7 @@ class BlockingPool:
     def _give_up(self, connection: BlockingConnection, error: BaseException) -> Failure:
         """Put away a connection whose call failed, and say what the failure means."""
         self._put_away(connection)
+        reraise_interrupt(error)
         if connection.is_silent:
             self.close()  # what has forgotten one connection has forgotten the others, too
         return connection.failure(error)

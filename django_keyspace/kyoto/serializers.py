@@ -24,6 +24,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured as DjangoImproperlyConfigured
 
 from django_keyspace._utils.checksum import crc32
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.backend.values.codec import Codec, Unreadable, keys_of_secrets, signing_keys
 from django_keyspace.backend.values.plain_pickles import is_plain, load_plain
 from django_keyspace.conf import Config
@@ -142,6 +143,7 @@ class Serializer:
         except RecursionError:
             reason = "it is nested too deeply"
         except Exception as error:
+            reraise_interrupt(error, lambda: self.dump(value))
             reason = str(error)
         raise CannotSerialize(
             f"The serializer {self.name!r} cannot store a {type(value).__name__}: {reason}. Nothing was changed."
@@ -164,6 +166,7 @@ class Serializer:
         except UnicodeDecodeError as error:
             raise not_text("value", error) from None
         except Exception as error:
+            reraise_interrupt(error, lambda: self.load(payload))
             raise as_kt_error(
                 WrongType(
                     f"The serializer {self.name!r} cannot read this value: {error or type(error).__name__}. Use get_bytes "

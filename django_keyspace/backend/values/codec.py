@@ -15,13 +15,12 @@ miss, counted and logged, never an exception in a view.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import logging
 import pickle
 import zlib
 from collections.abc import Callable, Collection, Iterable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import blake2b
 from hmac import compare_digest
 from itertools import repeat
@@ -32,6 +31,7 @@ from django.conf import settings
 from django.core.signals import setting_changed
 
 from django_keyspace._utils.checksum import crc32
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.values.codec_errors import CannotPickle
 from django_keyspace.backend.values.codec_errors import Unreadable as Unreadable
@@ -275,11 +275,12 @@ class Codec:
     def _serialize(self, value: Any) -> Value:
         try:
             payload = self._dump(value)
-        except RecursionError as error:
-            raise CannotSerialize(
-                f"A {type(value).__name__} is nested too deeply to be stored. Nothing was changed."
-            ) from error
         except Exception as error:
+            reraise_interrupt(error, lambda: self._dump(value))
+            if isinstance(error, RecursionError):
+                raise CannotSerialize(
+                    f"A {type(value).__name__} is nested too deeply to be stored. Nothing was changed."
+                ) from error
             raise (CannotPickle if self._tag == _PICKLE else CannotSerialize)(
                 f"The serializer {self._config.serializer!r} cannot store a {type(value).__name__}: {error}. Nothing was "
                 "changed."
@@ -346,7 +347,12 @@ class Codec:
             logger.error("Treating a damaged record as a miss: %s", error)
             raise Unreadable(str(error)) from error
         except Exception as error:
+            reraise_interrupt(error, lambda: self._load_again(record))
             raise Unreadable(f"it cannot be loaded: {error!r}") from error
+
+    def _load_again(self, record: bytes) -> Any:
+        tag, flags, checksum = content_of(record)
+        return _NATIVE_LOADERS.get(tag, self._load)(bytes(self._unpack(record, tag, flags, checksum)))
 
     def held_record(self, key: bytes) -> bytes | None:
         """Return a large record that this process holds for a key, if its first bytes identify it.
@@ -407,9 +413,8 @@ class Codec:
                     values[key] = decode(record, stored_key)
             except Unreadable:
                 continue
-            except Exception:  # a fast path failed: decode() reports why
-                with contextlib.suppress(Unreadable):
-                    values[key] = decode(record, stored_key)
+            except Exception as error:
+                reraise_interrupt(error, partial(self._load_again, record))
         return values
 
     def _unpack(self, record: bytes, tag: int, flags: int, checksum: int) -> Payload:

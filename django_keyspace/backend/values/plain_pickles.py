@@ -14,6 +14,8 @@ from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Any, Final
 
+from django_keyspace._utils.interrupts import reraise_interrupt
+
 
 def _encode(text: str, encoding: str) -> bytes:
     """Stands in for ``_codecs.encode``, by which old protocols write bytes."""
@@ -67,6 +69,7 @@ def load_plain(payload: bytes) -> Any:
     try:
         value = _PlainUnpickler(source).load()
     except Exception as error:  # whatever a damaged pickle makes of the types above
+        reraise_interrupt(error, lambda: _PlainUnpickler(io.BytesIO(payload)).load())
         raise ValueError(str(error) or type(error).__name__) from None
     if source.read(1):
         raise ValueError("something follows the pickle")
