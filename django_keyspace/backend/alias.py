@@ -107,13 +107,17 @@ def get_runtime(location: Any, options: Mapping[str, Any]) -> AliasState:
     remembered = _by_identity.get(identity)
     if remembered is not None and remembered[0] is options:
         return remembered[1]
-    config = make_config(location, options)
-    # No lock: a signal handler may come here in mid-call. Stores and connections are shared below, whoever makes a runtime.
-    runtime = _runtimes.get(config) or _runtimes.setdefault(config, AliasState(config))
+    runtime = runtime_for(make_config(location, options))
     if len(_by_identity) >= _REMEMBERED_MAX:
         _by_identity.clear()
     _by_identity[identity] = (options, runtime)
     return runtime
+
+
+def runtime_for(config: Config) -> AliasState:
+    """Return the shared state of the aliases with a configuration."""
+    # No lock: a signal handler may come here in mid-call. Stores and connections are shared below, whoever makes a runtime.
+    return _runtimes.get(config) or _runtimes.setdefault(config, AliasState(config))
 
 
 def forget_runtimes() -> None:

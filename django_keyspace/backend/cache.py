@@ -21,7 +21,7 @@ from django.core.exceptions import ImproperlyConfigured
 import django_keyspace
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.units import checked_int64, checked_integer
-from django_keyspace.backend.alias import get_runtime
+from django_keyspace.backend.alias import AliasState, get_runtime
 from django_keyspace.backend.arguments import checked_float, checked_limit, parse_glob, search_word
 from django_keyspace.backend.batch import Atomic, Batch
 from django_keyspace.backend.django_redis.unsupported import REPLACED
@@ -100,6 +100,13 @@ class KeyspaceCache(FormerBases, KeyMethods):
             self._refusal = error
             self.__class__ = RefusedCache
             return
+        self._attach(runtime)
+        # BaseCache's default of 300 entries is not ours: only what the settings say counts.
+        self._culls = runtime.config.max_entries is not None or "MAX_ENTRIES" in params or "max_entries" in params
+        self._sets_slowly = self._culls or self._limits_timeouts
+
+    def _attach(self, runtime: AliasState) -> None:
+        """Use an alias's shared state. A test run calls this again, to move existing objects to a temporary store."""
         config = runtime.config
         self._runtime = runtime
         self._database = config.database
@@ -115,9 +122,6 @@ class KeyspaceCache(FormerBases, KeyMethods):
         self._note = runtime.last_status.set
         self._held_record = runtime.codec.held_record
         self._reverse = config.reverse_key_function
-        # BaseCache's default of 300 entries is not ours: only what the settings say counts.
-        self._culls = config.max_entries is not None or "MAX_ENTRIES" in params or "max_entries" in params
-        self._sets_slowly = self._culls or self._limits_timeouts
 
     # ------------------------------------------------------------------------------------------- operations
 
