@@ -1,0 +1,105 @@
+"""The stored form of tags.
+
+Each tag in use has a *tag record* with random bytes. A *tagged value* wraps an ordinary record with the keys of its tag records
+and a digest of them. It is current only while all these records are unchanged, so deleting one, for whatever reason, turns its
+values into misses. ``backend/tagging/`` writes these records.
+
+A tagged value has the type ``PLACEHOLDER`` without the flag ``LEASE``, which earlier releases read as a miss. Its payload:
+
+======  =====  ========================================================
+field   bytes  meaning
+======  =====  ========================================================
+format  1      1
+digest  16     BLAKE2b of the whole tag records, in the order of the keys
+length  4      of the keys, little-endian
+keys           of the tag records, separated by the byte 0xFE
+record         the ordinary record, without revision and deadline
+======  =====  ========================================================
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Any, Final
+
+from django_keyspace._utils.checksum import crc32
+from django_keyspace.operations import Value
+from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, pack_header
+
+RESERVED_PREFIX: Final = b"\xfftags:"
+"""Not UTF-8, so no cache has such a key. Records under it are evictable, and must not be copied to another store."""
+LOG_KEY: Final = RESERVED_PREFIX + b"log"
+"""The latest invalidations in a database."""
+UNCOUNTED_KEY: Final = RESERVED_PREFIX
+"""Has no record. A ``get_many`` that ends with a reserved key is left out of the hit ratio."""
+TAG_PREFIX: Final = RESERVED_PREFIX + b"t"
+PLACEHOLDER: Final = int(Tag.PLACEHOLDER)
+CHECK_TAGS: Final = b"\xff"
+"""Precedes the fingerprint in a ``get`` for which ``UNCHANGED`` must also mean current. It never matches on an older node."""
+
+_FORMAT: Final = 1
+_HEAD: Final = struct.Struct("<B16sI")
+_KEYS_FROM: Final = HEADER_BYTES + _HEAD.size
+_KEY_SEPARATOR: Final = b"\xfe"
+_NAME_SEPARATOR: Final = b"\xfd"
+_LEASE: Final = int(Flag.LEASE)
+
+
+class Current(bytes):
+    """A tagged value whose tags were checked when it was read. The codec decodes no other tagged value."""
+
+    __slots__ = ()
+
+
+def tag_key(key_prefix: str, name: str) -> bytes:
+    """Return the key of a tag's record. Tags belong to a ``KEY_PREFIX``, whatever the version."""
+    return b"%b%b%b%b" % (TAG_PREFIX, key_prefix.encode(), _NAME_SEPARATOR, name.encode())
+
+
+def is_tagged(record: bytes) -> bool:
+    """Return whether a record is a tagged value."""
+    return (
+        record[0] == PLACEHOLDER
+        and not record[1] & _LEASE
+        and len(record) >= _KEYS_FROM
+        and record[HEADER_BYTES] == _FORMAT
+    )
+
+
+def tag_keys(record: bytes) -> list[bytes]:
+    """Return the keys of a tagged value's tag records. A value that was outdated when it was stored has none."""
+    length = _HEAD.unpack_from(record, HEADER_BYTES)[2]
+    return record[_KEYS_FROM : _KEYS_FROM + length].split(_KEY_SEPARATOR) if length else []
+
+
+def tag_names(record: bytes) -> list[str]:
+    """Return the tags of a tagged value."""
+    return [key.partition(_NAME_SEPARATOR)[2].decode(errors="replace") for key in tag_keys(record)]
+
+
+def inner_record(record: bytes) -> bytes:
+    """Return the ordinary record inside a tagged value."""
+    return record[_KEYS_FROM + _HEAD.unpack_from(record, HEADER_BYTES)[2] :]
+
+
+def is_current(record: bytes, tag_records: Sequence[Any]) -> bool:
+    """Return whether a tagged value is current, given the record or None under each of its :func:`tag_keys`."""
+    return bool(tag_records) and None not in tag_records and record.startswith(_digest(tag_records), HEADER_BYTES + 1)
+
+
+def tagged_value(value: Value, keys: Sequence[bytes], tag_records: Sequence[bytes]) -> Value:
+    """Wrap a value, so that it is current while these keys have these records."""
+    tag, flags, payload = value
+    joined = _KEY_SEPARATOR.join(keys)
+    head = _HEAD.pack(_FORMAT, _digest(tag_records), len(joined))
+    return PLACEHOLDER, int(Flag.EVICTABLE), head + joined + pack_header(tag, flags, crc32(payload), 0, 0, 0) + payload
+
+
+def _digest(tag_records: Sequence[bytes]) -> bytes:
+    return blake2b(b"".join(tag_records), digest_size=16).digest()
+
+
+OUTDATED: Final = tagged_value((int(Tag.BYTES), 0, b""), (), ())
+"""Takes the place of a value whose tags were invalidated while it was computed. It is never current."""
