@@ -159,6 +159,6 @@ class ReadOnlyStore(Store):
             raise ValueError(f"Invalid key: {error}") from error
         super()._recover(error, lock)
 
-    def _write_calls(self, calls: Sequence[Call], wait_s: float) -> NoReturn:
+    def _write_calls(self, calls: Sequence[Call], wait_s: float, held: WriterLock | None = None) -> NoReturn:
         """Refuse: only its node writes to the store."""
         raise StorageError(f"The store {self.path} is read-only here; only its node writes to it. Nothing was changed.")

@@ -21,6 +21,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from threading import get_ident
 from time import monotonic, sleep, time_ns
 from typing import Any, Final, TypeVar
@@ -296,7 +297,7 @@ class Store:
             if not environment.checkpoints.catch_up():  # which frees the pages of the last checkpoint
                 self._resize(environment.grown_map_bytes())
         elif isinstance(error, UnsyncedFile) and lock is not None:
-            self._set_flag_held(lock, META_CLEAN, self.folder.mark_clean)
+            self._set_flag(META_CLEAN, self.folder.mark_clean, held=lock)
             self.folder.mark_keeps_records()  # so that commits which only make room are covered, too
         elif isinstance(error, lmdb.MapResizedError):
             self._resize(0)
@@ -647,62 +648,77 @@ class Store:
             self._follow_up(context.store)
         return result
 
-    def _write_calls(self, calls: Sequence[Call], wait_s: float) -> list[Any]:
+    def _write_calls(self, calls: Sequence[Call], wait_s: float, held: WriterLock | None = None) -> list[Any]:
         """Do :meth:`write_many`, with all waits and retries."""
-        began_s = 0.0
+        if self._pid != process_id() and held is None:
+            self._opened()  # opening the store does not make the first write a slow one
+        began_s = monotonic()
+        results = self._write(lambda environment: self._transact(environment, calls), wait_s, held)
+        if self._reads is not READS:
+            count_writes(self._reads, calls)
+        if monotonic() - began_s >= SLOW_S:
+            note_in_folder(self.path, calls, monotonic() - began_s)
+        return results
+
+    def _write(self, run: Callable[[Environment], T], wait_s: float, held: WriterLock | None = None) -> T:
+        """The write loop: lock, enter the gate, run, clean up, and retry after an error that passes.
+
+        A reentrant call takes the lock over from the outer call of its thread, which starts over afterwards.
+
+        Arguments:
+            run: makes one attempt. It may leave a transaction of :meth:`_begin_write` open when it raises.
+            wait_s: how long to wait for the writer lock.
+            held: the writer lock, if the caller holds it and keeps it.
+        """
+        acquire: Callable[[float], None]
         for attempt in _ATTEMPTS:
-            environment = self._environment if self._pid == process_id() else self._opened()
+            environment = self._environment if held or self._pid == process_id() else self._opened()
             lock = self._lock
+            if held is not None and held is not lock:
+                raise StorageError(
+                    f"The store {self.path} was closed while it was locked. Nothing was changed. Try again."
+                )
             if lock is None or environment is None:
                 continue
-            is_mine = lock.is_mine
-            if is_mine():
-                return self._write_within(lock, calls, wait_s)
-            if not attempt:
-                began_s = monotonic()  # opening the store does not make the first write a slow one
-            ident, active = get_ident(), self._active
-            outer = active.get(ident)  # a read that this call came in the middle of
-            # What begins in the block ends in it, and once more after an exception: that may come between any two steps.
+            if held is not None:
+                acquire, release = lock.resume, lambda: None
+            elif lock.is_mine():
+                lock.check_reentry()
+                self._sessions = {}  # may hold changes of the outer transaction
+                acquire, release = lock.enter_again, lock.leave_again
+            else:
+                acquire, release = partial(lock.acquire, restarts=attempt), lock.release
+            outer = self._active.get(get_ident())  # a transaction that this call has interrupted
+            # A signal handler can raise at any line, so the cleanup is repeated in "except".
             try:
-                lock.acquire(wait_s)
-                if attempt:
-                    lock.restarts = attempt
-                active[ident] = "write"
-                if self.gate.is_shut and outer is None:
-                    active.pop(ident, None)
-                    self.gate.enter("write")
-                results = self._attempt(environment, lock, calls, outer)
-                active.pop(ident, None)
-                if outer is not None:
-                    active[ident] = outer
-                lock.release()
-                if results is not None:
-                    if self._reads is not READS:
-                        count_writes(self._reads, calls)
-                    if monotonic() - began_s >= SLOW_S:
-                        note_in_folder(self.path, calls, monotonic() - began_s)
-                    return results
+                acquire(wait_s)
+                self.gate.enter("write")
+                result: T = self._attempt(run, environment, lock, outer)
+                self.gate.leave(outer)
+                release()
+                if result is not _NOT_DONE:
+                    return result
             except LockClosed:
                 continue
             except BaseException:
                 self._clean_up(lock, outer)
-                lock.release()
+                release()
                 raise
         raise StorageError(
             f"The store {self.path} could not be written in {ATTEMPTS_MAX} attempts. See the log for why."
         )
 
     def _attempt(
-        self, environment: Environment, lock: WriterLock, calls: Sequence[Call], outer: str | None
-    ) -> list[Any] | None:
-        """Run one transaction under the writer lock. Return None if it has to be retried."""
+        self, run: Callable[[Environment], Any], environment: Environment, lock: WriterLock, outer: str | None
+    ) -> Any:
+        """Make one attempt under the writer lock. Return ``_NOT_DONE`` if it has to be retried."""
         try:
-            return self._transact(environment, calls) if environment is self._environment else None
+            return run(environment) if environment is self._environment else _NOT_DONE
         except lmdb.Error as error:
             self._clean_up(lock, outer)
             if not lock.overtaken:  # otherwise a reentrant write has aborted this one
                 self._recover(error, lock)
-            return None
+            return _NOT_DONE
 
     def _clean_up(self, lock: WriterLock, outer: str | None) -> None:
         """After an exception in a write: leave no transaction, no pin and no announcement."""
@@ -710,53 +726,32 @@ class Store:
             self._sessions, self._plain_context = {}, None  # both may hold changes of a transaction that was aborted
             self._cancel_copies()  # an abort waits for their end
             lock.abort()
-            self._unpin()
+            if (environment := self._environment) is not None:
+                environment.readers.unpin()
         self.gate.leave(outer)
 
-    def _unpin(self) -> None:
-        environment = self._environment
-        if environment is not None:
-            environment.readers.unpin()
-
-    def _write_within(self, lock: WriterLock, calls: Sequence[Call], wait_s: float) -> list[Any]:
-        """Do operations in a transaction of their own while an outer call of this thread holds the writer lock.
-
-        Signal handlers, destructors and logging filters write in the middle of a write. The outer call starts over afterwards.
-        """
-        lock.check_reentry()
-        for _ in range(ATTEMPTS_MAX):
-            environment = self._opened()
-            outer = self._active.get(get_ident())
-            try:
-                lock.enter_again(wait_s)
-                self._sessions = {}  # may hold those of a transaction that was aborted
-                self.gate.enter("write")
-                results = self._transact(environment, calls)
-                lock.leave_again()
-                self.gate.leave(outer)
-                return results
-            except BaseException as error:
-                was_overtaken = lock.overtaken
-                lock.leave_again()
-                self._unpin()
-                self.gate.leave(outer)
-                if not isinstance(error, lmdb.Error):
-                    raise
-                if not was_overtaken:
-                    self._recover(error, lock)
-        raise StorageError(
-            f"The store {self.path} could not be written in {ATTEMPTS_MAX} attempts. See the log for why."
-        )
-
-    def _transact(self, environment: Environment, calls: Sequence[Call]) -> list[Any]:
-        """Do operations in one transaction. The caller holds the writer lock, and cleans up after an exception."""
+    def _begin_write(self, environment: Environment) -> tuple[Any, WriterLock]:
+        """Begin a write transaction within :meth:`_write`. ``lock.begin.cache_clear()`` must follow its commit."""
         lock = self._lock
         if lock is None:
             raise lmdb.Error("The store was closed by a reentrant call.")
         environment.check_descriptors()
         txn = (lock.begin or lock.bind(environment.begin))()
-        if lock.overtaken:
-            raise lmdb.Error("A reentrant call has released the lock.")
+        lock.check_not_overtaken()
+        return txn, lock
+
+    def _transact(self, environment: Environment, calls: Sequence[Call]) -> list[Any]:
+        """Do operations in one transaction, after any others that make room for them."""
+        while True:
+            commits = self.counters.commits
+            results = self._in_transaction(environment, self._apply, calls)
+            if results is not None:
+                self.counters.writes += len(calls) if self.counters.commits != commits else 0
+                return results
+
+    def _in_transaction(self, environment: Environment, work: Callable[..., T], *arguments: Any) -> T:
+        """Call ``work(context, *arguments)`` in a write transaction, and commit. For use within :meth:`_write`."""
+        txn, lock = self._begin_write(environment)
         txn_id = txn.id()
         # What this process wrote last is still there if no other process has committed since.
         expected_id, meta = self._last_commit
@@ -778,8 +773,7 @@ class Store:
             context.sessions = self._sessions
         if flags & META_CLEAN:
             environment.checkpoints.pin(txn, txn_id, self._admission.limit_bytes)
-            context.touched = sum(map(written_keys, calls))
-        results = self._apply(context, calls)
+        result = work(context, *arguments)
         if context.changed:
             self._commit(context, txn_id, version, flags, boot_ms, log_ms)
         else:
@@ -787,16 +781,13 @@ class Store:
         lock.begin.cache_clear()
         if flags & META_CLEAN:
             self._follow_up(environment)
-        if results is None:
-            return self._transact(environment, calls)
-        if context.changed:
-            self.counters.writes += len(calls)
-            if not self._maintenance.is_running:
-                self._maintenance.start()
-        return results
+        if context.changed and not self._maintenance.is_running:
+            self._maintenance.start()
+        return result
 
     def _apply(self, context: WriteContext, calls: Sequence[Call]) -> list[Any] | None:
         """Make room and apply operations. Return their results, or None if the evictions have to be committed first."""
+        context.touched = sum(map(written_keys, calls))
         refusal = self._admission.admit(context, calls)
         if refusal is not None and refusal is not COMMIT_FIRST and self.fit_to_disk():
             refusal = self._admission.admit(context, calls)  # the disk has more room than a second ago
@@ -895,76 +886,37 @@ class Store:
             f"The store {self.path} could not be locked in {ATTEMPTS_MAX} attempts. See the log for why."
         )
 
-    def _write_held(self, lock: WriterLock, calls: Sequence[Call]) -> list[Any]:
-        """Do operations in one transaction, while this thread holds the writer lock."""
-        for _ in range(ATTEMPTS_MAX):
-            environment = self._environment
-            if environment is None or lock is not self._lock:
-                raise StorageError(
-                    f"The store {self.path} was closed while it was locked. Nothing was changed. Try again."
-                )
-            outer = self._active.get(get_ident())
-            try:
-                lock.resume(self._lock_wait_s)
-                self.gate.enter("write")
-                results = self._attempt(environment, lock, calls, outer)
-                self.gate.leave(outer)
-                if results is not None:
-                    return results
-            except BaseException:
-                self._clean_up(lock, outer)
-                raise
-        raise StorageError(
-            f"The store {self.path} could not be written in {ATTEMPTS_MAX} attempts. See the log for why."
-        )
-
-    def _set_flag(self, flag: int, then: Callable[[], None] = lambda: None, wait_s: float | None = None) -> None:
-        """Set a flag of the meta record, sync, and do one thing more before the next write."""
-        lock = self._lock
-        if lock is None:
+    def _set_flag(
+        self,
+        flag: int,
+        then: Callable[[], None] = lambda: None,
+        wait_s: float | None = None,
+        held: WriterLock | None = None,
+    ) -> None:
+        """Set a flag of the meta record, sync, and call ``then`` before the next write. Does nothing in a closed store."""
+        if self._lock is None:
             return
-        if lock.is_mine():
+        if held is None and self._lock.is_mine():
             raise StorageError(f"The store {self.path} is being written by an outer call of this thread. Try again.")
-        try:
-            lock.acquire(self._lock_wait_s if wait_s is None else wait_s)
-            self._set_flag_held(lock, flag, then)
-            lock.release()
-        except LockClosed:
-            return
-        except BaseException:
-            self._clean_up(lock, None)
-            lock.release()
-            raise
+        trusts_state = True
 
-    def _set_flag_held(self, lock: WriterLock, flag: int, then: Callable[[], None]) -> None:
-        for attempt in range(ATTEMPTS_MAX):
-            lock.resume(self._lock_wait_s)
-            if self._try_to_set_flag(lock, flag, then, is_repeated=attempt > 0):
-                return
-
-    def _try_to_set_flag(self, lock: WriterLock, flag: int, then: Callable[[], None], is_repeated: bool) -> bool:
-        """Return False if a reentrant write came in between."""
-        with self._inside("set a flag") as environment:
-            if environment is None:
-                return True
-            try:
-                environment.check_descriptors()
-                txn = (lock.begin or lock.bind(environment.begin))()
-                environment.checkpoints.catch_up()
-                meta = environment.read_meta(txn)
-                # The commit also outdates the checkpoints' stamp. A clean store needs none, and a power cut could tear it.
-                if is_repeated or not (meta.flags & flag and self.folder.refresh().clean):
-                    environment.write_meta(txn, meta._replace(flags=meta.flags | flag))
-                txn.commit()
-                lock.begin.cache_clear()
-                environment.sync()
-            except BaseException as error:
-                lock.abort()
-                if not (lock.overtaken and isinstance(error, lmdb.Error)):
-                    raise
-        if not lock.overtaken:
+        def run(environment: Environment) -> None:
+            nonlocal trusts_state
+            txn, lock = self._begin_write(environment)
+            environment.checkpoints.catch_up()
+            meta = environment.read_meta(txn)
+            # The commit also outdates the checkpoints' stamp. A clean store needs none, and a power cut could tear it.
+            if not (trusts_state and meta.flags & flag and self.folder.refresh().clean):
+                environment.write_meta(txn, meta._replace(flags=meta.flags | flag))
+            txn.commit()
+            lock.begin.cache_clear()
+            environment.sync()
+            lock.check_not_overtaken()
+            trusts_state = False  # a reentrant write may come just before the state file is replaced
             then()
-        return not lock.overtaken
+            lock.check_not_overtaken()
+
+        self._write(run, self._lock_wait_s if wait_s is None else wait_s, held)
 
     # ------------------------------------------------------------------------------------------------ reading
 
@@ -1126,7 +1078,7 @@ class Store:
             with self._inside("checkpoint") as environment:
                 is_possible = environment is not None and environment.checkpoints.is_possible()
             if is_possible and self._lock is not None:
-                self._set_flag_held(self._lock, META_CLEAN, self.folder.mark_clean)
+                self._set_flag(META_CLEAN, self.folder.mark_clean, held=self._lock)
 
         if state.clean is False:
             self._with_lock(resume)

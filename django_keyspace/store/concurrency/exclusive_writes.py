@@ -34,7 +34,7 @@ class ExclusiveWrites:
             return functools.partial(self._store.write_many, wait_s=self._wait_s)
         try:
             self._lock = self._store._locked(self._wait_s)
-            return functools.partial(self._store._write_held, self._lock)
+            return functools.partial(self._store._write_calls, wait_s=self._store._lock_wait_s, held=self._lock)
         except BaseException:  # including an interrupt between the call and the assignment
             for lock in (self._lock, self._store._lock):
                 if lock is not None:

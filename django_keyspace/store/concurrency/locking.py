@@ -26,6 +26,8 @@ from fcntl import LOCK_EX, LOCK_NB, LOCK_UN, flock
 from functools import lru_cache, partial
 from typing import Any, Final
 
+import lmdb
+
 from django_keyspace.exceptions import LockTimeout, StorageError
 from django_keyspace.store.clock import steady_s
 from django_keyspace.store.errors import advice
@@ -83,11 +85,12 @@ class WriterLock:
         self._identity = identity_of(self._file)
         self._closed = False
 
-    def acquire(self, wait_s: float) -> None:
+    def acquire(self, wait_s: float, restarts: int = 0) -> None:
         """Acquire the lock. The calling thread must not hold it.
 
         Arguments:
             wait_s: how long to wait for it at most, in seconds.
+            restarts: how often the caller's write has started over.
         Raises:
             LockTimeout: it was held by others all that time.
             LockClosed: :meth:`close` came first.
@@ -101,7 +104,7 @@ class WriterLock:
             if self._closed:
                 raise LockClosed
             self.overtaken = False
-            self.restarts = 0
+            self.restarts = restarts
             try:
                 flock(self._file, _EXCLUSIVE_NOW)
             except BlockingIOError:
@@ -146,6 +149,11 @@ class WriterLock:
                 f"The writer lock {self._path} is held by an outer call in this thread, which reentrant writes have "
                 f"already restarted {self.restarts} times. Nothing was written. Write less often from signal handlers."
             )
+
+    def check_not_overtaken(self) -> None:
+        """Raise ``lmdb.Error``, which restarts the write, if a reentrant call has released the lock."""
+        if self.overtaken:
+            raise lmdb.Error("A reentrant call has released the lock.")
 
     def enter_again(self, wait_s: float) -> None:
         """Take over from an outer call of this thread, which holds the lock.
