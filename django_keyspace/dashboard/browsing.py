@@ -45,9 +45,9 @@ def resolve(keys: Keys, name: str) -> bytes | None:
     return next((key for key in _scan(keys, visible) if constant_time_compare(reference(key), name)), None)
 
 
-def find_page(keys: Keys, prefix: str, cursor: str = "", *, forward: bool = True) -> Page:
-    """Return the keys with a prefix that come after a cursor, or before it. Raises ``Http404`` for an invalid cursor."""
-    signer, stored, start = Signer(salt=_SALT), keys.stored_prefix(prefix), b""
+def find_page(keys: Keys, stored: bytes, cursor: str = "", *, forward: bool = True) -> Page:
+    """Return the keys with a stored prefix that come after a cursor, or before it. Raises ``Http404`` for an invalid cursor."""
+    signer, start = Signer(salt=_SALT), b""
     if cursor:
         try:  # signed, because a free choice of the start would find an id by bisection
             name = signer.unsign(cursor)

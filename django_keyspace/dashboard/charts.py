@@ -21,12 +21,14 @@ class Chart:
         title: what it shows.
         lines: the points of each unbroken part, as ``polyline`` takes them.
         latest: the last value, for display.
+        period: the time that the last value covers, for display.
         begin, end: what time the chart covers, for display.
     """
 
     title: str
     lines: tuple[str, ...]
     latest: str
+    period: str
     begin: str
     end: str
     width: int = WIDTH

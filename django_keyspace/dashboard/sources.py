@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime
+from itertools import pairwise
 from typing import Any, Final, TypeVar
 
 from django.core.management.base import CommandError
@@ -102,13 +103,20 @@ def charts_of(target: Target) -> list[Chart]:
         lines = max(reports.values(), key=len)
     if len(lines) < 2:
         return []
-    times = [timezone.localtime(datetime.fromtimestamp(line["at_ms"] / 1000, UTC)) for line in (lines[0], lines[-1])]
-    begin, end = (f"{time:%d %b %H:%M}" for time in times)
+    begin, end = _local_time(lines[0]["at_ms"]), _local_time(lines[-1]["at_ms"])
     charts = []
-    for title, points in (("Fill", fill(lines)), ("Hit ratio", hit_ratio(lines))):
-        if len(points) > 1:
-            charts.append(Chart(title, polylines(points), f"{points[-1][1]:.0%}", begin, end))
+    if len(points := fill(lines)) > 1:
+        charts.append(Chart("Fill", polylines(points), f"{points[-1][1]:.0%}", f"at {end}", begin, end))
+    if len(points := hit_ratio(lines)) > 1:
+        at_ms, ratio = points[-1]
+        since_ms = next(before["at_ms"] for before, after in pairwise(lines) if after["at_ms"] == at_ms)
+        period = f"from {_local_time(since_ms)} to {_local_time(at_ms)}"
+        charts.append(Chart("Hit ratio", polylines(points), f"{ratio:.0%}", period, begin, end))
     return charts
+
+
+def _local_time(at_ms: int) -> str:
+    return f"{timezone.localtime(datetime.fromtimestamp(at_ms / 1000, UTC)):%d %b %H:%M}"
 
 
 def contents_of(target: Target, *, counts_calls: bool) -> dict[str, Any]:
@@ -119,10 +127,12 @@ def contents_of(target: Target, *, counts_calls: bool) -> dict[str, Any]:
     """
     is_counted = counts_calls or target.place is not None
     found = look(target, SURVEY_MS if is_counted else 0)
+    aliases = {database: alias for alias, database in reversed(target.aliases().items())}
     prefixes = [
         {
             **group,
             "prefix": display(group["prefix"]),
+            "alias": aliases.get(group["database"]) if _is_searchable(group["prefix"]) else None,
             "size": size(group["bytes"]),
             "largest": size(group["largest_bytes"]),
         }
@@ -133,6 +143,11 @@ def contents_of(target: Target, *, counts_calls: bool) -> dict[str, Any]:
         "is_counted": is_counted,
         "keys": [{**key, "key": display(key["key"])} for key in found.keys[:ROWS]],
     }
+
+
+def _is_searchable(prefix: str) -> bool:
+    """Return whether a row's label is the beginning of its keys, unlike that of a model or of "all others"."""
+    return ":" in prefix and not prefix.startswith("model ") and display(prefix) == prefix
 
 
 def _slow_key(key: str) -> str:

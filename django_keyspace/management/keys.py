@@ -12,7 +12,7 @@ from django_keyspace.aliases import keyspace_cache
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.conf import Config, make_config
-from django_keyspace.exceptions import InvalidArgument, InvalidKey
+from django_keyspace.exceptions import InvalidArgument, InvalidKey, NotSupported
 from django_keyspace.management.output.value_display import NOT_READ, DisplayedValue, show
 from django_keyspace.management.targets import Target, target_from
 from django_keyspace.management.transfer.record_pages import Database
@@ -67,8 +67,22 @@ class Keys:
         return _encoded(prefix) if self._cache is None else self._cache._prefix_key(prefix, None)
 
     def named(self, key: bytes) -> str:
-        """A stored key as the user names it. Bytes that are no text are escaped by Python's ``surrogateescape``."""
-        return key.decode(errors="surrogateescape") if self._cache is None else self._cache._user_key(key, None)
+        """Return the site's name of a stored key, or else the whole key, decoded with ``surrogateescape``."""
+        if self._cache is not None and self._is_own(key):
+            return self._cache._user_key(key, None)
+        return key.decode(errors="surrogateescape")
+
+    def _is_own(self, key: bytes) -> bool:
+        """Return whether a stored key begins with the alias's ``KEY_PREFIX`` and ``VERSION``."""
+        try:
+            return key.startswith(self.stored_prefix(""))
+        except NotSupported:  # a KEY_FUNCTION has no known prefix
+            return False
+
+    def spelling_hint(self, text: str) -> str:
+        """Return advice if an alias was given a key in its stored form, as ``keyspace_top`` shows it; otherwise ""."""
+        name = self.named(_encoded(text))
+        return "" if name == text else f"The alias adds its own prefix and version: write {name!r} instead of {text!r}."
 
     def encode(self, value: Any) -> Value:
         """A value's record: as the site would store it, or one that is never evicted."""

@@ -31,7 +31,7 @@ _NOT_COUNTED: Final[dict[str, float | None]] = {"reads_per_s": None, "writes_per
 def cache_sentences(figures: Mapping[str, Any]) -> list[str]:
     """Return sentences about the hit ratio and the evictions of a store; empty if nothing is known."""
     ratio, evicted, idle_s = (figures.get(name) for name in ("hit_ratio", "evicted", "evicted_idle_s"))
-    sentences = [] if ratio is None else [f"{ratio:.1%} of reads found a record."]
+    sentences = [] if ratio is None else [f"{ratio:.1%} of reads found a record since the store was created."]
     if evicted:
         when = f" after {duration(idle_s * 1000)} idle" if idle_s else ""
         sentences.append(f"{counted(evicted, 'record')} evicted{when}.")

@@ -73,6 +73,27 @@ def test_what_is_shown(place: Place) -> None:
     assert "x" * 50 in key and "Delete" not in key
 
 
+@pytest.mark.parametrize(
+    "naming", [{}, {"KEY_PREFIX": "a&b", "VERSION": 7}, {"KEY_FUNCTION": lambda key, *_: f"k:{key}"}]
+)
+def test_every_listed_prefix_is_found(naming: dict[str, Any], tmp_path: Path, settings: Any) -> None:
+    entry = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": str(tmp_path), **naming}
+    settings.CACHES = {"default": entry, "carts": entry | {"OPTIONS": {"database": 1}}}
+    caches["default"].set("user:1", "a user")
+    caches["default"].set("old:1", "another version", version=99)
+    caches["carts"].set("cart:1", "a cart")
+    assert caches["default"].get("user:1")
+    client = client_of("view_store")
+    page = client.get(STORE).content.decode()
+    assert "% <small>since the store was created" in page
+    rows, values = re.findall(r'<a href="([^"]*prefix=[^"]*)#keys">(.*?)</a>', page), []
+    for url, prefix in rows:
+        [link] = links_to_keys(client.get(STORE, {"prefix": f" {html.unescape(prefix)} "}).content.decode())
+        assert links_to_keys(client.get(url).content.decode()) == [link]
+        values += re.findall('"keyspace-value">(.*?)<', client.get(link).content.decode())
+    assert sorted(values) == ["a cart", "a user", "another version"]
+
+
 def test_charts(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     with place_of("folder", request, tmp_path / "place") as place, caches_at(place.location):
         client = client_of("view_store")
@@ -85,7 +106,7 @@ def test_charts(tmp_path: Path, request: pytest.FixtureRequest) -> None:
         assert (
             page.count("<polyline") == 2
             and "Fill <strong>40%</strong>" in page
-            and "Hit ratio <strong>90%</strong>" in page
+            and re.search(r"Hit ratio <strong>90%</strong> <small>from \d\d \w+ [\d:]+ to \d\d \w+ [\d:]+<", page)
         )
 
 
@@ -121,7 +142,7 @@ def test_a_deletion_is_asked_for_and_noted(place: Place) -> None:
 
 
 def links_to_keys(page: str) -> list[str]:
-    return re.findall(r'<th scope="row"><a href="([^"]*)"', page)
+    return re.findall(r'<th scope="row"><a href="([^"]*key=[^"]*)"', page)
 
 
 def follow(client: Client, page: str, direction: str) -> str:
@@ -161,6 +182,7 @@ def test_session_ids_are_masked(pattern: str, tmp_path: Path) -> None:
             return client.get(STORE, {"prefix": prefix}).content.decode()
 
         listing = search("")
+        assert not links_to_keys(search(cache.make_key(name)[:-6]))
         [link] = links_to_keys(listing)
         assert links_to_keys(search(name)) == [link]
         assert links_to_keys(search(name[: name.index(secret) + 1])) == []

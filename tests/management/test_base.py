@@ -85,6 +85,15 @@ def test_a_subclass_gets_command_errors_from_handle(tmp_path: Path) -> None:
     call_command(Tolerant(), database=99)
 
 
+def test_a_stored_key_given_to_an_alias_gets_a_hint(capsys: pytest.CaptureFixture[str]) -> None:
+    cache.set("news:1", 1)
+    for words in (["keyspace_count"], ["keyspace_keys"], ["keyspace_delete", "--prefix"]):
+        call_command(*words, ":1:news:")
+        assert "write 'news:' instead" in capsys.readouterr().err
+    assert "write 'news:1' instead" in (run("keyspace_get", ":1:news:1").error or "")
+    assert run("keyspace_ttl", "other").error == "There is no key 'other'."
+
+
 @pytest.mark.parametrize("spelling", SPELLINGS)
 def test_commands_find_the_folder_of_the_settings(spelling: str, home: Path, settings: Any) -> None:
     location = spelling.format(home=home)

@@ -24,5 +24,8 @@ class Command(KeyspaceCommand):
 
     def run(self, options: Options) -> None:
         """Count."""
-        number = keys_from(options).count(options["prefix"])
+        keys = keys_from(options)
+        number = keys.count(options["prefix"])
+        if not number and (hint := keys.spelling_hint(options["prefix"])):
+            self.stderr.write(hint, str)
         self.stdout.write(json.dumps({"prefix": options["prefix"], "keys": number}) if options["json"] else str(number))

@@ -42,6 +42,8 @@ class Command(KeyspaceCommand):
         if number:
             what = f"All {counted(number, 'key')} with the prefix {prefix!r}" if prefix else counted(number, "key")
             confirm(f"{plain(what)} will be deleted from {keys.target.name}.", yes=options["yes"])
+        elif hint := keys.spelling_hint(prefix or names[0]):
+            self.stderr.write(hint, str)
         if prefix:
             number = do("prune", database, keys.stored_prefix(prefix))
         else:

@@ -30,9 +30,10 @@ class Command(KeyspaceCommand):
     def run(self, options: Options) -> None:
         """Read, and show."""
         key = options["key"]
-        found = keys_from(options).get(key)
+        keys = keys_from(options)
+        found = keys.get(key)
         if found is None:
-            raise CommandError(f"There is no key {key!r}.")
+            raise CommandError(f"There is no key {key!r}. {keys.spelling_hint(key)}".rstrip())
         if options["json"]:
             self.write_json({"key": key, **found.as_json()})
             return

@@ -48,7 +48,10 @@ class Command(KeyspaceCommand):
         limit = options["limit"]
         if limit < 0:
             raise CommandError("--limit must be positive, or 0 for all keys.")
-        rows = keys_from(options).rows(options["prefix"])
+        keys = keys_from(options)
+        if (hint := keys.spelling_hint(options["prefix"])) and not keys.count(options["prefix"]):
+            self.stderr.write(hint, str)
+        rows = keys.rows(options["prefix"])
         self._write(islice(rows, limit or None), options)
         if limit and not options["json"] and not options["csv"] and next(rows, None) is not None:
             self.stderr.write("There are more keys. Use --limit 0 to list all.", str)

@@ -39,7 +39,7 @@ class Command(KeyspaceCommand):
             do("touch", keys.database, stored, None if seconds is None else max(round(seconds * 1000), 1))
         left_ms = do("ttl", keys.database, stored)
         if left_ms is None:
-            raise CommandError(f"There is no key {key!r}.")
+            raise CommandError(f"There is no key {key!r}. {keys.spelling_hint(key)}".rstrip())
         if options["json"]:
             self.write_json({"key": key, "expires_ms": None if left_ms < 0 else left_ms})
         else:
