@@ -220,8 +220,8 @@ def require_store(path: str) -> None:
     raise ConfigurationError(f"There is no store in {path}. Check the path, or name an alias with --alias.")
 
 
-def open_folder(path: str) -> Store:
-    """Open a folder without the site's options, with as many databases as it has."""
+def open_folder(path: str, databases_min: int = 1) -> Store:
+    """Open a folder without the site's options, with as many databases as it has. Missing ones are created."""
     try:
         probe = open_store(path, _options(1))
     except ConfigurationError:
@@ -230,7 +230,7 @@ def open_folder(path: str) -> Store:
         databases = probe.look("count databases", _count_databases)
     finally:
         forget_store(probe)
-    return open_store(path, _options(databases))
+    return open_store(path, _options(max(databases, databases_min)))
 
 
 def _options(databases: int) -> StoreOptions:

@@ -19,13 +19,15 @@ from django_keyspace.locations import find_folder
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.output.confirmation import add_yes_argument, confirm
 from django_keyspace.management.output.progress import Progress
-from django_keyspace.management.output.tables import counted
+from django_keyspace.management.output.tables import counted, plain
 from django_keyspace.management.targets import Target, add_target_arguments, folder_of, target_from
 from django_keyspace.management.transfer.backup_file import SUFFIX, Description, content_of, open_backup
 from django_keyspace.management.transfer.copy_plan import CopyPlan, choose_databases, plan_warnings, records_at_risk
 from django_keyspace.management.transfer.record_copy import MarkFile, RecordCopy
+from django_keyspace.management.transfer.replacement import Replacement, plan_replacement
 from django_keyspace.management.transfer.restore import (
     SKIP_IDS_DEFAULT,
+    Advance,
     describe,
     replacement_advice,
     restore_folder,
@@ -37,6 +39,9 @@ from django_keyspace.node.suggested_commands import NODE_MODULE, adding_command
 from django_keyspace.protocol.security import is_loopback
 
 _OVERWRITES = "Keys that are in the backup will be overwritten; the others stay."
+_REPLACES = (
+    "These databases will be replaced, models included. Everything written to them since the backup will be lost."
+)
 Result = tuple[str, dict[str, Any]]
 """A sentence to print, and the result for ``--json``."""
 
@@ -46,7 +51,8 @@ class Command(KeyspaceCommand):
 
     help = (
         "Restore a backup. --data creates a new store, for a site's LOCATION or a node's --data; with --id and --advertise, "
-        "it creates the first member of a new cluster. --alias, --location and --all merge the records into stores in use."
+        "it creates the first member of a new cluster. --alias, --location and --all merge the records into stores in use, "
+        "or with --replace return them to the state of the backup."
     )
     example = "keyspace_restore /backup/shop.keyspace --data /var/lib/keyspace"
 
@@ -62,6 +68,11 @@ class Command(KeyspaceCommand):
         flag("--database", type=int, metavar="N", help="With --alias or --location: restore only this database.")
         flag("--to-database", type=int, metavar="N", help="With --database: its number in the target.")
         flag("--keep-existing", action="store_true", help="Restore only the keys and objects that the target lacks.")
+        flag(
+            "--replace",
+            action="store_true",
+            help="Also delete what the backup lacks: in the database that the alias or URL names, or else in all.",
+        )
         flag(
             "--skip-ids",
             type=int,
@@ -81,6 +92,8 @@ class Command(KeyspaceCommand):
             raise CommandError("A new cluster needs --data DIR, --id NAME and --advertise HOST:PORT.")
         if (options["database"], options["to_database"]) != (None, None) and not goes_into:
             raise CommandError("--database and --to-database require --alias or --location.")
+        if options["replace"] and (options["data"] or options["check"] or options["keep_existing"]):
+            raise CommandError("--replace requires --alias, --location or --all, and excludes --keep-existing.")
         if not 0 <= options["skip_ids"] <= 2**53:
             raise CommandError("--skip-ids must be between 0 and 2**53.")
         sentence, result = self._check(options) if options["check"] else self._restore(options)
@@ -106,6 +119,8 @@ class Command(KeyspaceCommand):
     def _restore(self, options: Options) -> Result:
         if options["all"]:
             return self._restore_all(options)
+        if options["replace"]:
+            return self._replace([(_open_target(options), options)], options)
         if not options["data"]:
             return self._restore_into(options)
         options["data"] = find_folder(options["data"])
@@ -163,9 +178,6 @@ class Command(KeyspaceCommand):
             raise CommandError(
                 f"{options['file']} has no backup of this site's aliases. Name a folder written by keyspace_backup --all."
             )
-        if in_use := [alias for alias, target in targets.items() if target.record_counts()[target.database]]:
-            question = f"These aliases have records: {', '.join(in_use)}. {_OVERWRITES}"
-            confirm(question, yes=options["yes"] or options["keep_existing"])
         warnings = [
             f"The alias {alias!r} has no backup in {options['file']}." for alias in aliases if alias not in saved
         ]
@@ -176,11 +188,19 @@ class Command(KeyspaceCommand):
             for number in about.used_databases
             if (file, number) not in restored
         ]
+        jobs = [
+            (target, options | {"file": saved[alias][0], "database": saved[alias][1], "to_database": target.database})
+            for alias, target in targets.items()
+        ]
+        if options["replace"]:
+            sentence, result = self._replace(jobs, options)
+            return sentence, result | {"warnings": warnings + result["warnings"]}
+        if in_use := [alias for alias, target in targets.items() if target.record_counts()[target.database]]:
+            question = f"These aliases have records: {', '.join(in_use)}. {_OVERWRITES}"
+            confirm(question, yes=options["yes"] or options["keep_existing"])
         lines, results = [], {}
-        for alias, target in targets.items():
-            file, number = saved[alias]
-            one = {"file": file, "using": alias, "database": number, "to_database": target.database, "yes": True}
-            sentence, results[alias] = self._restore_into(options | one)
+        for alias, (_, job) in zip(targets, jobs, strict=True):
+            sentence, results[alias] = self._restore_into(job | {"using": alias, "yes": True})
             lines.append(f"{alias}: {sentence}")
             warnings += results[alias].pop("warnings")
         return "\n".join(lines), {"aliases": results, "warnings": warnings}
@@ -216,6 +236,48 @@ class Command(KeyspaceCommand):
                 ).run()
         sentence = f"{counted(number, 'record')} of {file} restored into {target.name}{plan.renumbering}."
         return sentence, {"location": target.name, "records": number, "warnings": warnings}
+
+    def _replace(self, jobs: list[tuple[Target, Options]], options: Options) -> Result:
+        """Verify every backup and confirm once. Then delete everywhere before writing, as targets may share a store."""
+        with ExitStack() as stack:
+            progress = self._progress("records", options, "Restored")
+            replacements = self._prepare(jobs, stack, progress.advance)
+            lines = [
+                line for one in replacements for line in (*one.describe(_description(one.source.name)), *one.warnings)
+            ]
+            confirm("\n".join([*map(plain, lines), _REPLACES]), yes=options["yes"])
+            try:
+                with progress:
+                    deleted = sum(one.delete_extra() for one in replacements)
+                    written = sum(one.run() for one in replacements)
+            except (KeyspaceError, KeyboardInterrupt) as error:
+                raise CommandError(
+                    f"{str(error) or 'Interrupted.'} The restore is incomplete. Run the command again to finish it."
+                ) from error
+        names = ", ".join(dict.fromkeys(one.target.name for one in replacements))
+        sentence = f"Returned {names} to the backup: {counted(written, 'record')} written, {deleted:,} deleted."
+        warnings = [warning for one in replacements for warning in one.warnings]
+        return sentence, {"location": names, "records": written, "deleted": deleted, "warnings": warnings}
+
+    def _prepare(self, jobs: list[tuple[Target, Options]], stack: ExitStack, advance: Advance) -> list[Replacement]:
+        """Unpack each backup once, and refuse what cannot be completed. No target is changed."""
+        sources: dict[str, Target] = {}
+        replacements: list[Replacement] = []
+        databases = max(len(target.record_counts()) for target, _ in jobs)
+        for target, job in jobs:
+            file = job["file"]
+            if file not in sources:
+                with self._progress("bytes", job) as progress:
+                    store = stack.enter_context(unpacked(file, progress.advance, databases_min=databases))
+                sources[file] = Target(file, EmbeddedEngine(store), store=store)
+            source = sources[file]
+            plan = plan_replacement(source, target, _description(file), job["database"], job["to_database"])
+            one = Replacement(source, target, plan, advance, MarkFile(None, plan), skip_ids=job["skip_ids"])
+            if not any(map(one.repeats, replacements)):
+                one.require_room()
+                one.warnings += plan_warnings(source, target, plan, is_explicit=job["database"] is not None)
+                replacements.append(one)
+        return replacements
 
 
 def _description(file: str) -> Description:

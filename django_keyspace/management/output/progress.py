@@ -43,6 +43,7 @@ class Progress:
         self._width = 0
 
     def __enter__(self) -> Self:
+        self._begun_s = time.monotonic()
         return self
 
     def __exit__(self, *error: object) -> None:

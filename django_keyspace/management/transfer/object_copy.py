@@ -17,7 +17,7 @@ from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.kv.persistence.index_status import BUILDING, READY
 from django_keyspace.kv.persistence.ordered_encoding import read_ordered
 from django_keyspace.management.output.tables import counted
-from django_keyspace.management.transfer.record_pages import BATCH_BYTES_MAX, Database, call_for
+from django_keyspace.management.transfer.record_pages import BATCH_BYTES_MAX, Database, call_for, fingerprint
 from django_keyspace.operations import Call
 from django_keyspace.store.record import Tag, payload_of, revision_of, unchanged
 
@@ -27,6 +27,7 @@ _ROUNDS: Final = 5
 """How often a merge retries objects that the site changes meanwhile."""
 _BLOCK_OBJECTS: Final = 200
 _KEYS_NAMED: Final = 10
+_KEPT_CHANGING: Final = "the site kept changing them. Stop its writers"
 
 
 def find_models(database: Database) -> tuple[list[bytes], list[bytes]]:
@@ -49,7 +50,15 @@ class _Object:
 
     revision: int | None = None
     size_bytes: int = 0
+    fingerprint: bytes = b""
     entries: list[bytes] = field(default_factory=list)
+
+    def equals(self, other: _Object) -> bool:
+        return self.fingerprint == other.fingerprint and {*self.entries} == {*other.entries}
+
+    def unchanged(self, key: bytes) -> Call:
+        """Return the condition that the object is as the scan found it."""
+        return ("absent", key) if self.revision is None else ("revision", key, self.revision)
 
 
 @dataclass
@@ -68,7 +77,7 @@ class ModelCopy:
     advance: Callable[[int], None]
     warn: Callable[[str], None]
 
-    def run(self, *, keeps_existing: bool, skip_ids: int) -> None:
+    def run(self, *, keeps_existing: bool, skip_ids: int, skips_equal: bool = False) -> None:
         """Copy the model. If the target's sequence is behind the source's, it continues ``skip_ids`` after it."""
         before = self._source_state()
         self._raise_sequence(skip_ids)
@@ -78,10 +87,35 @@ class ModelCopy:
                     self.target.put(rows)
                     self.advance(len(rows))
         else:
-            self._merge(keeps_existing)
+            self._merge(keeps_existing, skips_equal)
         if self._source_state() != before:
             self._raise_sequence(skip_ids)
             self._trust_indexes(None, "changed during the copy")
+
+    def delete_extra(self) -> int:
+        """Delete the objects that the source lacks, atomically with their entries. Returns the number of records deleted."""
+        wanted = {key for key, _ in self.source.rows(OBJECT + self.prefix)}
+        extra = {key: old for key, old in self._scan(self.target).items() if key not in wanted}
+        deleted = 0
+        for _ in range(_ROUNDS):
+            for block in _blocks([[key] for key in extra], extra):
+                deleted += self._delete([key for (key,) in block], extra)
+            if not extra:
+                break
+            extra = {key: old for key, old in self._scan(self.target).items() if key in extra}
+        self._report_skipped(list(extra), _KEPT_CHANGING)
+        return deleted
+
+    def _delete(self, keys: list[bytes], extra: dict[bytes, _Object]) -> int:
+        """Delete the objects that are unchanged since the scan, and remove them from ``extra``."""
+        into, names = self.target.number, [name for key in keys for name in (key, *extra[key].entries)]
+        conditions = [(into, extra[key].unchanged(key)) for key in keys]
+        done, results = self.target.execute("atomic", conditions, [("delete_many", into, names)])
+        if not done:
+            return sum(self._delete([key], extra) for key in keys) if len(keys) > 1 else 0
+        for key in keys:
+            del extra[key]
+        return int(results[0])
 
     def _source_state(self) -> int:
         """Return a hash that changes when an object is written or deleted."""
@@ -121,7 +155,7 @@ class ModelCopy:
         """Return the objects by stored key. Revisions are read first, so an unchanged one vouches for the entries."""
         objects: defaultdict[bytes, _Object] = defaultdict(_Object)
         for key, record in database.rows(OBJECT + self.prefix):
-            objects[key] = _Object(revision_of(record)[0], len(record))
+            objects[key] = _Object(revision_of(record)[0], len(record), fingerprint(record))
         for index in indexes:
             for kind in (INDEX, UNIQUE):
                 for entry, record in database.rows(kind + self.prefix + index):
@@ -144,7 +178,7 @@ class ModelCopy:
                     return None
         return schema
 
-    def _merge(self, keeps_existing: bool) -> None:
+    def _merge(self, keeps_existing: bool, skips_equal: bool) -> None:
         if not self.source.has_prefix(OBJECT + self.prefix):
             return
         indexes = self._trust_indexes(self._compare_definitions(), "has different indexes")
@@ -155,6 +189,8 @@ class ModelCopy:
             present = self._scan(self.target)
             if keeps_existing:
                 pending = {key: new for key, new in pending.items() if present[key].revision is None}
+            elif skips_equal:
+                pending = {key: new for key, new in pending.items() if not new.equals(present[key])}
             groups, refused = _plan_merge(pending, present)
             duplicates += refused
             failed = [key for block in _blocks(groups, pending) for key in self._replace(block, pending, present)]
@@ -162,7 +198,7 @@ class ModelCopy:
             if not pending:
                 break
         self._report_skipped(duplicates, "other objects in the target have the same unique values. Change those")
-        self._report_skipped(list(pending), "the site kept changing them. Stop its writers")
+        self._report_skipped(list(pending), _KEPT_CHANGING)
 
     def _replace(
         self, groups: list[list[bytes]], pending: dict[bytes, _Object], present: dict[bytes, _Object]
@@ -172,9 +208,7 @@ class ModelCopy:
         stale = {entry for key in keys for entry in present[key].entries}
         names = [name for key in keys for name in (key, *pending[key].entries)]
         conditions: list[Call] = [("absent", name) for name in names if name[:1] == UNIQUE and name not in stale]
-        for key in keys:
-            revision = present[key].revision
-            conditions.append(("absent", key) if revision is None else ("revision", key, revision))
+        conditions += [present[key].unchanged(key) for key in keys]
         records = dict(zip(names, self.source.execute("get_many", self.source.number, names), strict=True))
         live = [key for key in keys if records[key]]
         if len(live) == len(keys):

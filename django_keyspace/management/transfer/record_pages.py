@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from hashlib import blake2b
 from typing import Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, error_from_code
@@ -64,6 +65,19 @@ class Database:
                 return
 
 
+def is_lease(record: bytes) -> bool:
+    """Return whether a record is a lock, or another claim that a running process holds."""
+    return bool(record[1] & Flag.LEASE)
+
+
+def fingerprint(record: bytes) -> bytes:
+    """Return a hash of a record's type, flags, deadline and payload. A copy has the same one, unlike its revision."""
+    tag, flags, _, _, deadline_ms, _ = unpack_header(record)
+    return blake2b(
+        b"%d %d %d " % (tag, flags & ~_OVERLAID, deadline_ms) + record[HEADER_BYTES:], digest_size=16
+    ).digest()
+
+
 def call_for(database: int, key: bytes, record: bytes, presence: str = "always") -> Call:
     """Return the write that recreates a record with its type, flags and deadline."""
     tag, flags, _, _, deadline_ms, _ = unpack_header(record)
@@ -71,7 +85,7 @@ def call_for(database: int, key: bytes, record: bytes, presence: str = "always")
     return ("set", database, key, (tag, flags & ~_OVERLAID, record[HEADER_BYTES:]), expire, presence)
 
 
-def write_all(write: Execute, calls: Sequence[Call]) -> list[Any]:
+def write_all(write: Execute, calls: Iterable[Call]) -> list[Any]:
     """Send writes in batches of bounded size, and return their results.
 
     Raises:

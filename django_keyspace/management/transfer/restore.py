@@ -147,7 +147,9 @@ def require_empty(data: str) -> None:
             if names & {DATA_FILE, STATE_FILE}
             else ""
         )
-        merge = f"{replacement_advice(data)} To merge the backup into a working store, use --location."
+        merge = (
+            f"{replacement_advice(data)} If it is in use, merge the backup into it with --location, or add --replace."
+        )
         remedy = merge if what else "Name a new or empty folder."
         raise ConfigurationError(f"{data} {what or 'is not empty'}. Nothing was restored. {remedy}")
 
@@ -196,7 +198,9 @@ def restore_member(path: str, data: str, node: str, address: str, advance: Advan
 
 
 @contextlib.contextmanager
-def unpacked(path: str, advance: Advance, skip_ids: int = 0, parent: str | None = None) -> Iterator[Store]:
+def unpacked(
+    path: str, advance: Advance, skip_ids: int = 0, parent: str | None = None, databases_min: int = 1
+) -> Iterator[Store]:
     """Unpack a backup into a temporary store, below ``parent`` or ``TMPDIR``.
 
     Raises:
@@ -204,7 +208,7 @@ def unpacked(path: str, advance: Advance, skip_ids: int = 0, parent: str | None 
     """
     with TemporaryDirectory(prefix="keyspace-restore-", dir=parent) as folder:
         restore_folder(path, folder, advance, skip_ids)
-        store = open_folder(folder)
+        store = open_folder(folder, databases_min)
         try:
             yield store
         finally:

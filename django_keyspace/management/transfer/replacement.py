@@ -1,0 +1,155 @@
+"""Returns databases that are in use to the state of a backup.
+
+Only the differences are written, as ordinary writes. So the site keeps working, revisions keep growing, and replicas and read
+caches notice each change. Nothing is saved between runs: after an interruption, the next run finds the remaining differences.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from heapq import merge
+from itertools import groupby, islice
+from operator import itemgetter
+
+from django_keyspace.exceptions import ConfigurationError, NoSpace
+from django_keyspace.management.output.tables import counted, size
+from django_keyspace.management.targets import Target
+from django_keyspace.management.transfer.backup_file import Description
+from django_keyspace.management.transfer.copy_plan import CopyPlan, require_database
+from django_keyspace.management.transfer.object_copy import ModelCopy, find_models
+from django_keyspace.management.transfer.record_copy import RecordCopy
+from django_keyspace.management.transfer.record_pages import Database, call_for, fingerprint, is_lease, write_all
+from django_keyspace.operations import MODELS_BASE, PAGE_ROWS_MAX, Call
+from django_keyspace.store.record import Flag, flags_and_bucket
+
+
+def plan_replacement(
+    source: Target, target: Target, about: Description, database: int | None, into: int | None
+) -> CopyPlan:
+    """Choose the databases to replace: the one that the target names, or all. Unlike a merge, this never guesses.
+
+    Arguments:
+        database, into: the flags ``--database`` and ``--to-database``.
+    Raises:
+        ConfigurationError: a database does not exist, or the choice is ambiguous.
+    """
+    theirs, ours = source.record_counts(), target.record_counts()
+    if database is None and into is not None:
+        raise ConfigurationError("--to-database requires --database.")
+    if into is None and target.names_database:
+        require_database(target.name, target.database, len(ours))
+        into, saved = target.database, about.aliases.get(target.alias or "")
+        if database not in (None, saved, into):
+            raise ConfigurationError(
+                f"The target names database {into}, and --database names {database}. Choose the one to replace with "
+                "--to-database."
+            )
+        database = saved if database is None else database
+        if database is None:
+            database = into
+            if any(theirs) and not theirs[into]:
+                raise ConfigurationError(
+                    f"{source.name} has no records in database {into}, only in {', '.join(map(str, about.used_databases))}. "
+                    f"Choose one with --database N --to-database {into}."
+                )
+    every = [number for number, count in enumerate(theirs) if count or number < len(ours)]
+    numbers = tuple(every) if database is None else (database,)
+    plan = CopyPlan(source.name, target.name, numbers, into)
+    for number in numbers:
+        require_database(source.name, number, len(theirs))
+        require_database(target.name, plan.destination(number), len(ours))
+    return plan
+
+
+class Replacement(RecordCopy):
+    """A copy from an unpacked backup that also deletes. Call :meth:`delete_extra` before :meth:`run`, to make room."""
+
+    def describe(self, about: Description) -> Iterator[str]:
+        """Yield a line for each database that has records on either side, so that a wrong file or target stands out."""
+        theirs, ours, aliases = self.source.record_counts(), self.target.record_counts(), self.target.aliases()
+        made = f", made at {about.made_at}" if about.made_at else ""
+        for number in self.plan.databases:
+            into = self.plan.destination(number)
+            if theirs[number] or ours[into]:
+                yield (
+                    f"Database {_label(into, aliases)} of {self.target.name} has {counted(ours[into], 'record')}. It gets the "
+                    f"{theirs[number]:,} of database {_label(number, about.aliases)} in {self.source.name}{made}."
+                )
+
+    def repeats(self, other: Replacement) -> bool:
+        """Return whether two aliases ask for the same replacement. Raises if they need different contents in one database."""
+        if not self.target.is_same_as(other.target) or self.plan.into != other.plan.into:
+            return False
+        if (self.plan.source, self.plan.databases) != (other.plan.source, other.plan.databases):
+            raise ConfigurationError(
+                f"The aliases {other.target.alias!r} and {self.target.alias!r} share a database, but were backed up from "
+                "different ones. Nothing was changed. Replace one with --alias, then merge the other."
+            )
+        return True
+
+    def require_room(self) -> None:
+        """Raise :class:`NoSpace` if the backup's non-evictable records alone exceed the target's limit."""
+        limit = self.target.status()["max_bytes"]
+        if self.source.status()["used_bytes"] <= limit:
+            return
+        needed = sum(
+            len(key) + len(record)
+            for database, _ in self.plan.parts()
+            for key, record in Database(self.source.engine.execute, database).rows()
+            if not flags_and_bucket(record)[0] & Flag.EVICTABLE
+        )
+        if needed > limit:
+            raise NoSpace(
+                f"{self.source.name} has {size(needed)} of non-evictable records, and {self.target.name} is limited to "
+                f"{size(limit)}. Nothing was changed. Raise max_bytes."
+            )
+
+    def delete_extra(self) -> int:
+        """Delete the records, objects and expiries that the backup lacks. Returns the number of records deleted."""
+        deleted = 0
+        for database, into in self.plan.parts():
+            source, target = Database(self.source.engine.execute, database), Database(self.target.engine.execute, into)
+            if database < MODELS_BASE:
+                target.execute("clear_expiries", into)
+                deleted += _delete(target, (key for key, record in _differences(source, target) if record is None))
+                continue
+            prefixes, others = find_models(target)
+            for prefix in prefixes:
+                deleted += ModelCopy(source, target, prefix, self._count, self.warnings.append).delete_extra()
+            deleted += _delete(target, (key for key in others if source.get(key) is None))
+        return deleted
+
+    def _copy_records(self, source: Database, target: Database) -> None:
+        def calls() -> Iterator[Call]:
+            for key, record in _differences(source, target):
+                if record is not None:
+                    self._count(1)
+                    yield call_for(target.number, key, record)
+
+        write_all(target.execute, calls())
+
+    def _copy_model(self, copy: ModelCopy) -> None:
+        copy.run(keeps_existing=False, skip_ids=self.skip_ids, skips_equal=True)
+
+
+def _label(database: int, aliases: dict[str, int]) -> str:
+    names = ", ".join(alias for alias, number in aliases.items() if number == database)
+    return f"{database} ({names})" if names else str(database)
+
+
+def _differences(source: Database, target: Database) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yield each key whose records differ, with the source's record or None. Locks held in the target are left out."""
+    theirs = ((key, "source", record) for key, record in source.rows() if not is_lease(record))
+    ours = ((key, "target", record) for key, record in target.rows())
+    for key, rows in groupby(merge(theirs, ours), key=itemgetter(0)):
+        records = {side: record for _, side, record in rows}
+        wanted, present = records.get("source"), records.get("target")
+        if present is None or not (is_lease(present) or (wanted and fingerprint(wanted) == fingerprint(present))):
+            yield key, wanted
+
+
+def _delete(database: Database, keys: Iterable[bytes]) -> int:
+    deleted, remaining = 0, iter(keys)
+    while page := list(islice(remaining, PAGE_ROWS_MAX)):
+        deleted += database.execute("delete_many", database.number, page)
+    return deleted
