@@ -7,7 +7,7 @@ import json
 import os
 from argparse import SUPPRESS, ArgumentParser, _SubParsersAction
 from collections.abc import Iterable
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Literal
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
@@ -61,7 +61,7 @@ class KeyspaceCommand(BaseCommand):
 
     example: ClassVar[str] = ""
     json_help: ClassVar[str | None] = "Print the result as JSON."
-    requires_system_checks = []
+    requires_system_checks: list[str] | tuple[str, ...] | Literal["__all__"] = []
 
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
         """Add the example and the shared flags to the command's own."""
