@@ -405,7 +405,10 @@ def check_script_arguments(name: str, encoded: Any, limits: Limits) -> None:
     if type(encoded) is not bytes or encoded[:1] not in (b"A", b"M"):
         raise _fail(name, encoded, "a list or table as store/scripting/values.py encodes it")
     if len(encoded) > SCRIPT_ARGUMENTS_BYTES_MAX:
-        raise value_too_large(len(encoded), SCRIPT_ARGUMENTS_BYTES_MAX)
+        raise ValueTooLarge(
+            f"The arguments take {len(encoded):,} bytes. A script, or a Redis transaction that reads before it writes, has a "
+            f"fixed limit of {SCRIPT_ARGUMENTS_BYTES_MAX:,}. Nothing was changed. Send less at a time."
+        )
 
 
 def check_tag(name: str, tag: Any, limits: Limits) -> None:

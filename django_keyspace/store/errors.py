@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import resource
 import shlex
 from typing import Final
@@ -15,6 +16,8 @@ from django_keyspace.exceptions import DamagedStore, KeyspaceError, NoSpace, Sto
 DAMAGE: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.VersionMismatchError)
 """Errors that say that a data file is not what LMDB wrote."""
 
+_LACKS_LMDB_1: Final = re.compile("this build has no LMDB 1|format v3 is not supported by this build")
+"""The binding's errors for a new store and for an existing one. They have no class or code."""
 _SHORT_WRITE: Final = -30772
 """LMDB 1.0's word for a disk that took only part of a page; lmdb has no class for it."""
 _NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, _SHORT_WRITE)
@@ -80,6 +83,12 @@ def explain(error: lmdb.Error, path: str) -> KeyspaceError:
         error: what LMDB raised; nothing was committed.
         path: the store's folder.
     """
+    if _LACKS_LMDB_1.search(str(error)):
+        return StorageError(
+            f"The store {path} needs LMDB 1.0, but the package lmdb was built against the system's liblmdb "
+            f"{'.'.join(map(str, lmdb.version()))}. Nothing was changed. Unset LMDB_FORCE_SYSTEM, and install lmdb with its "
+            "bundled library: python -m pip install --force-reinstall --no-cache-dir lmdb"
+        )
     if isinstance(error, DAMAGE):
         return DamagedStore(f"The store {path} is damaged: {error}.")
     if isinstance(error, lmdb.LockError):
