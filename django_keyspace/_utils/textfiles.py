@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from typing import Final
 
 from django_keyspace.exceptions import ConfigurationError
@@ -15,6 +16,8 @@ from django_keyspace.exceptions import ConfigurationError
 BYTES_MAX: Final = 1_000_000
 _MARK: Final = b"\xef\xbb\xbf"
 _UTF16_MARKS: Final = (b"\xff\xfe", b"\xfe\xff")
+_COMMENT: Final = re.compile(rb"(#|;|//).*\s.*|[#;/]+")
+_BINARY: Final = re.compile(rb"[\0-\x08\x0e-\x1f]")
 
 
 def read_text(path: str | os.PathLike[str], what: str, bytes_max: int = BYTES_MAX) -> str:
@@ -66,3 +69,16 @@ def plain_secret(secret: bytes) -> bytes:
         with contextlib.suppress(UnicodeDecodeError):  # random bytes may begin like this, too
             secret = secret.decode("utf-16").encode()
     return secret.removeprefix(_MARK).strip()
+
+
+def without_comments(secret: bytes) -> bytes:
+    """Return a secret or password without its comment lines. Text without comments, and binary data, are returned unchanged.
+
+    A comment starts with ``#``, ``;`` or ``//``. Generated passwords may start like that too, so a single word is not a comment if
+    it is alone in the text or starts with ``//``.
+    """
+    if _BINARY.search(secret):
+        return secret
+    lines = [line for line in map(bytes.strip, secret.split(b"\n")) if line]
+    kept = [line for line in lines if not (_COMMENT.fullmatch(line) or (line[0] in b"#;" and len(lines) > 1))]
+    return secret if kept == lines else b"\n".join(kept)

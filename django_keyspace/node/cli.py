@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from django_keyspace._utils.quoting import shown
-from django_keyspace._utils.textfiles import read_text
+from django_keyspace._utils.textfiles import read_text, without_comments
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.node.config import (
     CONNECTIONS_MAX_DEFAULT,
@@ -372,7 +372,7 @@ def config_from(
 def _password(path: str | None, environment: Mapping[str, str]) -> str:
     """The password for etcd, from its file or the environment; empty for none."""
     if path:
-        return read_text(path, "The file with the password for etcd").strip()
+        return without_comments(read_text(path, "The file with the password for etcd").encode()).decode().strip()
     return environment.get(ETCD_PASSWORD_VARIABLE, "")
 
 

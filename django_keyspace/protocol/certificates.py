@@ -7,7 +7,8 @@ import ssl
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-_PEM: Final = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
+_PEM: Final = re.compile(r"(?<![#; ])-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
+"""Like OpenSSL, this skips a certificate that was commented out."""
 _SEQUENCE: Final = 0x30
 _VERSION: Final = 0xA0
 _UTC_TIME: Final = 0x17

@@ -19,7 +19,7 @@ import stat
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from django_keyspace._utils.textfiles import plain_secret
+from django_keyspace._utils.textfiles import BYTES_MAX, plain_secret, without_comments
 from django_keyspace.exceptions import AuthenticationFailed, ConfigurationError
 
 NONCE_BYTES: Final = 32
@@ -46,15 +46,19 @@ def check_secret(secret: str | bytes) -> bytes:
     """Validate a secret and return it as bytes, without surrounding whitespace.
 
     Raises:
-        ConfigurationError: the secret is too short or too long.
+        ConfigurationError: the secret is too short or too long, or only a comment.
     """
     found = plain_secret(secret.encode() if isinstance(secret, str) else bytes(secret))
-    if not SECRET_BYTES_MIN <= len(found) <= SECRET_BYTES_MAX:
-        raise ConfigurationError(
-            f"The secret has {len(found)} bytes and must have {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX:,}. To generate "
-            'one, run: python -c "import secrets; print(secrets.token_urlsafe(32))"'
-        )
-    return found
+    size_bytes = len(without_comments(found))
+    if found and not size_bytes:
+        problem = "consists only of comments"
+    elif len(found) < SECRET_BYTES_MIN or size_bytes > SECRET_BYTES_MAX:
+        problem = f"has {size_bytes} bytes and must have {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX:,}"
+    else:
+        return found
+    raise ConfigurationError(
+        f'The secret {problem}. To generate one, run: python -c "import secrets; print(secrets.token_urlsafe(32))"'
+    )
 
 
 def find_secret(path: str | None, environment: Mapping[str, str]) -> bytes | None:
@@ -73,7 +77,7 @@ def find_secret(path: str | None, environment: Mapping[str, str]) -> bytes | Non
         given[SECRET_FILE_VARIABLE] = read_secret(environment[SECRET_FILE_VARIABLE])
     if environment.get(SECRET_VARIABLE):
         given[SECRET_VARIABLE] = check_secret(environment[SECRET_VARIABLE])
-    if len(set(given.values())) > 1:
+    if len(set(map(without_comments, given.values()))) > 1:
         raise ConfigurationError(f"The secrets in {' and '.join(given)} differ. Set only one of them.")
     return next(iter(given.values()), None)
 
@@ -88,7 +92,7 @@ def read_secret(path: str) -> bytes:
     try:
         with open(path, "rb") as file:
             is_exposed = _is_exposed(file.fileno())
-            content = file.read(4096)
+            content = file.read(BYTES_MAX)
     except OSError as error:
         raise ConfigurationError(f"The secret file {path} cannot be read: {error.strerror or error}.") from error
     if is_exposed:
@@ -123,10 +127,19 @@ def _is_exposed(descriptor: int) -> bool:
 
 
 def secrets_of(secret: bytes) -> tuple[bytes, ...]:
-    """Return the secrets of a text with two lines: both are accepted, and the first is the one to use.
+    """Return the secrets that a text stands for, in order of preference. Comments are skipped.
 
-    Any other text is a single secret. That includes a wrapped base64 key, whose second line is shorter than the first.
+    Releases up to 0.2.0 take a text with comments as one secret, unless it has two lines. That text stays valid as a whole.
     """
+    plain = without_comments(secret)
+    if plain == secret:
+        return _split(secret)
+    whole = (secret,) if len(_split(secret)) == 1 else ()
+    return whole + (_split(plain) if len(plain) >= SECRET_BYTES_MIN else ())
+
+
+def _split(secret: bytes) -> tuple[bytes, ...]:
+    """Return each of two lines as a secret. Any other text is one, including a base64 key that was wrapped."""
     lines = [line.strip() for line in secret.split(b"\n")]
     if len(lines) != 2 or min(map(len, lines)) < SECRET_BYTES_MIN:
         return (secret,)
