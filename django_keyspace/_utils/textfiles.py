@@ -74,8 +74,8 @@ def plain_secret(secret: bytes) -> bytes:
 def without_comments(secret: bytes) -> bytes:
     """Return a secret or password without its comment lines. Text without comments, and binary data, are returned unchanged.
 
-    A comment starts with ``#``, ``;`` or ``//``. Generated passwords may start like that too, so a single word is not a comment if
-    it is alone in the text or starts with ``//``.
+    A comment starts with ``#``, ``;`` or ``//``. Generated passwords may start like that too, so a single word is not a comment
+    if it is alone in the text or starts with ``//``.
     """
     if _BINARY.search(secret):
         return secret

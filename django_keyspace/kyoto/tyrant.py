@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from math import inf
 from typing import Any, Final
 
 from django_keyspace._utils.units import checked_integer
@@ -30,6 +29,7 @@ from django_keyspace.store.kyoto.misc import MiscCommands, pairs_of
 from django_keyspace.store.kyoto.records import Encoding, Refused
 from django_keyspace.store.plain_values import text_tag_of
 from django_keyspace.store.record import Tag
+from django_keyspace.store.replies import NO_LIMIT, ReplyBudget
 
 MATCHES_DEFAULT: Final = 1024
 """The default limit of ``match_prefix`` and ``match_regex``."""
@@ -49,11 +49,12 @@ class Pairs(dict[Any, Any]):
 class _ClientEncoding(Encoding):
     """Stores the bytes that ``misc`` gets as the client's serializer would: ``42`` stays text."""
 
-    reply_bytes_max = inf
-
     def __init__(self, client: Client) -> None:
         super().__init__(client._serializer.limit_bytes)
         self._client = client
+
+    def reply_budget(self) -> ReplyBudget:
+        return ReplyBudget(NO_LIMIT)
 
     def encode(self, data: bytes) -> Value:
         serializer = self._client._serializer
@@ -337,7 +338,7 @@ class TokyoTyrant(Client):
         first = encode_prefix("start", start)
         end = None if stop is None else encode_prefix("stop", stop)
         scan = RangeScan(self._default_db, start=first, limit=limit, with_values=True)
-        return [(self._user_key(key), decode(record)) for key, record in self._steps(records.collect(scan, end, inf))]
+        return [(self._user_key(key), decode(record)) for key, record in self._steps(records.collect(scan, end))]
 
     def get_range(self, start: Any, stop: Any = None, max_keys: int = 0, decode_values: bool = True) -> dict[Any, Any]:
         """Return the records from ``start`` up to but excluding ``stop``, in key order.

@@ -109,6 +109,9 @@ class ReplicatedLog(Protocol):
     def pending_bytes(self) -> int:
         """See above."""
 
+    def require_leader(self) -> None:
+        """Raise the error of a node that takes no writes, if this one does not."""
+
     def propose(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:
         """Have checked writes done, in order.
 
@@ -210,6 +213,9 @@ class LocalLog:
     def pending_bytes(self) -> int:
         """See :class:`ReplicatedLog`."""
         return self._queue.bytes
+
+    def require_leader(self) -> None:
+        """No-op: a single node always takes writes."""
 
     def propose(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:
         """See :meth:`ReplicatedLog.propose`. Raises :class:`Overloaded`."""

@@ -16,6 +16,7 @@ from django_keyspace.node.raft import Config, InvalidConfig
 from django_keyspace.node.runtime_settings import ELECTION_TIMEOUT_MS, TICKS_PER_ELECTION, RuntimeSettings
 from django_keyspace.operations import DATABASES_DEFAULT, VALUE_BYTES_MAX_DEFAULT
 from django_keyspace.protocol.addresses import PORT_DEFAULT, parse_listen
+from django_keyspace.protocol.frames import frame_bytes_max_for
 from django_keyspace.protocol.security import is_loopback
 from django_keyspace.store.options import MAX_BYTES_DEFAULT, StoreOptions
 
@@ -224,6 +225,7 @@ class NodeConfig:
             databases=self.databases,
             max_bytes=self.max_bytes,
             value_bytes_max=self.value_bytes_max,
+            reply_bytes_max=frame_bytes_max_for(self.value_bytes_max),
         )
 
 

@@ -186,6 +186,12 @@ BLOCKS: Final = frozenset({"batch", "atomic"})
 _GROWS = frozenset({*_CREATED_KEYS, *BLOCKS, "set_expiry"})
 
 
+def changes_data(call: Call) -> bool:
+    """Return whether a call may change data. A block of reads does not."""
+    call = unwrap_once(call)
+    return any(map(changes_data, call[-1])) if call[0] in BLOCKS else call[0] in CHANGES
+
+
 def created_keys(call: Call) -> list[bytes]:
     """Return the keys under which a single operation creates a record if there is none."""
     keys_of = _CREATED_KEYS.get(call[0])

@@ -20,7 +20,15 @@ from traceback import clear_frames
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace._utils.checksum import crc32
-from django_keyspace.exceptions import KeyspaceError, MissingKey, NotANumber, NumberOverflow, WrongType
+from django_keyspace.exceptions import (
+    KeyspaceError,
+    MissingKey,
+    NotANumber,
+    NumberOverflow,
+    UnknownOutcome,
+    ValueTooLarge,
+    WrongType,
+)
 from django_keyspace.operations import (
     INT64_MAX,
     INT64_MIN,
@@ -46,6 +54,7 @@ from django_keyspace.store.record import (
     revision_of,
     unpack_header,
 )
+from django_keyspace.store.replies import apply_block, dropped_reply
 from django_keyspace.store.retention import expiry, expiry_by_name
 from django_keyspace.store.retention.expiry import BUCKET_SHIFT
 from django_keyspace.store.retention.page_density import close_ranks
@@ -68,14 +77,17 @@ def apply(context: WriteContext, call: Call) -> Any:
         context: the write transaction.
         call: ``(name, *arguments)``, already checked.
     Returns:
-        The operation's result; see ``operations.OPERATIONS``.
+        The operation's result; see ``operations.OPERATIONS``. On a node it may be a dropped reply: see ``replies.py``.
     Raises:
         LocalError: the state does not allow it; nothing was changed.
     """
     write = WRITES.get(call[0])
     if write is not None:
         return write(context, *call[1:])
-    return READS[call[0]](context.txn, context.store, context.log_time_ms, *call[1:])
+    try:
+        return READS[call[0]](context.txn, context.store, context.log_time_ms, *call[1:])
+    except ValueTooLarge:
+        return dropped_reply()
 
 
 def set_value(context: WriteContext, database: int, key: bytes, value: Value, expire: Expire, presence: str) -> bool:
@@ -437,21 +449,22 @@ def is_culling_write(calls: Sequence[Call]) -> bool:
     return len(calls) == 1 or (calls[0][1:2] == calls[1][1:2] and created_keys(calls[1]) in ([], list(calls[0][2])))
 
 
-def batch(context: WriteContext, calls: Sequence[Call]) -> list[tuple[str, Any]]:
+def batch(context: WriteContext, calls: Sequence[Call]) -> list[tuple[str, Any]] | UnknownOutcome:
     if context.evictor is not None and is_culling_write(calls):
         calls = [("evict", context.evictor.cull(context, *calls[0][1:])), *calls[1:]]
-    answers: list[tuple[str, Any]] = []
-    for call in calls:
-        try:
-            answers.append(("ok", apply(context, call)))
-        except KeyspaceError as error:
-            answers.append((error.code, str(error)))
-    return answers
+    return apply_block(partial(_status_and_result, context), calls, context.store.options.reply_bytes_max)
+
+
+def _status_and_result(context: WriteContext, call: Call) -> tuple[str, Any]:
+    try:
+        return "ok", apply(context, call)
+    except KeyspaceError as error:
+        return error.code, str(error)
 
 
 def atomic(
     context: WriteContext, conditions: Sequence[tuple[int, Sequence[Any]]], calls: Sequence[Call]
-) -> tuple[bool, Any]:
+) -> tuple[bool, Any] | UnknownOutcome:
     for index, (database, condition) in enumerate(conditions):
         if not _holds(context, database, condition)[0]:
             return False, index
@@ -459,7 +472,7 @@ def atomic(
     has_overlay = context.has_overlay
     context.txn = context.store.child_transaction(outer)
     try:
-        results = [apply(context, call) for call in calls]
+        results = apply_block(partial(apply, context), calls, context.store.options.reply_bytes_max)
         context.txn.commit()
     except BaseException as error:
         _abort_child(context, outer, error)
@@ -467,7 +480,7 @@ def atomic(
         raise
     finally:
         context.txn = outer
-    return True, results
+    return results if isinstance(results, UnknownOutcome) else (True, results)
 
 
 def _abort_child(context: WriteContext, outer: Any, error: BaseException) -> None:

@@ -39,6 +39,7 @@ from django_keyspace.exceptions import (
     error_from_code,
 )
 from django_keyspace.operations import SESSION_ID_BYTES, SESSION_WINDOW, Call
+from django_keyspace.store.replies import size_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -157,7 +158,7 @@ def once(
             raise
         result = error
     if answer is not None:
-        if not result[0]:
+        if not isinstance(result, UnknownOutcome) and not result[0]:
             context.changed |= changed
             return None  # something came between what a script had read and this; it runs again
         result = answer
@@ -270,7 +271,10 @@ def _keep(
         session.used_ms = context.log_time_ms
     if lowest > session.lowest:
         _forget_below(context, session_id, session, lowest)
-    content = b"T" if result is True else b"i%d" % result if type(result) is int else encode(result)
+    if result is True or type(result) is int:
+        content = b"T" if result is True else b"i%d" % result
+    else:
+        content = _LOST if size_of(result, item_bytes=0) > SESSION_BYTES_MAX else encode(result)
     if len(content) > SMALL_BYTES_MAX and not _has_room(context, session, len(content)):
         content = _LOST
     if len(content) <= SMALL_BYTES_MAX:

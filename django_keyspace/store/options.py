@@ -9,6 +9,7 @@ from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.units import checked_integer
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.operations import DATABASES_DEFAULT, MODELS_BASE, VALUE_BYTES_MAX_DEFAULT, Limits
+from django_keyspace.store.replies import NO_LIMIT
 
 DURABILITIES: Final = ("commit", "interval", "none")
 MAP_BYTES_DEFAULT: Final = 64 * 2**30
@@ -31,6 +32,7 @@ class StoreOptions:
         lock_wait_ms: how long a write waits for the writer lock at most, unless its caller says otherwise. The one option
             in which aliases may differ.
         replicated: whether the log of a cluster orders the writes: see ``store/replicated.py``.
+        reply_bytes_max: the limit of one reply, in bytes: see ``store/replies.py``. Only nodes have one.
     """
 
     durability: str = "interval"
@@ -40,6 +42,7 @@ class StoreOptions:
     value_bytes_max: int = VALUE_BYTES_MAX_DEFAULT
     lock_wait_ms: int = field(default=5000, compare=False)
     replicated: bool = False
+    reply_bytes_max: int = field(default=NO_LIMIT, compare=False)
 
     def __post_init__(self) -> None:
         if self.durability not in DURABILITIES:

@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import lmdb
 
-from django_keyspace.exceptions import KeyspaceError, TooStale
+from django_keyspace.exceptions import KeyspaceError, TooStale, ValueTooLarge
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES, UNCHANGED
 from django_keyspace.operations.results import Members, StoreStatus
 from django_keyspace.store import search
 from django_keyspace.store.record import HEADER_BYTES, deadline_of, revision_of, same_signature
+from django_keyspace.store.replies import NO_LIMIT, ReplyBudget, reply_too_large
 from django_keyspace.store.retention.expiry import may_have_expired
 
 if TYPE_CHECKING:
@@ -44,15 +45,18 @@ def get(txn: Any, store: Environment, now_ms: int, database: int, key: bytes, he
 
 
 def get_many(txn: Any, store: Environment, now_ms: int, database: int, keys: Sequence[bytes]) -> list[bytes | None]:
-    """The records under many keys, in their order."""
-    records: list[bytes | None] = list(map(txn.get, keys, repeat(None), repeat(store.databases[database])))
-    found = 0
-    for at, record in enumerate(records):
-        if record is not None:
-            if 0 < deadline_of(record)[0] <= now_ms:
-                records[at] = None
-            else:
-                found += 1
+    """The records under many keys, in their order. Raises :class:`ValueTooLarge` at a node's reply limit."""
+    records: list[bytes | None] = []
+    found, room_bytes = 0, store.options.reply_bytes_max
+    for record in map(txn.get, keys, repeat(None), repeat(store.databases[database])):
+        if record is None or 0 < deadline_of(record)[0] <= now_ms:
+            records.append(None)
+            continue
+        records.append(record)
+        found += 1
+        room_bytes -= len(record)
+        if room_bytes < 0:
+            raise reply_too_large(store.options.reply_bytes_max)
     usage = store.usage
     usage.hits += found
     usage.misses += len(records) - found
@@ -244,10 +248,19 @@ def at(
 ) -> tuple[Any, int, int, str]:
     """A read where there is no other copy: whatever its level, it sees the latest state. (result, revision, 0, "")."""
     index = store.read_meta(txn).revision
-    return carry_out(lambda name, *rest: READS[name](txn, store, now_ms, *rest), min_index, index, call), index, 0, ""
+    result = carry_out(
+        lambda name, *rest: READS[name](txn, store, now_ms, *rest),
+        min_index,
+        index,
+        call,
+        store.options.reply_bytes_max,
+    )
+    return result, index, 0, ""
 
 
-def carry_out(read: Callable[..., Any], min_index: int, index: int, call: Sequence[Any]) -> Any:
+def carry_out(
+    read: Callable[..., Any], min_index: int, index: int, call: Sequence[Any], limit_bytes: int = NO_LIMIT
+) -> Any:
     """The result of a read with a level, or of a batch of reads.
 
     Arguments:
@@ -255,8 +268,10 @@ def carry_out(read: Callable[..., Any], min_index: int, index: int, call: Sequen
         min_index: which index the caller wants at least.
         index: the state's.
         call: the read.
+        limit_bytes: the limit of a batch's reply.
     Raises:
         TooStale: the caller has seen a later state than this one.
+        ValueTooLarge: the reply would exceed the limit.
     """
     if min_index > index:
         raise TooStale(
@@ -264,13 +279,16 @@ def carry_out(read: Callable[..., Any], min_index: int, index: int, call: Sequen
         )
     if call[0] != "batch":
         return read(*call)
-    results: list[tuple[str, Any]] = []
-    for inner in call[1]:
-        try:
-            results.append(("ok", read(*inner)))
-        except KeyspaceError as error:
-            results.append((error.code, str(error)))
-    return results
+    return ReplyBudget(limit_bytes).collect(_status_and_result(read, inner) for inner in call[1])
+
+
+def _status_and_result(read: Callable[..., Any], call: Sequence[Any]) -> tuple[str, Any]:
+    try:
+        return "ok", read(*call)
+    except ValueTooLarge:
+        raise  # for the whole batch, so that the client splits it
+    except KeyspaceError as error:
+        return error.code, str(error)
 
 
 def members(txn: Any, store: Environment, now_ms: int) -> Members:

@@ -28,6 +28,7 @@ from django_keyspace.store.errors import DAMAGE, explain
 from django_keyspace.store.maintenance import SESSIONS_AT_A_TIME, SWEEP_RECORDS
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
 from django_keyspace.store.queries import READS
+from django_keyspace.store.replies import drop_excess, size_of
 from django_keyspace.store.retention import expiry
 from django_keyspace.store.retention.capacity import grows
 from django_keyspace.store.retention.eviction import Address
@@ -40,6 +41,8 @@ _SESSIONS_CHECK_MS: Final = 30_000
 """Looking for ended sessions goes through all of them, so it is done this seldom, by the log clock."""
 
 _COPY_BYTES_LEAST: Final = 64 * 1024
+_TRANSACTION_BYTES_MAX: Final = 16 * 2**20
+"""A transaction takes no further entry once its replies and written records have this size: both stay in memory until it ends."""
 
 
 class LogEntry(Protocol):
@@ -56,6 +59,16 @@ class LogEntry(Protocol):
     @property
     def calls(self) -> Sequence[Call]:
         """Its operations, already checked."""
+
+
+def _outcome(context: WriteContext, call: Call) -> Any:
+    """Apply an operation, and return its result or its refusal."""
+    try:
+        return apply(context, call)
+    except StorageError:
+        raise
+    except KeyspaceError as error:
+        return error
 
 
 class ReplicatedStore(Store):
@@ -120,7 +133,8 @@ class ReplicatedStore(Store):
             entries: those that follow the last one applied, without a gap. One whose log time is below the store's is
                 applied at the store's: time never goes back.
         Returns:
-            For each entry a list as ``write_many`` returns it: what an operation refuses is its result.
+            For each entry a list as ``write_many`` returns it: what an operation refuses is its result. The list is shorter if
+            the transaction grew too large; the remaining entries were not applied.
         Raises:
             StorageError: nothing of it was applied. As for any other error: this node's store is behind its log, and it
                 has to stop rather than to skip something.
@@ -164,7 +178,13 @@ class ReplicatedStore(Store):
             context = WriteContext(txn, environment, meta.log_ms, meta.revision, bool(meta.flags & META_OVERLAY))
             if self._last_commit[0] == txn_id:
                 context.sessions = self._sessions
-            results = [self._apply_entry(context, entry) for entry in entries]
+            results: list[list[Any]] = []
+            reply_bytes = 0
+            for entry in entries:
+                reply_bytes += size_of(results[-1]) if results else 0
+                if reply_bytes + context.written_bytes > _TRANSACTION_BYTES_MAX:
+                    break
+                results.append(self._apply_entry(context, entry))
             self._commit(context, txn_id, meta.format, meta.flags, self._boot_ms())
         except BaseException:
             self._cancel_copies()  # an abort waits for their end
@@ -185,14 +205,7 @@ class ReplicatedStore(Store):
             )
         context.revision = entry.index
         context.log_time_ms = max(context.log_time_ms, entry.log_ms)
-        results: list[Any] = []
-        for call in entry.calls:
-            try:
-                results.append(apply(context, call))
-            except StorageError:
-                raise
-            except KeyspaceError as error:
-                results.append(error)
+        results = drop_excess((_outcome(context, call) for call in entry.calls), self.options.reply_bytes_max)
         if context.used_sessions:
             # With each entry, so that what an entry finds does not depend on the others of its transaction.
             deduplication.flush(context)

@@ -70,12 +70,13 @@ def _get_bulk(budget: Budget, encoding: Encoding) -> Reading:
     flags, addresses = yield from _keys(budget)
 
     def steps() -> Steps[bytes]:
-        found = []
+        found, reply = [], encoding.reply_budget()
         for database, group in groupby(addresses, itemgetter(0)):
-            for key, record in (yield from records.get_many(database, [key for _, key in group])):
-                data = encoding.decode(record)
+            rows = yield from encoding.reply_budget().run(records.get_many(database, [key for _, key in group]))
+            for key, record in rows:
+                data = reply.spend(encoding.decode(record))
                 found.append(pack("!HIIq", database, len(key), len(data), expires_s(record)) + key + data)
-        return pack("!I", len(found)) + b"".join(found)
+        return b"".join([pack("!I", len(found)), *found])
 
     return flags, steps()
 

@@ -105,6 +105,10 @@ class RpcCall:
         """The arguments that begin with an underscore, without it."""
         return [(name[1:], value) for name, value in self.arguments.items() if name.startswith(_KEYS)]
 
+    def bounded(self, steps: Steps[T]) -> Steps[T]:
+        """Run steps that gather keys or records, up to the reply limit."""
+        return self.encoding.reply_budget().run(steps)
+
     def row(self, record: bytes) -> Pairs:
         """Return a record's value and expiration time."""
         return {b"value": self.encoding.decode(record), **_expiry(record)}
@@ -239,8 +243,9 @@ def _remove_bulk(call: RpcCall) -> Steps[Pairs]:
 
 
 def _get_bulk(call: RpcCall) -> Steps[Pairs]:
-    rows = yield from records.get_many(call.database, [key for key, _ in call.pairs])
-    return {b"num": b"%d" % len(rows), **{_KEYS + key: call.encoding.decode(record) for key, record in rows}}
+    rows = yield from call.bounded(records.get_many(call.database, [key for key, _ in call.pairs]))
+    values = call.encoding.reply_budget().collect((_KEYS + key, call.encoding.decode(record)) for key, record in rows)
+    return {b"num": b"%d" % len(rows), **dict(values)}
 
 
 def _numbered(keys: Sequence[bytes]) -> Pairs:
@@ -248,16 +253,17 @@ def _numbered(keys: Sequence[bytes]) -> Pairs:
 
 
 def _match_prefix(call: RpcCall) -> Steps[Pairs]:
-    return _numbered((yield from records.collect(RangeScan(call.database, call.get(b"prefix"), limit=call.limit))))
+    scan = RangeScan(call.database, call.get(b"prefix"), limit=call.limit)
+    return _numbered((yield from call.bounded(records.collect(scan))))
 
 
 def _match_regex(call: RpcCall) -> Steps[Pairs]:
-    return _numbered((yield from match_regex(call.database, b"", call.get(b"regex"), call.limit)))
+    return _numbered((yield from call.bounded(match_regex(call.database, b"", call.get(b"regex"), call.limit))))
 
 
 def _match_similar(call: RpcCall) -> Steps[Pairs]:
     distance = call.number(b"range", 1)
-    rows = yield from match_similar(call.database, b"", call.get(b"origin"), distance or 0, call.limit)
+    rows = yield from call.bounded(match_similar(call.database, b"", call.get(b"origin"), distance or 0, call.limit))
     return {b"num": b"%d" % len(rows), **{_KEYS + key: b"%d" % edits for edits, key in rows}}
 
 

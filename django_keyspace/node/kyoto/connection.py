@@ -11,9 +11,10 @@ from typing import Any, Protocol, cast
 
 from django_keyspace.exceptions import KeyspaceError, Overloaded
 from django_keyspace.node.kyoto.feeding import Request
-from django_keyspace.node.server.base_connection import OUTPUT_BYTES_HIGH, OUTPUT_FLUSH_BYTES, BaseConnection
+from django_keyspace.node.server.base_connection import OUTPUT_FLUSH_BYTES, BaseConnection
 from django_keyspace.node.server.foreign_calls import StepRunner
 from django_keyspace.node.server.interfaces import Service
+from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.protocol.frames import ClientHello
 
 logger = logging.getLogger("django_keyspace.node")
@@ -123,7 +124,7 @@ class DialectConnection(BaseConnection):
         if not isinstance(reply, bytes):
             logger.error("Unexpected error in a %s request", self._dialect.name, exc_info=cast("Exception", reply))
             reply = self._dialect.refusal(KeyspaceError("The node failed. See its log."))
-        elif len(reply) > OUTPUT_BYTES_HIGH:
+        elif len(reply) > OUTPUT_BYTES_HIGH and not self._runner.has_written:
             try:
                 self._service.outputs.require_room(len(reply))
             except Overloaded as error:

@@ -115,14 +115,13 @@ def _arguments(content_type: str, body: bytes) -> Pairs:
 
 def response(status: int, pairs: Mapping[bytes, bytes], *, keep_alive: bool = True, with_body: bool = True) -> bytes:
     """Encode a response."""
-    text = b"".join(name + b"\t" + value for name, value in pairs.items())
     encode: Callable[[bytes], bytes]
-    if _PLAIN.issuperset(text.replace(b"\t", b"")) and text.count(b"\t") == len(pairs):
+    if all(_PLAIN.issuperset(column) for pair in pairs.items() for column in pair):
         encoding, encode = "", bytes
     else:
         encoding, encode = "; colenc=B", b64encode
-    body = b"".join(encode(name) + b"\t" + encode(value) + b"\n" for name, value in pairs.items())
+    body = [part for name, value in pairs.items() for part in (encode(name), b"\t", encode(value), b"\n")]
     phrase = "Refused by the records" if status == REFUSED else HTTPStatus(status).phrase
     connection = "keep-alive" if keep_alive else "close"
-    headers = {"Content-Type": _TSV + encoding, "Content-Length": len(body), "Connection": connection}
-    return format_head(status, phrase, headers) + (body if with_body else b"")
+    headers = {"Content-Type": _TSV + encoding, "Content-Length": sum(map(len, body)), "Connection": connection}
+    return b"".join([format_head(status, phrase, headers), *(body if with_body else ())])

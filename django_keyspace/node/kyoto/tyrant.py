@@ -116,7 +116,7 @@ def _sized(data: bytes) -> bytes:
 
 
 def _list(parts: list[bytes]) -> bytes:
-    return pack("!I", len(parts)) + b"".join(map(_sized, parts))
+    return b"".join([pack("!I", len(parts)), *map(_sized, parts)])
 
 
 def _as_misc(name: str, reply: Callable[[bytes], bytes] | None = None) -> Function:
@@ -144,16 +144,17 @@ def _put_shifted(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[b
 
 
 def _get_many(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
-    rows = []
-    for key, record in (yield from records.get_many(DATABASE, parts)):
-        data = dialect.encoding.decode(record)
+    rows, reply = [], dialect.encoding.reply_budget()
+    for key, record in (yield from dialect.encoding.reply_budget().run(records.get_many(DATABASE, parts))):
+        data = reply.spend(dialect.encoding.decode(record))
         rows.append(pack("!II", len(key), len(data)) + key + data)
-    return pack("!I", len(rows)) + b"".join(rows)
+    return b"".join([pack("!I", len(rows)), *rows])
 
 
 def _keys(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
     (limit,) = numbers
-    return _list((yield from records.collect(RangeScan(DATABASE, parts[0], limit=None if limit < 0 else limit))))
+    scan = RangeScan(DATABASE, parts[0], limit=None if limit < 0 else limit)
+    return _list((yield from dialect.encoding.reply_budget().run(records.collect(scan))))
 
 
 def _add_integer(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:

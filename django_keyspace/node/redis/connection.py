@@ -14,12 +14,12 @@ from django_keyspace.node.redis.protocol import ErrorReply, Request, RequestRead
 from django_keyspace.node.redis.session import Listener, Session
 from django_keyspace.node.server.base_connection import (
     HANDSHAKE_TIMEOUT_S,
-    OUTPUT_BYTES_HIGH,
     OUTPUT_FLUSH_BYTES,
     BaseConnection,
 )
 from django_keyspace.node.server.foreign_calls import StepRunner
 from django_keyspace.node.server.interfaces import Service
+from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.protocol.frames import ClientHello
 
 _OVERLAPPING: Final = ("read", "write")
@@ -104,9 +104,9 @@ class RedisConnection(BaseConnection):
         version = self._session.version
         try:
             data = encode(error_reply(reply) if isinstance(reply, Exception) else reply, version)
-            if len(data) > OUTPUT_BYTES_HIGH:
+            if len(data) > OUTPUT_BYTES_HIGH and not self._runner.has_written:
                 self._service.outputs.require_room(len(data))
-        except (TypeError, ValueError, Overloaded) as error:
+        except (TypeError, ValueError, MemoryError, Overloaded) as error:
             data = encode(error_reply(error), version)
         slot.append(data)
         replies = self._replies

@@ -19,7 +19,7 @@ from django_keyspace.node.redis.scripts import reply_to_lua
 from django_keyspace.node.redis.table import Context
 from django_keyspace.operations import KEEP, WRITES, Call, presence_of
 from django_keyspace.store.record import unchanged
-from django_keyspace.store.scripting.database import methods_of
+from django_keyspace.store.scripting.database import methods_of, read_budget
 from django_keyspace.store.scripting.originals import OriginalsDatabase
 
 
@@ -37,7 +37,7 @@ class RedisDatabase(OriginalsDatabase):
         """Run a transaction. Returns its replies, or None if a watched key has changed."""
         if not all(self._holds(number, (kind.decode(), *rest)) for number, (kind, *rest) in conditions):
             return None
-        return [self.command(request) for request in requests]
+        return read_budget().collect(map(self.command, requests))
 
     def command(self, request: list[bytes]) -> object:
         """Run a command, and return its reply or its error as a Lua value.

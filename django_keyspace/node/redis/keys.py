@@ -9,11 +9,13 @@ from hashlib import blake2b
 from threading import Lock
 from typing import Final
 
+from django_keyspace.exceptions import ValueTooLarge
 from django_keyspace.node.redis.protocol import OK, ErrorReply, Status
 from django_keyspace.node.redis.table import (
     ALL_KEYS,
     ONE_KEY,
     Context,
+    NeedsIsolation,
     command,
     syntax_error,
 )
@@ -39,7 +41,15 @@ command("unlink", -2, "write", ALL_KEYS)(delete)
 
 @command("exists", -2, "read", ALL_KEYS)
 def exists(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    records = yield from ops.get_many(context.database, tuple(arguments))
+    if context.is_isolated:
+        found = 0
+        for key in arguments:
+            found += yield from ops.exists(context.database, key)
+        return found
+    try:
+        records = yield from ops.get_many(context.database, tuple(arguments))
+    except ValueTooLarge:
+        raise NeedsIsolation from None  # which checks one key at a time
     return len(records) - records.count(None)
 
 
@@ -198,9 +208,9 @@ def scan(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 @command("keys", 2, "multistep")
 def keys(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     pattern, found = _pattern(arguments[0]), list[bytes]()
-    pages = RangeScan(context.database, pattern.prefix)
+    pages, budget = RangeScan(context.database, pattern.prefix), context.reply_budget()
     for call in pages:
-        found += pattern.filter(pages.take((yield call)))
+        found += budget.spend(pattern.filter(pages.take((yield call))))
     return found
 
 

@@ -233,7 +233,7 @@ def encode(reply: Any, version: int) -> bytes:
     if isinstance(reply, Mapping):
         parts = [encode(part, version) for pair in reply.items() for part in pair]
         return (b"*%d\r\n" % len(parts) if version == 2 else b"%%%d\r\n" % len(reply)) + b"".join(parts)
-    return b"*%d\r\n" % len(reply) + b"".join([encode(part, version) for part in reply])
+    return b"".join([b"*%d\r\n" % len(reply), *[encode(part, version) for part in reply]])
 
 
 def _one_line(text: str) -> bytes:

@@ -43,7 +43,7 @@ def get(context: Context, arguments: Sequence[bytes]) -> Steps[bytes | None]:
 @command("mget", -2, "read", ALL_KEYS)
 def mget(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     records = yield from ops.get_many(context.database, tuple(arguments))
-    return [context.data_of(record) for record in records]
+    return context.reply_budget().collect(map(context.data_of, records))
 
 
 @command("strlen", 2, "read", ONE_KEY)

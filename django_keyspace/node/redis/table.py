@@ -15,7 +15,9 @@ from django_keyspace.node.redis.protocol import ErrorReply, Request
 from django_keyspace.node.redis.values import data_of
 from django_keyspace.operations import Call, Limits, ops
 from django_keyspace.operations.steps import Steps
+from django_keyspace.protocol.frames import frame_bytes_max_for
 from django_keyspace.store.record import Tag
+from django_keyspace.store.replies import ReplyBudget
 
 F = TypeVar("F", bound=Callable[..., object])
 Kind = Literal["read", "write", "change", "multistep", "constant", "session", "server", "control"]
@@ -58,6 +60,10 @@ class Context:
     def data_of(self, record: bytes | None) -> bytes | None:
         """Return the Redis string of a record, or None for a missing one."""
         return None if record is None or record[0] == Tag.PLACEHOLDER else data_of(record, self.limits.value_bytes_max)
+
+    def reply_budget(self) -> ReplyBudget:
+        """Return a new budget for a reply with many values."""
+        return ReplyBudget(frame_bytes_max_for(self.limits.value_bytes_max))
 
     def read_for_update(self, key: bytes) -> Steps[bytes | None]:
         """Return a record that no other client changes before the command ends. Raises :class:`NeedsIsolation`."""

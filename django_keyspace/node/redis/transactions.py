@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from django_keyspace.exceptions import InvalidArgument, KeyspaceError
+from django_keyspace.exceptions import InvalidArgument, KeyspaceError, ScriptLimit, ValueTooLarge
 from django_keyspace.node.redis.errors import VALUE_ERRORS, error_reply
 from django_keyspace.node.redis.protocol import NULL_ARRAY, OK, ErrorReply, Request
 from django_keyspace.node.redis.scripts import LIBRARY, reply_from_lua
@@ -17,6 +17,7 @@ from django_keyspace.node.redis.table import ALL_KEYS, Command, Context, NeedsIs
 from django_keyspace.operations import BATCH_OPERATIONS_MAX, Call, Limits, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import unchanged
+from django_keyspace.store.replies import dropped_reply
 from django_keyspace.store.scripting import script_call, script_result
 
 if TYPE_CHECKING:
@@ -71,7 +72,14 @@ def discard(session: Session, arguments: Sequence[bytes]) -> object:
 def watch(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     if session.transaction is not None:
         raise ErrorReply("ERR WATCH inside MULTI is not allowed")
-    records = yield from ops.get_many(session.database, tuple(arguments))
+    try:
+        records = yield from ops.get_many(session.database, tuple(arguments))
+    except ValueTooLarge:
+        if len(arguments) == 1:
+            raise
+        for key in arguments:
+            yield from watch(session, [key])
+        return OK
     for key, record in zip(arguments, records, strict=True):
         session.watched.setdefault((session.database, key), unchanged(key, record))
     return OK
@@ -94,10 +102,7 @@ def exec_(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
         raise ErrorReply("EXECABORT Transaction discarded because of previous errors.")
     on_data = [(row, request) for row, request in transaction.queue if row.kind != "session"]
     try:
-        try:
-            replies = yield from _run_as_one_operation(session, on_data, conditions)
-        except NeedsIsolation:
-            replies = yield from run_isolated(session.database, [request for _, request in on_data], conditions)
+        replies = yield from _run(session, on_data, conditions)
     except InvalidArgument as error:
         raise ErrorReply(f"EXECABORT Transaction discarded because of: {error}") from error
     if replies is None:
@@ -109,6 +114,23 @@ def exec_(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
         elif row.name == "select":
             _finish(row.steps(session, request[1:]), None)
     return replies
+
+
+def _run(session: Session, queue: list[Queued], conditions: Conditions) -> Steps[list[object] | None]:
+    """Return the replies, or None if a watched key has changed."""
+    isolated = run_isolated(session.database, [request for _, request in queue], conditions)
+    try:
+        return (yield from _run_as_one_operation(session, queue, conditions))
+    except NeedsIsolation:
+        return (yield from isolated)
+    except ValueTooLarge as error:
+        # STRLEN and EXISTS read whole values for a small reply. Writes must not run again: a 0.2.0 leader has applied them.
+        if any(row.kind != "read" for row, _ in queue):
+            raise
+        try:
+            return (yield from isolated)
+        except (ScriptLimit, ValueTooLarge):
+            raise error from None
 
 
 def _run_as_one_operation(session: Session, queue: list[Queued], conditions: Conditions) -> Steps[list[object] | None]:
@@ -136,8 +158,12 @@ def _run_as_one_operation(session: Session, queue: list[Queued], conditions: Con
         raise NeedsIsolation from None
     if not is_done:
         return None
-    for (index, steps), result in zip(waiting.items(), results, strict=True):
-        replies[index] = _finish(steps, result)
+    budget = context.reply_budget()
+    try:
+        for (index, steps), result in zip(waiting.items(), results, strict=True):
+            replies[index] = budget.spend(_finish(steps, result))
+    except ValueTooLarge:  # the values were stored compressed
+        raise dropped_reply() from None
     return replies
 
 

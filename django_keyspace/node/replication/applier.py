@@ -28,7 +28,7 @@ class Applies(Protocol):
     """The state machine's interface for the applier."""
 
     def apply(self, entries: Sequence[LoggedCalls]) -> list[list[Any]]:
-        """Apply consecutive entries in one transaction. Returns: for each, the results of its operations."""
+        """Apply consecutive entries in one transaction. Returns the results of each entry that it had room for."""
 
 
 class Applier:
@@ -119,6 +119,7 @@ class Applier:
                 self._not_applied(group, error)
                 return
             self._done(group, results)
+            del results  # before the next ones are built
 
     def _take(self) -> tuple[list[Entry], int]:
         """The next entries to apply in one transaction, and their bytes: small ones together, so that a large one waits alone."""
@@ -150,7 +151,8 @@ class Applier:
         if self._was_full:
             self._was_full = False
             self._full(False)
-        self._applied(group, results)
+        self._queue.extendleft(reversed(group[len(results) :]))
+        self._applied(group[: len(results)], results)
 
     def _not_applied(self, group: list[Entry], error: Exception) -> None:
         """A full disk holds everything up until there is room. Nothing is ever skipped: anything else ends the node."""

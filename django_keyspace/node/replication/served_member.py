@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from typing import Any
 
 from django_keyspace.node.config import NodeConfig
@@ -11,6 +12,7 @@ from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.replication.log_driver import LogDriver
 from django_keyspace.node.state.staleness_publisher import StalenessPublisher, StorePosition
 from django_keyspace.node.state.state_machine import Machine
+from django_keyspace.store.environment import Environment
 from django_keyspace.store.options import Counters
 
 
@@ -116,6 +118,10 @@ class ServedMember(ABC):
     def counters(self) -> Counters:
         """Return what this process has done with the store that counts."""
         return self.machine.store.counters
+
+    def look(self, what: str, do: Callable[[Any, Environment], None]) -> None:
+        """Run a function in a read transaction of the current store."""
+        self.machine.store.look(what, do)
 
     def read(self, name: str, *arguments: Any) -> Any:
         """Read what this node has, whether it is current or not: for operators."""

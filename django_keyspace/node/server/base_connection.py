@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, cast
 
 from django_keyspace.exceptions import KeyspaceError, NoConnection
 from django_keyspace.node.config import format_address
 from django_keyspace.node.server.interfaces import SPARE_CONNECTIONS, Service, is_full, too_many_connections
+from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.protocol.frames import ClientHello
 
 IN_FLIGHT_MAX: Final = 1_024
 """Requests of one connection that may wait for the log at the same time."""
 BYTES_IN_FLIGHT_MAX: Final = 16 * 1024 * 1024
-OUTPUT_BYTES_HIGH: Final = 1024 * 1024
-"""While a client has more unread output than this, the node neither reads nor serves its requests."""
 OUTPUT_FLUSH_BYTES: Final = 128 * 1024
 HANDSHAKE_TIMEOUT_S: Final = 10.0
 IN_FLIGHT_TIMEOUT_S: Final = 10.0
@@ -44,6 +44,7 @@ class BaseConnection(asyncio.Protocol):
         self._output_bytes = 0
         self._in_flight = 0
         self._in_flight_bytes = 0
+        self._ready_reads: deque[Callable[[], None]] = deque()
         self._is_admitted = False
         self._writing_paused = False
         self._reading_paused = False
@@ -108,6 +109,8 @@ class BaseConnection(asyncio.Protocol):
         self._transport = None
         self._input_ended = self._leaving = self._output_ended = True
         self._drop_backlog()
+        self._ready_reads.clear()
+        self._writing_paused = False
         self._output.clear()
         self._cancel_timer()
 
@@ -149,6 +152,8 @@ class BaseConnection(asyncio.Protocol):
 
     def group_done(self) -> None:
         """Start waiting requests, send the replies that are ready, and close if nothing is left to do."""
+        while self._ready_reads and not self._writing_paused:
+            self._answer_read_now(self._ready_reads.popleft())
         if not self._leaving:
             self._serve_backlog()
         self.flush()
@@ -156,6 +161,25 @@ class BaseConnection(asyncio.Protocol):
             self.close()
         else:
             self._throttle()
+
+    def reserve(self, size_bytes: int) -> None:
+        """Count the memory of a call in flight against this client's limit. A negative size releases it."""
+        self._in_flight_bytes += size_bytes
+
+    def answer_when_writable(self, answer: Callable[[], None]) -> None:
+        """Run a read that had to wait for the cluster, but not while the client has too much unread output.
+
+        Many reads become ready at the same time, and their replies may not fit into memory together.
+        """
+        if self._writing_paused or self._ready_reads:
+            self._ready_reads.append(answer)
+        else:
+            self._answer_read_now(answer)
+
+    def _answer_read_now(self, answer: Callable[[], None]) -> None:
+        answer()
+        if self._output_bytes >= OUTPUT_FLUSH_BYTES:
+            self.flush()
 
     def _may_serve(self) -> bool:
         return (

@@ -13,19 +13,27 @@ from functools import partial
 from time import perf_counter
 from typing import Any, Final, cast
 
-from django_keyspace.exceptions import KeyspaceError, NotLeader, NotSupported, ProtocolError
+from django_keyspace.exceptions import (
+    KeyspaceError,
+    NotLeader,
+    NotSupported,
+    ProtocolError,
+    UnknownOutcome,
+    ValueTooLarge,
+)
 from django_keyspace.node.cluster.handshake import is_peer_hello
 from django_keyspace.node.commit_log import View
 from django_keyspace.node.server.base_connection import (
     HANDSHAKE_TIMEOUT_S,
-    OUTPUT_BYTES_HIGH,
     OUTPUT_FLUSH_BYTES,
     BaseConnection,
 )
 from django_keyspace.node.server.client_handshake import ClientHandshake
 from django_keyspace.node.server.interfaces import Service
 from django_keyspace.node.server.monitoring.metrics import GETS_PER_TIMED_ONE
-from django_keyspace.operations import CONTROLS, RUNS, WRITES, check_call, unwrap_once
+from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
+from django_keyspace.node.server.write_admission import CHEAP_WRITES, LARGE_REQUEST_BYTES
+from django_keyspace.operations import CONTROLS, RUNS, WRITES, changes_data, check_call, unwrap_once
 from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.protocol.frames import (
     CONNECTION_ID,
@@ -38,6 +46,7 @@ from django_keyspace.protocol.frames import (
     Encoder,
     FrameReader,
 )
+from django_keyspace.store.replies import dropped_reply, reply_too_large
 
 _UNTIMED_GETS: Final = GETS_PER_TIMED_ONE - 1
 _PROPOSED: Final = WRITES - {"clear"}
@@ -47,7 +56,7 @@ _SPECIAL: Final = frozenset({*RUNS, *CONTROLS, "at", "clear", "members"})
 logger = logging.getLogger("django_keyspace.node")
 
 PendingRequest = tuple[int, int, tuple[Any, ...], float]
-"""A request in flight: its id, frame size, operation and arrival time."""
+"""A request in flight: its id, size in memory, operation and arrival time."""
 
 
 class ClientConnection(BaseConnection):
@@ -148,9 +157,7 @@ class ClientConnection(BaseConnection):
             if name in _PROPOSED:
                 if is_alone and (done := self._log.write_at_once(call, len(body), id(self))) is not None:
                     return self._answer_write(pending, done[0])
-                self._log.propose((call,), len(body), partial(self._written, pending))
-                self._in_flight += 1
-                self._in_flight_bytes += pending[1]
+                self._propose(name, pending)
                 return None
             if name in _SPECIAL:
                 return self._serve_special(pending)
@@ -163,6 +170,17 @@ class ClientConnection(BaseConnection):
             return self._refuse(request_id, error)
         except Exception:
             return self._answer_fault(request_id, str(call[0]))
+
+    def _propose(self, name: str, pending: PendingRequest) -> None:
+        request_id, size_bytes, call, began_s = pending
+        if name in CHEAP_WRITES and size_bytes < LARGE_REQUEST_BYTES:
+            self._log.propose((call,), size_bytes, partial(self._written, pending))
+        else:
+            estimate = self._service.admission.estimate(call)
+            pending = request_id, size_bytes + estimate.total_bytes, call, began_s
+            self._service.admission.propose(call, size_bytes, estimate, partial(self._written, pending))
+        self._in_flight += 1
+        self._in_flight_bytes += pending[1]
 
     def _answer_read(self, pending: PendingRequest, result: Any, took: Callable[..., None]) -> bytes:
         """Return the answer to a read that did not have to wait."""
@@ -195,6 +213,9 @@ class ClientConnection(BaseConnection):
         return None
 
     def _readable(self, pending: PendingRequest, view: View | KeyspaceError) -> None:
+        self.answer_when_writable(partial(self._answer_from, pending, view))
+
+    def _answer_from(self, pending: PendingRequest, view: View | KeyspaceError) -> None:
         """Answer a read that had to wait, or send its error."""
         request_id, _, call, began_s = pending
         self._in_flight -= 1
@@ -235,9 +256,18 @@ class ClientConnection(BaseConnection):
         request_id, _, call, began_s = pending
         self._took(call, perf_counter() - began_s, self)
         if not isinstance(result, Exception):
-            if self._reads is not None and self._handshake.hello.wants_index:
-                return self._answer(request_id, OK, result, self._reads.applied_index)
-            return self._answer(request_id, OK, result)
+            index = (
+                (self._reads.applied_index,) if self._reads is not None and self._handshake.hello.wants_index else ()
+            )
+            if call[0] in CONTROLS:
+                return self._answer(request_id, OK, result, *index)
+            try:
+                # Not checked against the output budget: it is too late to refuse.
+                return self._encode((request_id, OK, result, *index))
+            except (ValueTooLarge, MemoryError):
+                result = dropped_reply()
+        if type(result) is UnknownOutcome and not changes_data(call):
+            result = reply_too_large(self._service.hello.frame_bytes_max)  # so that the client splits the batch
         if isinstance(result, KeyspaceError):
             return self._refuse(request_id, result)
         return self._answer_fault(request_id, unwrap_once(call)[0], result)

@@ -16,6 +16,7 @@ from typing import Any
 from django_keyspace.exceptions import KeyspaceError, NotLeader, NotSupported
 from django_keyspace.node.commit_log import View
 from django_keyspace.node.server.interfaces import Client, Service
+from django_keyspace.node.server.write_admission import CHEAP_WRITES, LARGE_REQUEST_BYTES, Estimate
 from django_keyspace.operations import RUNS, WRITES, Call, check_call
 from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.operations.steps import Steps
@@ -33,6 +34,7 @@ class _Job:
     call: Call = ()
     began_s: float = 0.0
     is_forwarded: bool = False
+    reserved_bytes: int = 0
 
 
 class StepRunner:
@@ -40,6 +42,7 @@ class StepRunner:
 
     Attributes:
         note: called with each operation while an operator watches the node.
+        has_written: whether the latest command has submitted a write, so that it is too late to refuse its reply.
     """
 
     def __init__(self, service: Service, client: Client, loop: asyncio.AbstractEventLoop) -> None:
@@ -47,6 +50,7 @@ class StepRunner:
         self._client = client
         self._loop = loop
         self.note: Callable[[Any], None] | None = None
+        self.has_written = False
 
     def run(self, steps: Steps[object], size_bytes: int, done: Callable[[object], None]) -> None:
         """Start a command. Its first operation is submitted before this method returns.
@@ -55,7 +59,7 @@ class StepRunner:
             size_bytes: the size of the request.
             done: receives the command's result or exception. If that happens later, the client's ``group_done`` follows.
         """
-        job = _Job(steps, size_bytes, done)
+        job, self.has_written = _Job(steps, size_bytes, done), False
         if self._advance(job, None):
             self._submit(job)
 
@@ -81,11 +85,12 @@ class StepRunner:
             if self.note is not None:
                 self.note((0, *call))
             if name in WRITES:
-                service.log.propose((call,), job.size_bytes, partial(self._finish_in_group, job))
+                self._propose(job)
                 return
             if name in RUNS:
                 if service.scripts is None:
                     raise NotSupported("This node does not run scripts.")
+                self.has_written = True
                 service.scripts.submit(call, partial(self._finish_alone, job))
                 return
             if service.log.reads is not None:
@@ -96,7 +101,25 @@ class StepRunner:
             result = error
         self._finish(job, result)
 
+    def _propose(self, job: _Job) -> None:
+        service, call, done = self._service, job.call, partial(self._finish_in_group, job)
+        self.has_written = True
+        if call[0] in CHEAP_WRITES and job.size_bytes < LARGE_REQUEST_BYTES:
+            service.log.propose((call,), job.size_bytes, done)
+        else:
+            service.admission.propose(call, job.size_bytes, self._reserve(job), done)
+
+    def _reserve(self, job: _Job) -> Estimate:
+        """Count the memory of the job's operation against its client, which holds back the client's next commands."""
+        estimate = self._service.admission.estimate(job.call, decompresses=True)
+        job.reserved_bytes = estimate.total_bytes
+        self._client.reserve(job.reserved_bytes)
+        return estimate
+
     def _read(self, job: _Job, view: View | KeyspaceError) -> None:
+        self._client.answer_when_writable(partial(self._read_from, job, view))
+
+    def _read_from(self, job: _Job, view: View | KeyspaceError) -> None:
         try:
             result = view if isinstance(view, KeyspaceError) else view.read(*job.call)
         except Exception as error:
@@ -117,12 +140,17 @@ class StepRunner:
         if isinstance(result, Exception):
             if isinstance(result, NotLeader) and result.address and service.forwarder and not job.is_forwarded:
                 job.is_forwarded = True
+                if job.call[0] in ("get", "get_many"):
+                    self._reserve(job)  # the leader's replies cannot be held back
                 service.forwarder.forward(result.address, job.call, partial(self._finish_alone, job))
                 return
             if not isinstance(result, KeyspaceError):
                 logger.error("Unexpected error in operation %.40s", job.call[0], exc_info=result)
                 result = KeyspaceError(f"The operation {job.call[0]:.40} failed on the node. See its log.")
             service.metrics.errors[result.code] += 1
+        if job.reserved_bytes:
+            self._client.reserve(-job.reserved_bytes)
+            job.reserved_bytes = 0
         service.metrics.took(job.call, perf_counter() - job.began_s, self._client)
         if self._advance(job, result):
             # Deferred, so that a command with many operations does not block other clients.

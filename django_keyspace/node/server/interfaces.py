@@ -13,10 +13,12 @@ from django_keyspace.node.server.monitoring.metrics import Metrics
 from django_keyspace.node.server.output_memory import OutputBudget
 from django_keyspace.node.server.scripts import ScriptService
 from django_keyspace.node.server.unauthenticated import UnauthenticatedConnections
+from django_keyspace.node.server.write_admission import WriteAdmission
 from django_keyspace.node.write_queue import Done
 from django_keyspace.operations import Call, Limits
 from django_keyspace.operations.results import Members
 from django_keyspace.protocol.frames import ClientHello, NodeHello
+from django_keyspace.store.environment import Environment
 
 SPARE_CONNECTIONS: Final = 64
 """Extra room for connections that have not yet identified themselves as clients or nodes."""
@@ -40,6 +42,12 @@ class Client(Protocol):
     def group_done(self) -> None:
         """Send the replies that are ready, and start waiting requests."""
 
+    def reserve(self, size_bytes: int) -> None:
+        """Count the memory of a call in flight against this client's limit. A negative size releases it."""
+
+    def answer_when_writable(self, answer: Callable[[], None]) -> None:
+        """Run a read that had to wait for the cluster, but not while the client has too much unread output."""
+
     def leave(self, reason: KeyspaceError) -> None:
         """Answer the requests in flight, and close."""
 
@@ -62,6 +70,9 @@ class ReadStore(Protocol):
     def read(self, name: str, *arguments: Any) -> Any:
         """Do a read operation, in the calling thread."""
 
+    def look(self, what: str, do: Callable[[Any, Environment], None]) -> None:
+        """Run a function in a read transaction."""
+
     def log_time_ms(self) -> int:
         """Return the log clock now."""
 
@@ -82,6 +93,7 @@ class Service(Protocol):
     unflushed: set[Client]
     unauthenticated: UnauthenticatedConnections
     outputs: OutputBudget
+    admission: WriteAdmission
     forwarder: Forwarder | None
 
     @property

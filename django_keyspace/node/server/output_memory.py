@@ -12,6 +12,8 @@ from django_keyspace.protocol.frames import HEADER_BYTES
 from django_keyspace.protocol.large_frames import packed_parts
 
 BYTES_MAX: Final = 256 * 1024 * 1024
+OUTPUT_BYTES_HIGH: Final = 1024 * 1024
+"""While a client has more unread output than this, the node neither reads nor serves its requests."""
 STALLED_S: Final = 5.0
 """When memory is short, a client that has read nothing for this long is disconnected."""
 

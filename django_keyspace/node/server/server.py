@@ -29,6 +29,7 @@ from django_keyspace.node.server.output_memory import OutputBudget
 from django_keyspace.node.server.scripts import ScriptService
 from django_keyspace.node.server.tls_listener import TlsListener
 from django_keyspace.node.server.unauthenticated import UnauthenticatedConnections
+from django_keyspace.node.server.write_admission import WriteAdmission
 from django_keyspace.node.tls import ServerTls
 from django_keyspace.operations import Limits
 from django_keyspace.operations.results import Members
@@ -94,6 +95,7 @@ class Server:
         self.connections: set[Client] = set()
         self.connections_max = config.connections_max
         self.unauthenticated, self.outputs = UnauthenticatedConnections(), OutputBudget(monotonic)
+        self.admission = WriteAdmission(self)
         self.forwarder: Forwarder | None = None
         """Forwards the operations of Redis and Kyoto clients to the leader. None on a single node."""
         self.draining = False

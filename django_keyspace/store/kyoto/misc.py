@@ -55,7 +55,8 @@ class MiscCommands:
             raise
 
     def _flatten(self, rows: list[Row]) -> Words:
-        return [part for key, record in rows for part in (key, self._encoding.decode(record))]
+        parts = (part for key, record in rows for part in (key, self._encoding.decode(record)))
+        return self._encoding.reply_budget().collect(parts)
 
     def _put(self, arguments: Words, presence: ops.Presence = "always") -> Steps[None]:
         key, value = _key(arguments[0]), self._encoding.encode(arguments[1])
@@ -85,9 +86,8 @@ class MiscCommands:
         return [self._encoding.decode(record)]
 
     def _getlist(self, arguments: Words) -> Steps[Words]:
-        return self._flatten(
-            (yield from records.get_many(self._database, _keys(arguments), self._encoding.reply_bytes_max))
-        )
+        steps = records.get_many(self._database, _keys(arguments))
+        return self._flatten((yield from self._encoding.reply_budget().run(steps)))
 
     def _getpart(self, arguments: Words) -> Steps[Words]:
         start, length = max(_number(arguments, 1), 0), _number(arguments, 2)
@@ -99,10 +99,11 @@ class MiscCommands:
     def _range(self, arguments: Words) -> Steps[Words]:
         start, stop = _start(arguments), arguments[2] if len(arguments) > 2 else None
         scan = RangeScan(self._database, start=start, limit=max(_number(arguments, 1), 0) or None, with_values=True)
-        return self._flatten((yield from records.collect(scan, stop, self._encoding.reply_bytes_max)))
+        return self._flatten((yield from self._encoding.reply_budget().run(records.collect(scan, stop))))
 
     def _regex(self, arguments: Words) -> Steps[Words]:
-        keys = yield from match_regex(self._database, b"", arguments[0], _number(arguments, 1))
+        steps = match_regex(self._database, b"", arguments[0], _number(arguments, 1))
+        keys = yield from self._encoding.reply_budget().run(steps)
         return (yield from self._getlist(keys))
 
     def _iterinit(self, arguments: Words) -> Words:

@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
-from django_keyspace.exceptions import Overloaded, ValueTooLarge, WrongType
+from django_keyspace.exceptions import ValueTooLarge, WrongType
 from django_keyspace.operations import BATCH_OPERATIONS_MAX, KEEP, Call, Expire, Value, ops
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.steps import Steps
+from django_keyspace.protocol.frames import frame_bytes_max_for
 from django_keyspace.store.plain_values import plain_bytes, tag_of
 from django_keyspace.store.record import Tag, unchanged
+from django_keyspace.store.replies import ReplyBudget
 
 T = TypeVar("T")
 N = TypeVar("N", int, float)
 Row = tuple[bytes, bytes]
 """A key with its record, or with its value."""
-
-REPLY_BYTES_MAX: Final = 256 * 1024 * 1024
-"""The limit for the keys and records that a node collects for one reply."""
 
 
 class Refused(Exception):
@@ -31,10 +30,12 @@ class Encoding:
     The type is inferred from the bytes, so ``42`` is an integer to the other APIs. The Python clients override that.
     """
 
-    reply_bytes_max: float = REPLY_BYTES_MAX
-
     def __init__(self, value_bytes_max: int) -> None:
         self.value_bytes_max = value_bytes_max
+
+    def reply_budget(self) -> ReplyBudget:
+        """Return a new budget for a reply with many keys or values."""
+        return ReplyBudget(frame_bytes_max_for(self.value_bytes_max))
 
     def encode(self, data: bytes) -> Value:
         """Return the value to store."""
@@ -126,35 +127,25 @@ def get_records(database: int, keys: list[bytes]) -> Steps[list[bytes | None]]:
     return (yield from get_records(database, keys[:middle])) + (yield from get_records(database, keys[middle:]))
 
 
-def get_many(database: int, keys: Sequence[bytes], bytes_max: float = REPLY_BYTES_MAX) -> Steps[list[Row]]:
+def get_many(database: int, keys: Sequence[bytes]) -> Steps[list[Row]]:
     """Return ``(key, record)`` for the keys that exist, in the given order."""
     found: list[Row] = []
     for some in chunks([key for key in keys if key]):
         records = yield from get_records(database, some)
-        rows = [(key, record) for key, record in zip(some, records, strict=True) if record is not None]
-        bytes_max = _room_after(rows, bytes_max)
-        found += rows
+        found += [(key, record) for key, record in zip(some, records, strict=True) if record is not None]
     return found
 
 
-def collect(scan: RangeScan, stop: bytes | None = None, bytes_max: float = REPLY_BYTES_MAX) -> Steps[list[Any]]:
+def collect(scan: RangeScan, stop: bytes | None = None) -> Steps[list[Any]]:
     """Return the rows of a scan. A scan with values ends before the key ``stop``."""
     found: list[Any] = []
     for call in scan:
         page = scan.take((yield call))
         rows = page if stop is None else [row for row in page if row[0] < stop]
-        bytes_max = _room_after(rows, bytes_max)
         found += rows
         if len(rows) < len(page):
             break
     return found
-
-
-def _room_after(rows: Iterable[bytes | Row], room_bytes: float) -> float:
-    room_bytes -= sum(len(row) if isinstance(row, bytes) else len(row[0]) + len(row[1]) for row in rows)
-    if room_bytes < 0:
-        raise Overloaded(f"The reply would exceed {REPLY_BYTES_MAX:,} bytes. Request fewer keys, or set a limit.")
-    return room_bytes
 
 
 def lua_text(value: object) -> bytes:

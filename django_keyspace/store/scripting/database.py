@@ -38,11 +38,14 @@ from django_keyspace.store.apply import apply
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.queries import READS, end_of_prefix
 from django_keyspace.store.record import Flag, Tag, inflate, payload_of, unpack_header
+from django_keyspace.store.replies import ReplyBudget
 from django_keyspace.store.scripting.values import decode, encode
 from django_keyspace.store.scripting.view import Condition, ViewTransaction
 from django_keyspace.store.write_transaction import WriteContext
 
 WRITTEN_BYTES_MAX: Final = 64 * 2**20
+READ_BYTES_MAX: Final = 64 * 2**20
+"""The limit for the keys and values that one method returns. Lua has no memory for more."""
 QUESTIONS_MAX: Final = 200_000
 
 _KINDS: Final[dict[str, int]] = {tag.name.lower(): int(tag) for tag in Tag}
@@ -203,7 +206,8 @@ class ScriptDatabase(Steppable):
         finally:
             self._view.is_watching = True
         if context.changed or is_blind:
-            self.calls.append(call)
+            # The commit has no use for the removed value.
+            self.calls.append(("delete", *call[1:]) if name == "remove" else call)
         if len(self.calls) > BATCH_OPERATIONS_MAX or self._context.written_bytes > WRITTEN_BYTES_MAX:
             raise ScriptLimit(
                 f"The script writes more than {BATCH_OPERATIONS_MAX:,} times or {WRITTEN_BYTES_MAX:,} bytes. Nothing was "
@@ -308,9 +312,8 @@ class ScriptDatabase(Steppable):
         """Return the values under many keys, by key."""
         wanted = {self._key(key): key for key in _list("keys", keys)}
         records = self._read("get_many", list(wanted))
-        return {
-            key: self._lua(record) for key, record in zip(wanted.values(), records, strict=True) if record is not None
-        }
+        rows = zip(wanted.values(), records, strict=True)
+        return dict(read_budget().collect((key, self._lua(record)) for key, record in rows if record is not None))
 
     def set_bulk(self, values: Any, expire: Any = None, kind: Any = None) -> int:
         """Store a table of values. Returns how many."""
@@ -344,7 +347,10 @@ class ScriptDatabase(Steppable):
         found, more = self._read("list", full, begin, skipped, bool(forward), rows, bool(with_values))
         cut = len(self._prefix)
         if with_values:
-            return {"rows": [[key[cut:], self._lua(record)] for key, record in found], "more": more}
+            return {
+                "rows": read_budget().collect([key[cut:], self._lua(record)] for key, record in found),
+                "more": more,
+            }
         return {"rows": [key[cut:] for key in found], "more": more}
 
     def size(self) -> int:
@@ -354,6 +360,17 @@ class ScriptDatabase(Steppable):
     def time(self) -> float:
         """Return the time by which keys expire, in seconds since the epoch. It stands still while a script runs."""
         return self._now_ms / 1000
+
+
+def read_budget() -> ReplyBudget:
+    """Return the budget for the result of one method."""
+    return ReplyBudget(READ_BYTES_MAX, _reads_too_much)
+
+
+def _reads_too_much(limit_bytes: float) -> ScriptLimit:
+    return ScriptLimit(
+        f"The script reads more than {limit_bytes:,} bytes at once. Nothing was changed. Read less at a time."
+    )
 
 
 def methods_of(kind: type) -> dict[str, Callable[..., Any]]:

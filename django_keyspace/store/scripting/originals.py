@@ -18,7 +18,14 @@ from django_keyspace.store.kyoto.expiry import NEVER_S
 from django_keyspace.store.plain_values import is_integer, plain_bytes, text_tag_of
 from django_keyspace.store.record import Tag, deadline_of
 from django_keyspace.store.scripting import texts
-from django_keyspace.store.scripting.database import ScriptDatabase, expire_of, float_of, integer_of, methods_of
+from django_keyspace.store.scripting.database import (
+    ScriptDatabase,
+    expire_of,
+    float_of,
+    integer_of,
+    methods_of,
+    read_budget,
+)
 from django_keyspace.store.scripting.stash import StashView
 from django_keyspace.store.scripting.view import Condition
 
@@ -138,17 +145,18 @@ class OriginalsDatabase(ScriptDatabase):
         full = self._prefixed(prefix)
         skipped = AFTER if skip else False
         found, more = self._read("list", full, self._key(start) if start else b"", skipped, bool(forward), rows, True)
-        return {"rows": [[key[len(self._prefix) :], *self._plain(record)] for key, record in found], "more": more}
+        plain = ([key[len(self._prefix) :], *self._plain(record)] for key, record in found)
+        return {"rows": read_budget().collect(plain), "more": more}
 
     def match_regex(self, pattern: Any, most: Any) -> list[bytes]:
         """Return keys in which a regular expression is found."""
-        found = self._run(match_regex(self._number, self._prefix, pattern, integer_of(most, -1)))
+        found = self._run(read_budget().run(match_regex(self._number, self._prefix, pattern, integer_of(most, -1))))
         return [key[len(self._prefix) :] for key in found]
 
     def match_similar(self, origin: Any, distance: Any, most: Any) -> list[bytes]:
         """Return keys within an edit distance of a word, the nearest first."""
         steps = match_similar(self._number, self._prefix, origin, integer_of(distance, 1), integer_of(most, -1))
-        return [key[len(self._prefix) :] for _, key in self._run(steps)]
+        return [key[len(self._prefix) :] for _, key in self._run(read_budget().run(steps))]
 
     def begin(self) -> bool:
         """Set a savepoint. Returns false if there is one already."""

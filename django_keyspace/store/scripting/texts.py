@@ -15,11 +15,16 @@ from typing import Any, Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from django_keyspace.exceptions import InvalidArgument, ScriptLimit
+from django_keyspace.store.replies import ReplyBudget
 from django_keyspace.store.search import compile_for_texts
 
 TEXT_BYTES_MAX: Final = 16 * 2**20
 _RAW, _ZLIB, _GZIP = -15, 15, 31
 """``zlib``'s numbers for the three forms of a compressed text."""
+
+
+def _too_long(limit_bytes: float) -> ScriptLimit:
+    return ScriptLimit(f"The text takes more than {limit_bytes:,} bytes. Nothing was changed.")
 
 
 def _compress(form: int) -> Callable[[bytes], bytes]:
@@ -32,7 +37,7 @@ def _decompress(make: Callable[[], Any]) -> Callable[[bytes], bytes]:
         data: bytes = decoder.decompress(text, TEXT_BYTES_MAX)
         if not decoder.eof:
             if len(data) >= TEXT_BYTES_MAX:
-                raise ScriptLimit(f"The text has more than {TEXT_BYTES_MAX:,} bytes. Nothing was changed.")
+                raise _too_long(TEXT_BYTES_MAX)
             raise ValueError
         return data
 
@@ -107,9 +112,10 @@ def replaced(text: bytes, pattern: bytes, other: bytes) -> bytes:
             for this character.
     """
     parts = re.findall(rb"\\[1-9]|\\.|&|[^\\&]+", other, re.DOTALL)
+    budget = ReplyBudget(4 * TEXT_BYTES_MAX, _too_long)
 
     def expand(found: Any) -> bytes:
-        return b"".join(_part(found, part) for part in parts)
+        return b"".join(budget.collect(_part(found, part) for part in parts))
 
     result: bytes = _compiled(pattern).sub(expand, text)
     return result

@@ -80,6 +80,9 @@ class FakeStore:
             raise self.result
         return self.result
 
+    def look(self, what: str, do: Any) -> None:
+        """No-op: every write is estimated to need no memory."""
+
     def answer(self, call: Any) -> Any:
         return self.read(*call), 7, 30, "n1"
 

@@ -23,6 +23,10 @@ class Readable(Protocol):
     def log_ms(self) -> int:
         """The log clock at that entry."""
 
+    @property
+    def reply_bytes_max(self) -> int:
+        """The limit of one reply."""
+
     def read(self, now_ms: int, name: str, *arguments: Any) -> Any:
         """Do a read operation at a log time."""
 
@@ -52,7 +56,8 @@ class StoreView:
 
     def answer(self, call: Call) -> tuple[Any, int, int, str]:
         """See :meth:`View.answer`."""
-        return carry_out(self.read, 0, self.index, call), self.index, self.age_ms, self.node
+        index = self._machine.applied_index  # later than self.index if the reply was held back
+        return carry_out(self.read, 0, index, call, self._machine.reply_bytes_max), index, self.age_ms, self.node
 
 
 class Batch(NamedTuple):
