@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     # Type checkers must not treat these as the ORM's classes: django-stubs would look for tables.
     _DjangoMetaclass = type
     _DjangoModel = AltersData
-    _DjangoQuerySet = Any
+    _DjangoQuerySet = object
 else:
     _DjangoMetaclass, _DjangoModel, _DjangoQuerySet = ModelBase, models.Model, models.QuerySet
 
@@ -142,7 +142,7 @@ def subquery_reader(queryset: Any, single: bool) -> Callable[[], Steps[list[Any]
 
 
 def _read_values(queryset: Any) -> Steps[list[Any]]:
-    if isinstance(queryset, QuerySetBase):
+    if issubclass(type(queryset), QuerySetBase):
         values = yield ELSEWHERE, queryset._own_storage(), queryset._all()
     else:
         values = yield BLOCKING, functools.partial(list, queryset.all())
@@ -189,21 +189,21 @@ class _SubqueryValues:
         raise QueryError("In a query of the ORM, a key-value query set can only follow __in.")
 
 
-class QuerySetBase(_DjangoQuerySet):  # type: ignore[misc]
+class QuerySetBase(_DjangoQuerySet):
     """Passes for Django's ``QuerySet``, and refuses every inherited name, including those of future versions."""
 
     _prefetch_related_lookups = ()
 
-    def resolve_expression(self, *args: object, **kwargs: object) -> Iterable[Any]:
+    def resolve_expression(self: Any, *args: object, **kwargs: object) -> Iterable[Any]:
         """Return the values for ``__in`` in a query of the ORM."""
         return _SubqueryValues(self._run(subquery_reader(self, single=False)()))
 
     resolve_expression.queryset_only = True  # type: ignore[attr-defined]
 
-    def _clone(self) -> Any:
+    def _clone(self: Any) -> Any:
         return self._with(self._query)
 
-    def complex_filter(self, condition: Any) -> Any:
+    def complex_filter(self: Any, condition: Any) -> Any:
         """Filter by a ``Q`` object or a dict, for ``limit_choices_to``."""
         return self.filter(condition) if isinstance(condition, models.Q) else self.filter(**condition)
 

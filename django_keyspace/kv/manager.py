@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 
         def _derived(self, /, *args: Any, **kwargs: Any) -> QuerySet[T]: ...
 
-        all = none = filter = exclude = order_by = reverse = distinct = _derived
-        using = annotate = alias = only = defer = _derived
+        all = none = filter = exclude = order_by = reverse = distinct = _derived  # type: ignore[assignment]
+        using = annotate = alias = only = defer = _derived  # type: ignore[assignment]
 
 else:
     _Base = models.Manager
@@ -184,6 +184,6 @@ class Manager(_FromQuerySet[T]):
 class DatabaseFacingManager(Manager[T]):
     """``Model._base_manager``. Django passes it the alias of a database, as when it follows a ``GenericForeignKey``."""
 
-    def using(self, alias: str | None) -> QuerySet[T]:
+    def using(self, alias: str | None) -> QuerySet[T]:  # type: ignore[override]
         """Return the objects of an alias of ``CACHES``; for an alias of ``DATABASES``, those of ``Meta.using``."""
         return self.get_queryset().using(None if alias in settings.DATABASES else alias)
