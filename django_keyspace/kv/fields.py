@@ -12,10 +12,10 @@ Duration                        microseconds, as int
 Decimal, UUID                   text
 Binary                          bytes
 JSON                            the JSON value itself
-any other                       what its ``get_prep_value`` makes; read by ``from_db_value`` or ``to_python``
+any other                       what its hooks would give a database (``field_hooks.py``), in one of these forms
 ==============================  ========================================================================================
 
-Queries, keys and indexes work on *column values*: Python values, but for a custom field the result of ``get_prep_value``.
+Queries, keys and indexes work on *column values*: Python values, but for a custom field what a database would hold.
 
 A :class:`FieldPlan` is what is known of one field of one model: how to clean, store, load and order its values. Validators,
 choices and lengths are ``full_clean``'s, as with Django's own models; what a table's column would refuse (a wrong type, None,
@@ -24,8 +24,10 @@ a negative number in a positive field) is refused at each save.
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import json
+import re
 import uuid
 from collections.abc import Callable
 from decimal import Decimal, InvalidOperation
@@ -34,13 +36,23 @@ from typing import Any, Final, NamedTuple
 
 from django.conf import settings
 from django.core.exceptions import ValidationError
-from django.db import models
+from django.db import NotSupportedError, models
 from django.utils import timezone
 from django.utils.functional import Promise
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.quoting import shown
 from django_keyspace.kv.errors import ConstraintViolation, InvalidValue, MalformedValue, ModelChanged
 from django_keyspace.kv.expressions import is_expression
+from django_keyspace.kv.field_hooks import (
+    CONNECTION,
+    CONVERSION_ERRORS,
+    DATABASE_HOOKS,
+    HOOK_ERRORS,
+    PYTHON_HOOKS,
+    FieldHooks,
+    overrides,
+)
 from django_keyspace.kv.queries.functions import text_of
 from django_keyspace.kv.queries.terms import Json
 from django_keyspace.operations import INT64_MAX, INT64_MIN
@@ -57,7 +69,9 @@ def _dump_datetime(value: datetime.datetime) -> str:
 
 def _load_datetime(text: str) -> datetime.datetime:
     value = datetime.datetime.fromisoformat(text)
-    if (value.tzinfo is None) is settings.USE_TZ:  # written under the other setting
+    if (value.tzinfo is None) is settings.USE_TZ:  # written under the other setting, or by a DateField
+        if "T" not in text and settings.USE_TZ:
+            return value.replace(tzinfo=datetime.UTC)  # as a database converts dates and text
         value = timezone.make_aware(value) if value.tzinfo is None else timezone.make_naive(value)
     return value
 
@@ -76,6 +90,12 @@ def _is_json(value: Any) -> bool:
     return kind is dict and set(map(type, value)) <= {str} and all(map(_is_json, value.values()))
 
 
+def _load_time(text: str) -> datetime.time:
+    if "T" in text:  # the field was a DateTimeField
+        return datetime.datetime.fromisoformat(text).time()
+    return datetime.time.fromisoformat(text)
+
+
 def _load_date(text: str) -> datetime.date:
     return datetime.datetime.fromisoformat(text).date()  # the field may have been a DateTimeField
 
@@ -87,14 +107,12 @@ class _Kind(NamedTuple):
         python: the type of their values.
         dump, load: from a Python value to the stored value and back; None if they are the same.
         is_ordered: whether they may be in a key or an index.
-        is_custom: whether the field itself defines how it is stored.
     """
 
     python: type
     dump: Function | None = None
     load: Function | None = None
     is_ordered: bool = True
-    is_custom: bool = False
 
 
 _KINDS: Final[dict[type, _Kind]] = {
@@ -107,21 +125,30 @@ _KINDS: Final[dict[type, _Kind]] = {
     models.GenericIPAddressField: _Kind(str),
     models.DateTimeField: _Kind(datetime.datetime, _dump_datetime, _load_datetime),
     models.DateField: _Kind(datetime.date, datetime.date.isoformat, _load_date),
-    models.TimeField: _Kind(datetime.time, datetime.time.isoformat, datetime.time.fromisoformat),
+    models.TimeField: _Kind(datetime.time, datetime.time.isoformat, _load_time),
     models.DurationField: _Kind(datetime.timedelta, lambda value: value // _MICROSECOND, _load_duration),
     models.DecimalField: _Kind(Decimal, str, lambda stored: Decimal(str(stored))),
     models.UUIDField: _Kind(uuid.UUID, str, uuid.UUID),
     models.BinaryField: _Kind(bytes),
     models.JSONField: _Kind(Json, is_ordered=False),
     models.FileField: _Kind(str, is_ordered=False),
-    models.Field: _Kind(object, is_custom=True),
+    models.Field: _Kind(object),
 }
 """By class of Django; a field goes by the first of its bases that is here."""
 
-_CONVERSION_ERRORS: Final = (ValidationError, TypeError, ValueError, ArithmeticError, AttributeError)
-_HOOKS: Final = ("to_python", "get_prep_value", "from_db_value")
-"""A field that overrides one of these methods defines how it is stored."""
-_SQL_HOOKS: Final = ("get_db_prep_value", "get_db_prep_save")
+_COLUMN_TYPES: Final[dict[str, type]] = {
+    r"(var)?char(acter)?|\w*text": str,
+    r"(tiny|small|big)?int(eger)?": int,
+    r"real|float|double": float,
+    r"decimal|numeric": Decimal,
+    r"bool(ean)?": bool,
+    r"datetime|timestamp(tz)?": datetime.datetime,
+    r"date": datetime.date,
+    r"time": datetime.time,
+    r"interval": datetime.timedelta,
+    r"uuid": uuid.UUID,
+}
+"""By the first word of a custom field's ``db_type``."""
 
 _AUTOMATIC_PRE_SAVES: Final = tuple(
     kind.pre_save for kind in (models.DateTimeField, models.DateField, models.TimeField)
@@ -137,22 +164,30 @@ REFUSED: Final[tuple[tuple[type, str], ...]] = (
 """Fields that no object can have, and what to use instead."""
 
 
-def kind_of(field: models.Field[Any, Any]) -> _Kind:
-    """Return the properties of a field's class: Django's class that it derives from, or a custom one."""
-    cls = type(field)
-    base = next(base for base in cls.__mro__ if base in _KINDS)
-    is_changed = any(getattr(cls, hook, None) is not getattr(base, hook, None) for hook in _HOOKS)
-    if is_changed and not cls.__module__.startswith("django.db.models."):
-        return _KINDS[base]._replace(is_custom=True, is_ordered=True)
-    return _KINDS[base]
+def _kind_of(cls: type) -> _Kind:
+    return next(_KINDS[base] for base in cls.__mro__ if base in _KINDS)
 
 
-def _is_overridden(field: models.Field[Any, Any], hook: str) -> bool:
-    return not getattr(type(field), hook).__module__.startswith("django.db.models.")
+def column_kind(field: models.Field[Any, Any]) -> type:
+    """Return the type of the values in a field's column: by ``get_internal_type``, by ``db_type``, or else by its class."""
+    named = getattr(models, field.get_internal_type(), None)
+    is_known = isinstance(named, type) and issubclass(named, models.Field)
+    kind = _kind_of(named if is_known else type(field)).python  # type: ignore[arg-type]
+    if kind in (object, int, float) and overrides(field, "db_type"):
+        with contextlib.suppress(*HOOK_ERRORS):  # it may know only certain databases
+            name = (field.db_type(CONNECTION) or "").lower()
+            return next((kind for word, kind in _COLUMN_TYPES.items() if re.match(rf"({word})\b[^[]*$", name)), kind)
+    return kind
+
+
+class Computed(NamedTuple):
+    """The result of an expression: a column value, which a custom field's hooks must not convert."""
+
+    value: Any
 
 
 class FieldPlan:
-    """Cleans, stores and loads the values of one field.
+    """Cleans, stores and loads the values of one field. For a custom field, the constructor returns a subclass.
 
     Attributes:
         kind: the type of its column values.
@@ -162,31 +197,34 @@ class FieldPlan:
         is_volatile: whether its default differs from call to call, so that an old object has to store it.
     """
 
+    is_custom = False
+
+    def __new__(cls, field: models.Field[Any, Any]) -> FieldPlan:
+        is_custom = _kind_of(type(field)).python is object or overrides(field, *PYTHON_HOOKS, *DATABASE_HOOKS)
+        return super().__new__(CustomFieldPlan if is_custom else cls)
+
+    def __reduce__(self) -> tuple[type, tuple[object]]:
+        return FieldPlan, (self.field,)
+
     def __init__(self, field: models.Field[Any, Any]) -> None:
-        self.kind, self._dump, self._load, self.is_ordered, self.is_custom = kind_of(field)
+        self.kind, self._dump, self._load, self.is_ordered = _kind_of(type(field))
         self.field, self.name, self.attname = field, field.name, field.get_attname()
-        self.plain = None if self.is_custom or self._load else self.kind
-        always_converts = self.is_custom or isinstance(field, models.GenericIPAddressField | models.DecimalField)
-        self._exact = None if always_converts else self.kind
+        self.plain = None if self._load else self.kind
+        self._exact = None if isinstance(field, models.GenericIPAddressField | models.DecimalField) else self.kind
         automatic = getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False)
         self.has_pre_save = automatic or type(field).pre_save not in (models.Field.pre_save, *_AUTOMATIC_PRE_SAVES)
         self._is_stamped = automatic and not field.null
         is_computed = field.has_default() and callable(field.default) and not isinstance(field.default, type)
         self.is_volatile = self._is_stamped or is_computed or is_expression(field.db_default)
         self._least = 0 if field.get_internal_type().startswith("Positive") else INT64_MIN
-        refiners: dict[type, Function] = {
+        self._refiners: dict[type, Function] = {
             int: self._whole,
             datetime.datetime: self._moment,
             Decimal: self._rounded,
             Json: self._json,
         }
-        self._refine = None if self.is_custom else refiners.get(self.kind)
+        self._refine = self._refiners.get(self.kind)
         self._is_address = isinstance(field, models.GenericIPAddressField)
-        # Such a hook may encrypt, and cannot be called without a database connection. On a field that reads its
-        # values as Django does and holds no text, it only adapts them to a column type.
-        may_convert = self.is_custom or self.kind in (str, bytes, Json)
-        hooks = _SQL_HOOKS if may_convert and not _is_overridden(field, "get_prep_value") else ()
-        self._sql_hook = next((hook for hook in hooks if _is_overridden(field, hook)), None)
 
     @property
     def label(self) -> str:
@@ -197,25 +235,14 @@ class FieldPlan:
     @property
     def encoding(self) -> str:
         """A name for the form that values have in keys. If it changes, indexes must be built again."""
-        if self.is_custom:
-            return f"{self.kind.__name__} of {type(self.field).__name__}"
         return "naive datetime" if self.kind is datetime.datetime and not settings.USE_TZ else self.kind.__name__
 
     def stored(self, value: Any) -> Any:
         """Return what is stored for an assigned value. Raises InvalidValue if the field cannot store it."""
-        if self._sql_hook:
-            raise self.refusal(value, f"its {self._sql_hook}() needs SQL; convert the value in get_prep_value()")
         if type(value) is not self._exact and value is not None:
             value = self._convert(value)
-        if self.is_custom:
-            prepare = self.field.get_prep_value
-            value = self._plain_form(_for_none(prepare) if value is None else prepare(value))
         if value is None or (self._is_address and self.field.null and not value):
-            if not self.field.null:
-                raise self.refusal(value, "the field does not allow None", ConstraintViolation)
-            return None
-        if self.is_custom:
-            return value
+            return self._none(value)
         if self._refine is not None:
             value = self._refine(value)
         try:
@@ -223,24 +250,33 @@ class FieldPlan:
         except OverflowError as error:
             raise self.refusal(value, str(error)) from error
 
+    def _none(self, value: Any) -> Any:
+        if not self.field.null:
+            raise self.refusal(value, "the field does not allow None", ConstraintViolation)
+        return None
+
+    def restored(self, stored: Any) -> Any:
+        """Return a stored value in the form that the field has now. Raises InvalidValue or ModelChanged if it has none."""
+        return self.stored(self.loaded(stored))
+
     def prepared(self, value: Any) -> Any:
         """Return the column value to compare with. It may be one that no object can have, such as a huge number."""
         if self._is_address:
             return self.field.get_prep_value(value)
         if type(value) is not self._exact and value is not None:
             value = self._convert(value)
-        if self.is_custom:
-            return _for_none(self.field.get_prep_value) if value is None else self.field.get_prep_value(value)
         return value if value is None or self._refine is None or self.kind in (int, Decimal) else self._refine(value)
 
-    def _convert(self, value: Any) -> Any:
+    def _convert(self, value: Any, convert: Function | None = None) -> Any:
         if isinstance(value, Promise):
             value = str(value)
         elif is_expression(value):
             raise self.refusal(value, "an expression cannot be used here")
         try:
+            if convert is not None:
+                return convert(value)
             converted = self.field.to_python(value)
-            if converted is None or self.is_custom or self.kind is Json or type(converted) is self.kind:
+            if converted is None or self.kind is Json or type(converted) is self.kind:
                 return converted
             # Subclasses, such as members of TextChoices, become plain values, as in a table.
             if self.kind is str:
@@ -250,7 +286,8 @@ class FieldPlan:
             return self.kind(converted) if self.kind in (int, float) else converted
         except ValidationError as error:
             raise self.refusal(value, " ".join(error.messages), MalformedValue) from error
-        except _CONVERSION_ERRORS as error:
+        except HOOK_ERRORS as error:
+            reraise_interrupt(error)
             raise self.refusal(value, str(error)) from error
 
     def loaded(self, stored: Any) -> Any:
@@ -259,43 +296,50 @@ class FieldPlan:
         Raises:
             ModelChanged: the value cannot be converted.
         """
-        if type(stored) is self.plain or (stored is None and not self.is_custom):
+        if type(stored) is self.plain or stored is None:
             return stored
         try:
-            if self.is_custom:
-                return self._load_custom(stored)
             if self.kind in (Json, type(stored)):
                 return stored
             if self.kind is int and isinstance(stored, str | float):
                 if Decimal(stored) % 1:
                     raise ValueError("it has a fraction")
                 return int(Decimal(stored))
-            if self.kind in (str, bytes) and isinstance(stored, str | bytes | dict | list):
+            if self.kind in (str, bytes) and isinstance(stored, str | bytes | dict | list | bool):
                 text = stored.decode() if isinstance(stored, bytes) else text_of(stored)
                 return text if self.kind is str else text.encode()
+            if self.kind is bool and type(stored) is int:
+                return bool(stored)
             return (self._load or self._convert)(stored)
-        except _CONVERSION_ERRORS as error:
-            raise ModelChanged(
-                f"{self.label} is a {type(self.field).__name__}, but an object has the value {shown(stored, 80)}. Raise "
-                "Meta.version, convert the value in upgrade(), and run manage.py keyspace_reindex."
-            ) from error
+        except CONVERSION_ERRORS as error:
+            reraise_interrupt(error)
+            raise self._misfit(stored) from error
+
+    def _misfit(self, stored: Any) -> ModelChanged:
+        return ModelChanged(
+            f"{self.label} is a {type(self.field).__name__}, but an object has the value {shown(stored, 80)}. Raise "
+            "Meta.version, convert the value in upgrade(), and run manage.py keyspace_reindex."
+        )
 
     def column(self, stored: Any) -> Any:
         """Return the column value of a stored value."""
-        if type(stored) is self.plain or stored is None:
-            return stored
-        if not self.is_custom:
-            return self.loaded(stored)
-        return stored if type(stored) is self.kind else self.field.get_prep_value(self.loaded(stored))
+        return stored if type(stored) is self.plain else self.loaded(stored)
 
     def from_column(self, value: Any) -> Any:
         """Return the Python value of a column value."""
-        return self._load_custom(self._plain_form(value)) if self.is_custom else value
+        return value
 
     def default(self) -> Any:
         """Return the value, or the expression, for an object that was stored before the field existed."""
+        field = self.field
+        if field.has_default() and field.has_db_default() and not field.primary_key:  # as in a migration
+            return field.db_default
+        return self.stamp() if self._is_stamped else field.get_default()
+
+    def stamp(self) -> Any:
+        """Return the present time as a value of a field with ``auto_now`` or ``auto_now_add``."""
         holder: Any = SimpleNamespace()
-        return self.field.pre_save(holder, True) if self._is_stamped else self.field.get_default()
+        return self.field.pre_save(holder, True)
 
     def refusal(self, value: Any, reason: str, error: type[InvalidValue] = InvalidValue) -> InvalidValue:
         """Return the error for a value that the field does not take."""
@@ -318,13 +362,14 @@ class FieldPlan:
         if not settings.USE_TZ:
             return value if value.tzinfo is None else timezone.make_naive(value)
         if value.tzinfo is None:
-            value = self.field.get_prep_value(value)  # which warns, as in a table
+            # Django's get_prep_value() warns, as in a table.
+            value = timezone.make_aware(value) if self.is_custom else self.field.get_prep_value(value)
         # In the hour that a zone repeats, Python finds no moment equal to one of another zone.
         return value.astimezone(datetime.UTC) if 1 < value.year < 9999 else value
 
     def _rounded(self, value: Decimal) -> Decimal:
         field: Any = self.field
-        if field.decimal_places is None or not value.is_finite():
+        if getattr(field, "decimal_places", None) is None or not value.is_finite():
             return value
         try:
             return value.quantize(Decimal(1).scaleb(-field.decimal_places), context=field.context)
@@ -340,32 +385,137 @@ class FieldPlan:
         except (TypeError, ValueError, RecursionError) as error:
             raise self.refusal(value, str(error)) from error
 
-    # ------------------------------------------------------------------------------------------- custom fields
 
-    def _plain_form(self, stored: Any) -> Any:
-        if type(stored) in _PLAIN or type(stored) is bytes:
+class CustomFieldPlan(FieldPlan):
+    """The plan of a field that converts its own values. It stores what the hooks return, and reads that as its column's type."""
+
+    is_custom = True
+
+    def __init__(self, field: models.Field[Any, Any]) -> None:
+        super().__init__(field)
+        self._hooks, self._declared, self.plain = FieldHooks(field), column_kind(field), None
+        self._encoding = super().encoding
+        if self.kind is object or overrides(field, *PYTHON_HOOKS):
+            self._encoding, self.is_ordered = f"{self.kind.__name__} of {type(field).__name__}", True
+        # A key has the type that get_prep_value() returns: objects are stored under it.
+        is_key = field in getattr(getattr(getattr(field, "model", None), "_meta", None), "key_fields", ())
+        self._is_untyped = self._declared is object or (
+            is_key and (self.kind is object or overrides(field, "get_prep_value"))
+        )
+        if not self._is_untyped:
+            self.kind = self._declared
+
+    @property
+    def encoding(self) -> str:
+        return self._encoding
+
+    def stored(self, value: Any) -> Any:
+        if type(value) is Computed:
+            stored = self._convert(value := value.value, _plain_form)
+        else:
+            stored = self._convert(value, self._for_saving)
+        return self._none(value) if stored is None else self._limited(stored)
+
+    def _for_saving(self, value: Any) -> Any:
+        stored = _plain_form(self._for_column(value, self._hooks.for_saving))
+        if value is None and stored is not None and self.field.null and self._reads_as_none(stored):
+            return None  # such as the "null" of json.dumps()
+        if not self._hooks.converters:
+            self._python(stored)  # to_python() must take it
+        return stored
+
+    def _reads_as_none(self, stored: Any) -> bool:
+        try:
+            return self.loaded(stored) in (None, "None")
+        except ModelChanged:
+            return True
+
+    def _for_column(self, value: Any, adapt: Function) -> Any:
+        hooks = self._hooks
+        if hooks.adapts:
+            adapted = adapt(value)
+            if self.kind is Json and isinstance(self.field, models.JSONField):
+                return json.loads(adapted) if isinstance(adapted, str) else adapted
+            is_readable = hooks.converters or self.kind in (str, bytes, object, Json) or adapted is None
+            if is_readable or type(_typed(self.kind, _plain_form(adapted))) is self.kind:
+                return adapted
+            # Nothing converts it back, so it only suits a column type, such as a UUID as 16 bytes.
+        if self.kind is not Json:
+            prepared = hooks.prepare(value)
+            return None if self._is_address and self.field.null and not prepared else prepared
+        prepared = None if value is None else hooks.prepare(value)
+        encoder = getattr(self.field, "encoder", None)
+        return prepared if _is_json(prepared) else json.loads(json.dumps(prepared, cls=encoder))
+
+    def _limited(self, stored: Any) -> Any:
+        """Apply the column's range and precision to a stored value."""
+        kind = self._declared
+        if kind in (int, Decimal, datetime.datetime) and type(value := self.column(stored)) is kind:
+            value = self._refiners[kind](value)
+            return stored if kind is int else _plain_form(value)
+        return stored
+
+    def restored(self, stored: Any) -> Any:
+        self.loaded(stored)
+        return self._none(None) if stored is None else self._limited(stored)
+
+    def prepared(self, value: Any) -> Any:
+        if value is None:
+            return None if self.field.null and self.stored(None) is None else self._for_lookup(None)
+        return self._convert(value, self._for_lookup)
+
+    def _for_lookup(self, value: Any) -> Any:
+        found = self._for_column(value, self._hooks.for_lookup)
+        if found is None or self.kind is Json or (self.kind is object and not self._hooks.adapts):
+            return found
+        is_own_type = self._is_untyped and self.kind is not str
+        return _typed(type(self._hooks.prepare(value)) if is_own_type else self.kind, _plain_form(found))
+
+    def loaded(self, stored: Any) -> Any:
+        try:
+            return self._python(stored)
+        except CONVERSION_ERRORS as error:
+            reraise_interrupt(error)
+            raise self._misfit(stored) from error
+
+    def _python(self, stored: Any) -> Any:
+        if self._declared is not Json or stored is None or not self._hooks.converters:
+            return self._hooks.load(_typed(self._declared, stored), stored)
+        forms = json.dumps(stored), stored
+        return self._hooks.load(*(forms if self._hooks.parses_json else reversed(forms)))
+
+    def column(self, stored: Any) -> Any:
+        if type(stored) is self.kind or stored is None:
             return stored
-        if isinstance(stored, datetime.datetime | datetime.date | datetime.time):
-            return stored.isoformat()
-        if isinstance(stored, Decimal | uuid.UUID):
-            return str(stored)
-        if _is_json(stored):
-            return stored
-        raise self.refusal(stored, f"its get_prep_value returns a {type(stored).__name__}, which cannot be stored")
+        if self._is_untyped:
+            return _typed(type(self._hooks.prepare(self.loaded(stored))), stored)
+        return _typed(self.kind, stored)
 
-    def _load_custom(self, stored: Any) -> Any:
-        from_db_value = getattr(self.field, "from_db_value", None)
-        if from_db_value is None:
-            return None if stored is None else self.field.to_python(stored)
-        return _for_none(from_db_value, None, None) if stored is None else from_db_value(stored, None, None)
+    def from_column(self, value: Any) -> Any:
+        return self._python(_plain_form(value))
 
 
-def _for_none(hook: Callable[..., object], *more: None) -> object:
-    """Call a custom field's hook with None, as the ORM does. Release 0.1.0 never did, so a hook may not expect it."""
+def _plain_form(value: Any) -> Any:
+    """Return the stored form of what a custom field's hooks have made. Raises NotSupportedError if there is none."""
+    if type(value) is bytes or _is_json(value):
+        return value
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(value)
+    for kind in type(value).__mro__:  # such as a member of TextChoices
+        if kind is not object and kind in STOCK_PLANS:
+            return str.__str__(value) if kind is str else (STOCK_PLANS[kind]._dump or kind)(value)
+    raise NotSupportedError(f"the field converts it to a {type(value).__name__}, which has no stored form")
+
+
+def _typed(kind: type, stored: Any) -> Any:
+    """Return a stored value as a column of some type would. Like SQLite, a column keeps what it cannot convert."""
+    if kind in (object, bytes, type(stored)) or kind not in STOCK_PLANS or isinstance(stored, bytes | dict | list):
+        return stored
     try:
-        return hook(None, *more)
-    except _CONVERSION_ERRORS:
-        return None
+        value = STOCK_PLANS[kind].loaded(stored)
+    except ModelChanged:
+        return stored
+    return value.astimezone(datetime.UTC) if kind is datetime.datetime and value and value.tzinfo else value
 
 
 STOCK_PLANS: Final = {kind.python: FieldPlan(cls()) for cls, kind in reversed(_KINDS.items())}

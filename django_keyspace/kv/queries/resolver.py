@@ -23,7 +23,7 @@ from django_keyspace.kv import aggregates, django_internals, expressions
 from django_keyspace.kv.aggregates import Reduction, reductions_of
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.expressions import is_expression
-from django_keyspace.kv.fields import STOCK_PLANS, FieldPlan, kind_of
+from django_keyspace.kv.fields import STOCK_PLANS, Computed, FieldPlan
 from django_keyspace.kv.queries import functions
 from django_keyspace.kv.queries.functions import DATES, common_kind
 from django_keyspace.kv.queries.lookups import (
@@ -56,6 +56,16 @@ if TYPE_CHECKING:
 
 _ROUNDING: Final = {"gt": math.floor, "lte": math.floor, "gte": math.ceil, "lt": math.ceil}
 """For a fraction as a bound of integers: ``n > 1.5`` is ``n > 1``, and ``n >= 1.5`` is ``n >= 2``."""
+_KEEP_FIELD: Final = frozenset({"Coalesce", "NullIf", "Greatest", "Least", "Abs", "Round", "Lower", "Upper", "Trim"})
+"""The functions whose result has the field of their first argument."""
+
+
+class Declared(Function):
+    """An expression whose ``output_field`` is a custom field, or takes the place of one."""
+
+    def __init__(self, plan: FieldPlan, term: Term) -> None:
+        super().__init__("output", partial(functions.cast, object), term.kind, term)
+        self.plan = plan
 
 
 class Resolver:
@@ -103,13 +113,27 @@ class Resolver:
 
     def output(self, term: Term) -> Term:
         """Return a term for the value that users see, after a custom field's ``from_db_value``."""
-        source = term.children[0] if isinstance(term, Reduction) and term.kind is term.children[0].kind else term
-        is_count = isinstance(term, Reduction) and isinstance(term.aggregate, aggregates.Count)
-        if isinstance(source, Column) and self._plan(source).is_custom and not is_count:
-            return Function("load", partial(_from_column, self.model, source.name), object, term, strict=False)
+        if (plan := self._output_plan(term)) is not None:
+            return Function("load", plan.from_column, object, term, strict=False)
         if term.kind is Json:
             return Function("load", functions.json_value, Json, term)
         return _converted(term, _output_kind(term))
+
+    def _output_plan(self, term: Term) -> FieldPlan | None:
+        """Return the plan of the custom field that the ORM would take as a term's ``output_field``."""
+        if isinstance(term, Column):
+            return plan if (plan := self._plan(term)).is_custom else None
+        if isinstance(term, Reduction):
+            keeps_field = term.kind is term.children[0].kind and not isinstance(term.aggregate, aggregates.Count)
+            sources = term.children if keeps_field else ()
+        elif isinstance(term, Choice):
+            sources = (*term.children[1::2], term.children[-1])
+        elif isinstance(term, Declared):
+            return term.plan if term.plan.is_custom else None
+        else:
+            sources = term.children if isinstance(term, Function) and term.name in _KEEP_FIELD else ()
+        first = next((each for each in sources if not isinstance(each, Constant) or each.value is not None), None)
+        return first and self._output_plan(first)
 
     def sort(self, item: Any) -> Sort:
         """Resolve an argument of ``order_by``."""
@@ -128,7 +152,7 @@ class Resolver:
         return sort
 
     def assignment(self, plan: FieldPlan, expression: object) -> Term:
-        """Resolve an expression that is assigned to a field. The term gives a Python value of the field."""
+        """Resolve an expression that is assigned to a field. The term gives an argument for ``plan.stored``."""
         term = self.term(expression)
         if reductions_of([term]):
             raise QueryError(f"{plan.label} cannot be set to the aggregate {expression!r:.80}.")
@@ -157,16 +181,17 @@ class Resolver:
             kind = next((base for base in type(item).__mro__ if base in STOCK_PLANS), object)
             return Constant(STOCK_PLANS[kind].prepared(item), Json if isinstance(item, dict | list) else kind)
         node = django_internals.node_of(item)
-        declared = None if node.output_field is None else kind_of(node.output_field).python
-        if node.role == "value" and node.output_field is not None and not is_expression(item.value):
-            return Constant(FieldPlan(node.output_field).prepared(item.value), declared or object)
-        term = self._composed(item, node, declared)
-        if declared in NUMBERS and term.kind in NUMBERS and node.role != "cast":
-            if declared is not _output_kind(term):
-                term = Function("output", partial(functions.cast, object), term.kind, term)
-                term.output_kind = declared
-            return term
-        return term if declared is None else _converted(term, declared)
+        if node.output_field is None:
+            return self._composed(item, node, None)
+        plan = FieldPlan(node.output_field)
+        if node.role == "value" and not is_expression(item.value):
+            term: Term = Constant(plan.prepared(item.value), plan.kind)
+        elif not {(term := self._composed(item, node, plan.kind)).kind, plan.kind} <= {*NUMBERS} or node.role == "cast":
+            term = _converted(term, plan.kind)
+        elif plan.kind is not _output_kind(term):
+            term = Function("output", partial(functions.cast, object), term.kind, term)
+            term.output_kind = plan.kind
+        return Declared(plan, term) if plan.is_custom or self._output_plan(term) else term
 
     def _composed(self, item: Any, node: django_internals.Node, declared: type | None) -> Term:
         if node.role == "lookup":
@@ -425,6 +450,7 @@ def _evaluate(expression: expressions.Expression, names: list[str], *values: obj
 
 
 def _from_column(model: type[Model], name: str, value: object) -> object:
+    """Pickled query sets of 0.2.0 refer to this function."""
     return model._meta.plans[name].from_column(value)
 
 
@@ -433,4 +459,6 @@ def _assigned(plan: FieldPlan, value: Any) -> object:
         raise plan.refusal(value, "it is not an integer; use Round() or Cast()")
     if value is Json.NULL:
         return None
-    return plan.from_column(functions.cast(plan.kind, value) if plan.kind in (str, *DATES) else value)
+    if plan.kind in (str, *DATES) and not (plan.is_custom and isinstance(value, bytes)):
+        value = functions.cast(plan.kind, value)
+    return Computed(value) if plan.is_custom else value
