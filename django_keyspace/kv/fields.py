@@ -194,6 +194,7 @@ class FieldPlan:
         plain: stored values of this type are Python values already.
         is_ordered: whether it may be in a key or an index.
         has_pre_save: whether the field does something at each save.
+        is_automatic: whether it has ``auto_now`` or ``auto_now_add``.
         is_volatile: whether its default differs from call to call, so that an old object has to store it.
     """
 
@@ -211,7 +212,7 @@ class FieldPlan:
         self.field, self.name, self.attname = field, field.name, field.get_attname()
         self.plain = None if self._load else self.kind
         self._exact = None if isinstance(field, models.GenericIPAddressField | models.DecimalField) else self.kind
-        automatic = getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False)
+        automatic = self.is_automatic = getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False)
         self.has_pre_save = automatic or type(field).pre_save not in (models.Field.pre_save, *_AUTOMATIC_PRE_SAVES)
         self._is_stamped = automatic and not field.null
         is_computed = field.has_default() and callable(field.default) and not isinstance(field.default, type)
@@ -236,6 +237,13 @@ class FieldPlan:
     def encoding(self) -> str:
         """A name for the form that values have in keys. If it changes, indexes must be built again."""
         return "naive datetime" if self.kind is datetime.datetime and not settings.USE_TZ else self.kind.__name__
+
+    @property
+    def replaces_none(self) -> bool:
+        """Whether a migration that removes ``null=True`` has a value for the objects with None."""
+        field = self.field
+        is_blank = field.blank and field.empty_strings_allowed and self.kind in (str, bytes)
+        return bool(field.has_default() or field.has_db_default() or self.is_automatic or is_blank)
 
     def stored(self, value: Any) -> Any:
         """Return what is stored for an assigned value. Raises InvalidValue if the field cannot store it."""
@@ -457,7 +465,7 @@ class CustomFieldPlan(FieldPlan):
 
     def restored(self, stored: Any) -> Any:
         self.loaded(stored)
-        return self._none(None) if stored is None else self._limited(stored)
+        return self._limited(stored)
 
     def prepared(self, value: Any) -> Any:
         if value is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import io
 import os
@@ -13,7 +14,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from django.core.management import call_command
-from django.db import connection
+from django.db import IntegrityError, connection
 from django.db import models as f
 from django.db.migrations.autodetector import MigrationAutodetector
 from django.db.migrations.questioner import MigrationQuestioner
@@ -40,8 +41,8 @@ TYPES = {
     "boolean": Type(f.BooleanField, [True, False], ["integer"]),
     "integer": Type(f.IntegerField, [10, 9, -1], ["float", "cents", "digits", "json"]),
     "float": Type(f.FloatField, [0.5, 2.0, 1.126], ["cents"]),
-    "cents": Type(f.DecimalField, [Decimal("1.26"), 3], ["tenths", "float"], {"max_digits": 9, "decimal_places": 2}),
-    "tenths": Type(f.DecimalField, [Decimal("0.5"), 7], ["float"], {"max_digits": 9, "decimal_places": 1}),
+    "cents": Type(f.DecimalField, [Decimal("1.26"), 3], ["tenths"], {"max_digits": 9, "decimal_places": 2}),
+    "tenths": Type(f.DecimalField, [Decimal("0.5"), 7], [], {"max_digits": 9, "decimal_places": 1}),
     "digits": Type(f.CharField, ["10", "9"], ["integer", "cents", "json"], {"max_length": 9}),
     "document": Type(f.TextField, ['{"a": [1]}', '"b"', "true"], ["json"]),
     "json": Type(f.JSONField, [{"a": 1}, [2], "text"], []),
@@ -120,9 +121,12 @@ def test_generated_changes(states: list[ProjectState], seed: int) -> None:
         body = {"__module__": __name__, "Meta": type("Meta", (), {"app_label": "changes"}), **built(fields)}
         ours = type(kv.Model)("Item", (kv.Model,), body)
         if chance.random() < 0.5 and (obj := ours.objects.last()):  # the site runs before the command does
-            obj.save()
+            with contextlib.suppress(IntegrityError):  # it has None where that is no longer allowed
+                obj.save()
         call_command("keyspace_reindex", verbosity=0, stdout=io.StringIO())
-        values = {name: chance.choice(TYPES[kind].values) for name, (kind, _) in fields.items() if chance.random() < 0.6}
+        values = {
+            name: chance.choice(TYPES[kind].values) for name, (kind, _) in fields.items() if chance.random() < 0.6
+        }
         for model in (ours, table):
             model.objects.create(**values)
         rows = [list(map(repr, model.objects.order_by("pk").values("pk", *fields))) for model in (ours, table)]

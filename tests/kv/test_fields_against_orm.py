@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from django.db import connection, models
-from django.db.models import F, Max
+from django.db.models import F, Max, Value
 from django.db.models.functions import Coalesce
 from django.test.utils import isolate_apps
 
@@ -26,12 +26,17 @@ DAY, NOON = datetime.timedelta(days=1), datetime.datetime(2024, 2, 28, 12, tzinf
 
 
 class Base(NamedTuple):
-    """A field class, three values, and a change that shows how often a hook has run."""
+    """A field class, three values, and a change that shows how often a hook has run.
+
+    Attributes:
+        has_typed_results: whether SQLite gives the results of functions the column's type and precision.
+    """
 
     cls: Any
     values: list[Any]
     shift: Callable[[Any], Any]
     options: dict[str, Any] = {}
+    has_typed_results: bool = True
 
 
 def column(sql_type: str) -> Any:
@@ -47,6 +52,7 @@ BASES = {
         [Decimal("10.50"), Decimal(9), Decimal("-2.25")],
         lambda value: value * 2,
         {"max_digits": 9, "decimal_places": 2},
+        False,
     ),
     "char": Base(models.CharField, ["b", "a", "10"], lambda value: value + "!", {"max_length": 20}),
     "text": Base(models.TextField, ["b", "", "é"], lambda value: value + "!"),
@@ -60,7 +66,9 @@ BASES = {
     "uuid": Base(models.UUIDField, [uuid.UUID(int=n) for n in (50, 1, 99)], lambda value: uuid.UUID(int=value.int + 1)),
     "binary": Base(models.BinaryField, [b"b", b"\xff", b""], lambda value: bytes(value) + b"!"),
     "json": Base(models.JSONField, [{"a": 1}, [1, "b"], "12"], lambda value: [value]),
-    "column of dates": Base(column("date"), [NOON.date() + n * DAY for n in (1, 0, 400)], lambda value: value + DAY),
+    "column of dates": Base(
+        column("date"), [NOON.date() + n * DAY for n in (1, 0, 400)], lambda value: value + DAY, {}, False
+    ),
     "column of text": Base(column("varchar(9)"), ["b", "a", "10"], lambda value: value + "!"),
 }
 
@@ -122,11 +130,19 @@ def observe(model: Any, base: Base, is_boxed: bool) -> list[str]:
     objects.get(pk=1).save()
     objects.filter(pk=2).update(x=third)
     objects.update(y=F("x"))
+    objects.filter(pk=4).update(y=Value(second, model._meta.get_field("y")))
     seen.append(list(objects.order_by("pk").values_list("x", "y")))
     keys = objects.order_by("pk").values_list("pk", flat=True)
-    seen += [list(keys.filter(x=third)), list(keys.filter(x__isnull=True))]
+    seen += [list(keys.filter(x__isnull=True))]
+    if base.cls is not models.BooleanField:  # the ORM writes "WHERE x", without hooks
+        seen += [list(keys.filter(x=third))]
     if base.cls is not models.JSONField:
-        seen += [list(keys.filter(x__in=[first, third])), list(keys.filter(x__gt=second)), list(keys.order_by("x", "pk"))]
+        seen += [
+            list(keys.filter(x__in=[first, third])),
+            list(keys.filter(x__gt=second)),
+            list(keys.order_by("x", "pk")),
+        ]
+    if base.cls is not models.JSONField and base.has_typed_results:
         seen += [objects.aggregate(Max("x")), list(keys.values_list(Coalesce("x", "y"), flat=True))]
     return list(map(repr, seen))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import DamagedStore, InvalidArgument, KeyTooLong
 from django_keyspace.kv.errors import ModelChanged
 from django_keyspace.kv.persistence.indexed_writes import ENTRY_TAG, UNSET, Writer
@@ -24,7 +25,7 @@ SAMPLE_ROWS: Final = 2_000
 MISSING, WRONG, DEADLINE, ORPHAN = "missing", "wrong", "other deadline", "orphan"
 UNREADABLE, DUPLICATE, UNFILLED, MISPLACED = "unreadable", "duplicate", "unfilled", "misplaced"
 
-_UNUSABLE: Final = (DamagedStore, ModelChanged, InvalidArgument, KeyTooLong, KeyError, TypeError, ValueError)
+UNUSABLE: Final = (DamagedStore, ModelChanged, InvalidArgument, KeyTooLong, KeyError, TypeError, ValueError)
 """The errors that reading a foreign record may raise: its map may have any values."""
 
 
@@ -102,21 +103,23 @@ def _examine(storage: Storage, key: bytes, record: bytes) -> tuple[list[Drift], 
             if data[plan.name] is None:
                 plan.stored(None)  # queries expect every object in the unique index of a field that is not null
         return [], storage.entries(data, key)
-    except _UNUSABLE as error:
+    except UNUSABLE as error:
+        reraise_interrupt(error)
         return [Drift(UNREADABLE, "", key, b"", str(error))], {}
 
 
 def _has_key(storage: Storage, data: Data, key: bytes) -> bool:
     try:
         return storage.meta.key_of(data) == key
-    except _UNUSABLE:
+    except UNUSABLE as error:
+        reraise_interrupt(error)
         return False
 
 
 def _without_none(storage: Storage, data: Data) -> Data:
     """Return data with defaults in the fields that are no longer null."""
     plans = [plan for name, plan in storage.meta.plans.items() if data[name] is None and not plan.field.null]
-    return data | {plan.name: storage.default(plan) for plan in plans if plan.field.has_default() or plan.is_volatile}
+    return data | {plan.name: storage.default(plan) for plan in plans if plan.replaces_none}
 
 
 def _look(storage: Storage, key: bytes) -> Steps[tuple[bytes | None, list[Drift], dict[bytes, bytes | None]]]:
@@ -185,7 +188,8 @@ def _owns(storage: Storage, record: bytes | None, key_bytes: bytes, entry: bytes
             return False
         data = storage.current_data(record)
         return entry in storage.entries(data, key_bytes) or not _has_key(storage, data, key_bytes)
-    except _UNUSABLE:
+    except UNUSABLE as error:
+        reraise_interrupt(error)
         return True  # unknown; the record itself is reported
 
 

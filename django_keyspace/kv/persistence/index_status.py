@@ -21,6 +21,7 @@ import msgpack
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.kv.errors import ModelChanged
 from django_keyspace.kv.persistence import index_repair
+from django_keyspace.kv.persistence.field_changes import FieldChanges
 from django_keyspace.kv.persistence.indexed_writes import RECORD_TAG, attempts
 from django_keyspace.operations import ops
 from django_keyspace.operations.steps import Steps
@@ -60,6 +61,7 @@ class Schema:
     """The state of one model on one alias.
 
     Attributes:
+        fields: how the fields have changed.
         complete: the state in which nothing needs repair.
         known: the state that was read last; before that, the one that promises nothing.
     """
@@ -72,6 +74,7 @@ class Schema:
             name: [index.unique, *([plan.encoding, index.unique and plan.field.null] for plan in index.plans)]
             for name, index in sorted(meta.indexes.items())
         }
+        self.fields = FieldChanges(storage)
         self.complete = IndexState(frozenset(meta.indexes))
         self.forget()
 
@@ -112,7 +115,8 @@ class Schema:
 
     def read(self) -> Steps[tuple[Records, IndexState]]:
         """Read both records, and return them with the state that they mean for this definition of the model."""
-        records = yield from self._storage.read_keys(self._keys)
+        *records, fields = yield from self._storage.read_keys([*self._keys, self.fields.key])
+        self.fields.take(fields)
         seen = self._seen
         if seen is None or seen[0] != records or not any(records):
             seen = self._seen = records, (yield from self._assess(records))
@@ -132,6 +136,9 @@ class Schema:
             unfilled = meta.volatile_names if index_repair.UNFILLED in faults or not is_whole else frozenset()
             return IndexState(sound, unfilled, index_repair.MISPLACED not in faults, is_whole)
         ready = frozenset(name for name in ready if layout["definitions"].get(name) == self._definitions[name])
+        custom = frozenset(name for name in ready if any(plan.is_custom for plan in meta.indexes[name].plans))
+        if custom and not self.fields.recorded:  # release 0.2.0 did not convert their values to the column's type
+            ready -= custom - (yield from index_repair.survey(self._storage, custom, rows_max=1)).sound
         unfilled = frozenset(name for name in meta.volatile_names if not layout["filled"].get(name))
         if layout["key"] in (self._key, None):
             return IndexState(ready, unfilled, layout["key"] is not None, layout["verified"])
@@ -153,6 +160,7 @@ class Schema:
                 elif state != self.complete and (yield from index_repair.is_empty(self._storage)):
                     yield from self.replace(records, self.complete)
                 else:
+                    yield from self.fields.adopt()
                     break
             except NoSpace:
                 if stored[0] != wanted[0] or stored[1] not in (None, wanted[1]):
@@ -190,4 +198,6 @@ class Schema:
             return ["the objects are stored under another key"]
         found = [f"the index on {name} is incomplete" for name in sorted(self.complete.ready - state.ready)]
         found += [f"older objects may lack a value for {name}" for name in sorted(state.unfilled)]
+        if (yield from self.fields.are_pending()):
+            found.append("objects were stored with other fields")
         return found if state.is_verified else [*found, "only a sample of the objects has been verified"]

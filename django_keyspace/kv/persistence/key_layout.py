@@ -12,6 +12,7 @@ unique      ``u`` P 0 name 0 values                           the key values
 sequence    ``s`` P 0                                         the last automatic id
 schema      ``m`` P 0                                         msgpack: which indexes hold every record (``index_status.py``)
 layout      ``m`` P 0 ``layout``                              msgpack: the definitions that key and indexes were built by
+fields      ``m`` P 0 ``fields``                              msgpack: the fields that all objects last fitted
 ==========  ================================================  ========================================================
 
 Values are in the order-preserving form of ``ordered_encoding.py``, so listings come in the order of Python's values. The name

@@ -75,12 +75,17 @@ class Resolver:
         model: whose fields the names refer to.
         annotations: further names.
         filters: conditions only select rows, so that unknown and false need not differ. The planner can use such conditions.
+        saves: the result is written to a field, so that ``Value`` is converted for saving.
     """
 
     def __init__(
-        self, model: type[Model], annotations: Mapping[str, Term] | None = None, filters: bool = False
+        self,
+        model: type[Model],
+        annotations: Mapping[str, Term] | None = None,
+        filters: bool = False,
+        saves: bool = False,
     ) -> None:
-        self.model, self.annotations, self.filters = model, annotations or {}, filters
+        self.model, self.annotations, self.filters, self.saves = model, annotations or {}, filters, saves
 
     # ------------------------------------------------------------------------------------------- names
 
@@ -153,7 +158,7 @@ class Resolver:
 
     def assignment(self, plan: FieldPlan, expression: object) -> Term:
         """Resolve an expression that is assigned to a field. The term gives an argument for ``plan.stored``."""
-        term = self.term(expression)
+        term = Resolver(self.model, self.annotations, saves=True).term(expression)
         if reductions_of([term]):
             raise QueryError(f"{plan.label} cannot be set to the aggregate {expression!r:.80}.")
         if isinstance(expression, expressions.Expression):
@@ -185,7 +190,9 @@ class Resolver:
             return self._composed(item, node, None)
         plan = FieldPlan(node.output_field)
         if node.role == "value" and not is_expression(item.value):
-            term: Term = Constant(plan.prepared(item.value), plan.kind)
+            is_saved = self.saves and plan.is_custom and item.value is not None
+            value = plan.column(plan.stored(item.value)) if is_saved else plan.prepared(item.value)
+            term: Term = Constant(value, plan.kind)
         elif not {(term := self._composed(item, node, plan.kind)).kind, plan.kind} <= {*NUMBERS} or node.role == "cast":
             term = _converted(term, plan.kind)
         elif plan.kind is not _output_kind(term):

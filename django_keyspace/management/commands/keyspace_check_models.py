@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import json
 from argparse import ArgumentParser
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.persistence import index_repair
 from django_keyspace.kv.persistence.index_repair import MISSING, Drift, Page
 from django_keyspace.kv.persistence.storage import Storage
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.models import key_text, storages
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import counted
@@ -22,24 +22,25 @@ from django_keyspace.operations.steps import Steps
 _NAMED_MAX: Final = 10
 
 
-class Command(BaseCommand):
+class Command(KeyspaceCommand):
     """Looks at every record and at every index entry; what looks wrong is looked at again in one consistent view."""
 
     help = (
         "Check that the objects of key-value models can be read and match their index entries. The site can keep running. "
         "The exit code is 1 if a problem remains."
     )
+    json_help = "Print all findings as JSON."
+    requires_system_checks = "__all__"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Its flags."""
         parser.add_argument("models", nargs="*", metavar="app.Model", help="Models or apps (default: all models).")
-        parser.add_argument("--using", help="Alias in CACHES (default: each model's own).")
+        parser.add_argument("--using", "--alias", metavar="ALIAS", help="Alias in CACHES (default: each model's own).")
         parser.add_argument(
             "--fix", action="store_true", help="Write missing entries and defaults, and delete stale entries."
         )
-        parser.add_argument("--json", action="store_true", help="Print all findings as JSON.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Check, model by model."""
         reports = []
         for storage in storages(options["models"], options["using"]):
@@ -53,7 +54,7 @@ class Command(BaseCommand):
                 self._tell(report, options["fix"])
         left = sum(report.left for report in reports)
         if options["json"]:
-            self.stdout.write(json.dumps({"models": [report.as_json() for report in reports], "left": left}, indent=2))
+            self.write_json({"models": [report.as_json() for report in reports], "left": left})
         if left:
             hint = (
                 "Correct the listed objects, then run keyspace_reindex --all."
@@ -62,7 +63,7 @@ class Command(BaseCommand):
             )
             raise CommandError(f"Problems that remain: {left:,}. {hint}")
 
-    def _check(self, report: _Report, options: dict[str, Any]) -> None:
+    def _check(self, report: _Report, options: Options) -> None:
         storage = report.storage
         total = storage._run(storage.number_of_records())
         quiet = options["verbosity"] < 1

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
+from collections.abc import Iterator
 from typing import Any, Final
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.persistence import index_repair, key_migration
+from django_keyspace.kv.persistence.field_changes import Findings
 from django_keyspace.kv.persistence.index_repair import DUPLICATE, Drift
 from django_keyspace.kv.persistence.storage import Storage
+from django_keyspace.kv.records import Found
+from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.models import key_text, storages
 from django_keyspace.management.output.progress import Progress
+from django_keyspace.management.output.tables import counted
 from django_keyspace.management.transfer.resume_files import NoteFile
 from django_keyspace.store.record import revision_of
 
@@ -20,34 +25,48 @@ _NAMED_MAX: Final = 10
 _ATTEMPTS_MAX: Final = 3
 
 
-class Command(BaseCommand):
-    """Visits every object, writes the entries that it lacks, and then says that the indexes are ready."""
+class Command(KeyspaceCommand):
+    """Converts the objects, writes the entries that they lack, and then marks the indexes as ready."""
 
     help = (
-        "Update stored objects after a change of a key-value model: build indexes, store new defaults, and move objects to a "
-        "new key. The site can keep running, except that a model is unavailable until its objects have their new key."
+        "Update stored objects after a change of a key-value model, as migrate does for tables: store new defaults, convert "
+        "values, delete those of removed fields, build indexes, and move objects to a new key. The site can keep running, "
+        "except that a model is unavailable until its objects have their new key."
     )
+    json_help = None
+    requires_system_checks = "__all__"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Its flags."""
         parser.add_argument("models", nargs="*", metavar="app.Model", help="Models or apps (default: all models).")
-        parser.add_argument("--using", help="Alias in CACHES (default: each model's own).")
-        parser.add_argument("--all", action="store_true", help="Also visit models that need no repair.")
+        parser.add_argument("--using", "--alias", metavar="ALIAS", help="Alias in CACHES (default: each model's own).")
+        parser.add_argument("--all", action="store_true", help="Also verify the indexes that seem complete.")
+        parser.add_argument(
+            "--discard",
+            action="append",
+            default=[],
+            metavar="FIELD",
+            help="Confirm that a field was removed, not renamed, so that its values are deleted. May be repeated.",
+        )
         parser.add_argument("--mark", metavar="FILE", help="Save the progress in this file, and resume from it.")
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: Options) -> None:
         """Build, model by model."""
         failed = []
         for storage in storages(options["models"], options["using"]):
             label = storage.meta.label
             try:
-                if not storage._run(storage.schema.pending_repairs()) and not options["all"]:
+                repairs = storage._run(storage.schema.pending_repairs())
+                findings = self._inspect(storage, options)
+                if not (repairs or findings.outdated or findings.problems or options["all"]):
                     storage._run(storage.schema.agree())
                     storage._run(storage.give_ids([], check_highest=True))
                     self._drop_old_entries(storage)
                     self.stdout.write(f"{label}: nothing to build.")
                     continue
-                problems = self._build(storage, options)
+                if not (problems := findings.problems):
+                    self._convert(storage, findings, options)
+                    problems = self._build(storage, options)
             except KeyspaceError as error:
                 raise CommandError(f"{label}: {error}") from error
             if problems:
@@ -62,10 +81,41 @@ class Command(BaseCommand):
                 f"Not ready: {', '.join(failed)}. Correct the listed objects, and run the command again."
             )
 
-    def _build(self, storage: Storage, options: dict[str, Any]) -> list[Drift]:
-        mark = _Mark(options["mark"], storage)
+    def _pages(self, storage: Storage, verb: str, options: Options) -> Iterator[list[Found]]:
+        total = storage._run(storage.number_of_records())
+        with Progress(self.stderr, verb, storage.meta.label, total=total, quiet=options["verbosity"] < 1) as bar:
+            for rows in storage.pages(storage.meta.record_prefix):
+                yield rows
+                bar.advance(len(rows))
+
+    def _inspect(self, storage: Storage, options: Options) -> Findings:
+        """Find out what the objects need, without writing. Raises CommandError if a field may have been renamed."""
+        fields, findings = storage.schema.fields, Findings()
+        for rows in self._pages(storage, "Checked", options):
+            fields.inspect(rows, findings)
+        for old, names in fields.possible_renames(findings).items():
+            if old not in options["discard"]:
+                raise CommandError(
+                    f"{storage.meta.label}: was {old} renamed to {' or '.join(names)}? If so, give the new field "
+                    f"db_column={fields.column_of(old)!r}. If not, pass --discard {old} to delete its values. "
+                    "The model's objects were not changed."
+                )
+        return findings
+
+    def _convert(self, storage: Storage, findings: Findings, options: Options) -> None:
+        fields, label = storage.schema.fields, storage.meta.label
         if not storage._run(storage.schema.read())[1].has_key:
             key_migration.move_objects(storage)
+        if findings.outdated:
+            written = sum(storage._run(fields.rewrite(rows)) for rows in self._pages(storage, "Converted", options))
+            removed = f", and deleted the values of {', '.join(sorted(findings.removed))}" if findings.removed else ""
+            self.stdout.write(f"{label}: converted {counted(written, 'object')}{removed}.")
+        if not fields.is_current:
+            storage._run(storage.schema.agree())  # first: a missing field record is a reason to verify indexes
+            storage._run(fields.store())
+
+    def _build(self, storage: Storage, options: Options) -> list[Drift]:
+        mark = _Mark(options["mark"], storage)
         for _ in range(_ATTEMPTS_MAX):
             records, _ = storage._run(storage.schema.agree())
             revision = max(revision_of(record)[0] for record in records if record)
