@@ -512,7 +512,7 @@ def _plain_form(value: Any) -> Any:
     for kind in type(value).__mro__:  # such as a member of TextChoices
         if kind is not object and kind in STOCK_PLANS:
             return str.__str__(value) if kind is str else (STOCK_PLANS[kind]._dump or kind)(value)
-    raise NotSupportedError(f"the field converts it to a {type(value).__name__}, which has no stored form")
+    raise NotSupportedError(f"the field makes a {type(value).__name__}, which has no stored form")
 
 
 def _typed(kind: type, stored: Any) -> Any:

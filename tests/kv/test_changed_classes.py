@@ -16,7 +16,7 @@ from django.db.models.functions import Now
 from django_keyspace import kv
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.kv import checks
-from django_keyspace.kv.persistence import key_migration
+from django_keyspace.kv.persistence import field_changes, key_migration
 from tests.kv.drift import drift
 
 pytestmark = pytest.mark.usefixtures("embedded_alias")
@@ -174,3 +174,99 @@ def test_a_full_store_of_an_earlier_release(settings: Any) -> None:
     model = define(x=f.SlugField())
     assert "index x" in model.objects.filter(x="a").explain()
     assert model.objects.filter(x="a").delete()[0] == 1
+
+
+def records(model: Any) -> list[dict[str, Any]]:
+    storage = model._storage()
+    return [storage.data_of(record) for rows in storage.pages(model._meta.record_prefix) for _, record in rows]
+
+
+@pytest.mark.parametrize("has_record", [True, False], ids=["today", "0.2.0"])
+def test_an_undeclared_rename_loses_nothing(has_record: bool) -> None:
+    old = store(f.IntegerField(), [5, 6, 7])
+    if not has_record:
+        erase(old, old._storage().schema.fields.key)
+    model = define(y=f.IntegerField(default=0))
+    model.objects.get(pk=1).save()
+    model.objects.filter(pk=2).update(y=9)
+    before = records(model)
+    with pytest.raises(CommandError, match=r"was x renamed to y\?.*db_column='x'.*--discard x"):
+        reindex(model)
+    assert records(model) == before
+    reindex(model := define(y=f.IntegerField(default=0, db_column="x")))
+    assert records(model) == [{"id": 1, "y": 5}, {"id": 2, "y": 9}, {"id": 3, "y": 7}]
+
+
+def test_a_replaced_field_is_discarded_on_request() -> None:
+    store(f.IntegerField(), [5])
+    model, out = define(y=f.IntegerField(default=0)), io.StringIO()
+    model.objects.get().save()
+    with pytest.raises(CommandError, match="renamed"):
+        reindex(model)
+    call_command("keyspace_reindex", "--discard", "x", verbosity=0, stdout=out)
+    assert "converted 1 object, and deleted the values of x" in out.getvalue()
+    assert records(model) == [{"id": 1, "y": 0}]
+
+
+def test_a_renamed_field_is_read_before_the_command_runs() -> None:
+    store(f.IntegerField(db_column="c", db_index=True), [5, 6])
+    model = define(y=f.IntegerField(db_column="c", db_index=True, default=0))
+    assert model.objects.filter(y=5).update(y=0) == 1
+    assert [each.y for each in model.objects.all()] == [0, 6]
+    reindex(model)
+    assert records(model) == [{"id": 1, "y": 0}, {"id": 2, "y": 6}]
+
+
+def test_objects_that_old_code_wrote_after_the_command() -> None:
+    old = store(f.IntegerField(), [5])
+    reindex(model := define(y=f.IntegerField(db_column="x"), z=f.BooleanField(default=True)))
+    old.objects.create(x=6)
+    reindex(model, needed=False)
+    assert records(model) == [{"id": 1, "y": 5, "z": True}, {"id": 2, "y": 6, "z": True}]
+
+
+@pytest.mark.parametrize(
+    ("before", "stored", "after", "reason"),
+    [
+        (f.TextField(), ["1", "many"], f.IntegerField(), "has the value 'many'"),
+        (f.IntegerField(), [1, -1], f.PositiveIntegerField(), "not between 0"),
+        (f.IntegerField(), [1, 100], f.DecimalField(max_digits=3, decimal_places=1), "more than 3 digits"),
+        (f.IntegerField(null=True), [1, None], f.FloatField(), "Give it a default"),
+    ],
+)
+def test_one_value_that_does_not_fit_stops_all_changes(before: Any, stored: Any, after: Any, reason: str) -> None:
+    unchanged, errors = records(store(before.clone(), stored)), io.StringIO()
+    model = define(x=after.clone(), y=f.BooleanField(default=True))
+    with pytest.raises(CommandError, match="Not ready"):
+        call_command("keyspace_reindex", verbosity=0, stderr=errors)
+    assert "Item 2:" in errors.getvalue() and reason in errors.getvalue() and records(model) == unchanged
+
+
+def test_the_values_that_a_migration_chooses() -> None:
+    store(f.TextField(null=True), [None]).objects.get().touch(100)
+    both, seen = f.IntegerField(default=1, db_default=2), f.DateField(auto_now=True, null=True)
+    reindex(model := define(x=f.TextField(blank=True), both=both, seen=seen))
+    obj = model.objects.get()
+    assert (obj.x, obj.both, type(obj.seen)) == ("", 2, datetime.date) and 0 < obj.ttl() <= 100
+
+
+def test_an_upgrade_is_stored_and_older_code_leaves_it_alone() -> None:
+    store(f.IntegerField(), [5])
+    upgrade = classmethod(lambda cls, data, version: data | {"y": data["x"]})
+    reindex(model := define({"version": 2}, y=f.IntegerField(), upgrade=upgrade))
+    reindex(define(x=f.IntegerField(default=0)))
+    assert records(model) == [{"@version": 2, "id": 1, "y": 5}]
+
+
+def test_a_write_during_the_conversion_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    store(f.TextField(), ["1", "2"])
+    model, rewrite = define(x=f.IntegerField()), field_changes.FieldChanges.rewrite
+
+    def after_writes(self: Any, rows: Any) -> Any:
+        model.objects.filter(pk=1).update(x=f.F("x") + 10)
+        model.objects.filter(pk=2).delete()
+        return rewrite(self, rows)
+
+    monkeypatch.setattr(field_changes.FieldChanges, "rewrite", after_writes)
+    reindex(model)
+    assert records(model) == [{"id": 1, "x": 11}]

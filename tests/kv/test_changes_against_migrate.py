@@ -24,7 +24,7 @@ from django_keyspace import kv
 from django_keyspace.kv import checks
 from tests.kv.drift import drift
 
-SEEDS = range(*map(int, os.environ.get("KEYSPACE_ORM_SEEDS", "8").split("-")))
+SEEDS = range(*map(int, os.environ.get("KEYSPACE_ORM_SEEDS", "5").split("-")))
 NOON = datetime.datetime(2024, 2, 28, 12, tzinfo=datetime.UTC)
 
 

@@ -1,4 +1,4 @@
-"""The page about models has every flag of the commands, and everything that they find."""
+"""The pages about models have every flag of the commands, and everything that they find."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from django.core.management.base import BaseCommand
 
 from django_keyspace.kv.persistence import index_repair
 
-PAGE = (Path(__file__).parents[2] / "docs" / "models.md").read_text(encoding="utf-8").partition("\n## Commands\n")[2]
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("models.md", "models-fields.md"))
 COMMANDS = {
-    "keyspace_reindex": {"--using", "--all", "--mark"},
+    "keyspace_reindex": {"--using", "--all", "--mark", "--discard"},
     "keyspace_check_models": {"--using", "--fix", "--json"},
     "keyspace_dump_models": {"--using", "--output", "-o"},
     "keyspace_load_models": {"--using", "--keep-existing", "--ignorenonexistent", "-i", "--mark"},
@@ -23,7 +24,7 @@ COMMANDS = {
 def test_every_command_and_flag_is_documented(name: str) -> None:
     parser = load_command_class("django_keyspace", name).create_parser("manage.py", name)
     django_flags = BaseCommand().create_parser("manage.py", "x")._option_string_actions
-    own = {flag for flag in parser._option_string_actions if flag not in django_flags}
+    own = {flag for flag in parser._option_string_actions if flag not in django_flags} - {"--alias"}  # is --using
     assert own == COMMANDS[name]
     assert f"`{name}`" in PAGE
     assert [flag for flag in own if f"`{flag}" not in PAGE] == []

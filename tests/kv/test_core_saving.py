@@ -439,7 +439,7 @@ def test_records_are_not_evictable_and_clear_does_not_reach_them(alias: Place) -
     tycoon.clear()
     assert Account.objects.get(pk="ann").email == "a@example.org"
     records = listed(alias.engine, MODELS_BASE, b"")
-    assert len(records) == 7  # a record, four entries, the schema, the layout
+    assert len(records) == 8  # a record, four entries, the schema, the layout, the fields
     assert {record[1] for record in records.values()} == {0}  # no flag
     assert list(cache.iter_keys("*")) == [] and tycoon.match_prefix("") == [] and tycoon.count() == 0
     assert alias.keyspace_client().count(b"") == 0

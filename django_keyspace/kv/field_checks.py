@@ -1,0 +1,63 @@
+"""Finds the custom fields that need a database, for the system checks."""
+
+from __future__ import annotations
+
+import datetime
+import uuid
+import warnings
+from collections.abc import Callable, Iterator
+from decimal import Decimal
+from typing import Final
+
+from django.db import NotSupportedError
+
+from django_keyspace._utils.interrupts import reraise_interrupt
+from django_keyspace.kv.field_hooks import CONNECTION, overrides
+from django_keyspace.kv.fields import STOCK_PLANS, FieldPlan, column_kind
+from django_keyspace.kv.queries.terms import Json
+
+_SQL_HOOKS: Final = ("get_placeholder", "get_placeholder_sql", "select_format")
+_SAMPLES: Final[dict[type, object]] = {
+    str: "1",
+    bytes: b"1",
+    Json: {},
+    datetime.datetime: datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC),
+    datetime.date: datetime.date(2000, 1, 1),
+    datetime.time: datetime.time(),
+    datetime.timedelta: datetime.timedelta(1),
+    uuid.UUID: uuid.UUID(int=1),
+    **{kind: kind(1) for kind in (bool, int, float, Decimal)},
+}
+
+
+def field_problem(plan: FieldPlan) -> str | None:
+    """Return the reason why a field does not work as it does in a table, or None."""
+    for hook in _SQL_HOOKS:
+        # ArrayField's placeholder only names the column's type.
+        if overrides(plan.field, hook) and not getattr(plan.field, hook).__module__.startswith("django."):
+            return f"its {hook}() makes SQL, which is never run"
+    with warnings.catch_warnings(action="ignore"):
+        return next(filter(None, map(_need_for_database, _trials(plan))), None) if plan.is_custom else None
+
+
+def _trials(plan: FieldPlan) -> Iterator[Callable[[], object]]:
+    """Yield calls that store and load a sample. The field's Python values are unknown, so some samples will not fit."""
+    field, kind = plan.field, column_kind(plan.field)
+    sample = _SAMPLES.get(kind, "1")
+    yield lambda: plan.loaded(plan.stored(sample))
+    yield lambda: plan.stored(plan.loaded(STOCK_PLANS[kind].stored(sample)))
+    if field.has_default() and not plan.is_volatile:
+        yield lambda: plan.loaded(plan.stored(field.get_default()))
+
+
+def _need_for_database(trial: Callable[[], object]) -> str | None:
+    try:
+        trial()
+    except Exception as error:
+        reraise_interrupt(error)
+        cause = error.__cause__ or error
+        if isinstance(cause, NotImplementedError) or cause.args == (CONNECTION.vendor,):
+            return "it supports only certain databases"
+        if isinstance(cause, NotSupportedError):
+            return str(cause)
+    return None

@@ -1,0 +1,167 @@
+"""Custom fields that were written for earlier releases keep working, and a check names those that need a database."""
+
+from __future__ import annotations
+
+import datetime
+import enum
+import hashlib
+import io
+import json
+import signal
+import uuid
+from decimal import Decimal
+from typing import Any
+
+import pytest
+from django.core.management import call_command
+from django.db import models as f
+
+from django_keyspace import kv
+from django_keyspace.kv.field_checks import field_problem
+from django_keyspace.kv.fields import FieldPlan
+from django_keyspace.kv.persistence.ordered_encoding import ordered
+from tests.kv.test_changed_classes import define, erase
+
+pytestmark = pytest.mark.usefixtures("embedded_alias")
+Size = enum.Enum("Size", "SMALL LARGE")
+DAY = datetime.date(2024, 2, 29)
+
+
+@pytest.fixture(autouse=True)
+def alone(only_models: Any) -> None:
+    only_models("changed")
+
+
+def custom(base: Any, prepare: Any = None, load: Any = None, **methods: Any) -> Any:
+    if prepare:
+        methods["get_prep_value"] = lambda self, value: prepare(value)
+    if load:
+        methods["from_db_value"] = lambda self, value, expression, connection: load(value)
+    return type("Custom", (base,), methods)
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        (custom(f.TextField, lambda size: size.name, lambda name: Size[name]), Size.LARGE),
+        (custom(f.TextField, lambda size: size.value, Size), Size.LARGE),
+        (custom(f.TextField, json.dumps, json.loads), [1]),
+        (custom(f.TextField, lambda value: str(value).upper(), str), "A"),
+        (custom(f.TextField, lambda value: f"<{value}>", lambda text: text[1:-1]), "a"),
+        (custom(f.IntegerField, lambda price: int(price * 100), lambda cents: Decimal(cents) / 100), Decimal("1.5")),
+        (custom(f.DateField, load=datetime.date.fromisoformat), DAY),
+        (custom(f.DurationField, lambda span: span.days, datetime.timedelta), datetime.timedelta(3)),
+        (custom(f.JSONField, sorted, set), {"a", "b"}),
+        (custom(f.Field, load=lambda price: price + 0, db_type=lambda *_: "numeric(5, 2)"), Decimal("1.5")),
+    ],
+)
+def test_values_and_none_read_back(field: Any, value: Any) -> None:
+    items = define(x=field(null=True, unique=not issubclass(field, f.JSONField))).objects
+    for each in (value, None, None):
+        items.create(x=each)
+    assert [each.x for each in items.all()] == [value, None, None]
+    assert [items.filter(**lookup).count() for lookup in ({"x": value}, {"x": None}, {"x__isnull": True})] == [1, 2, 2]
+
+
+def test_none_is_not_hashed_but_may_be_replaced() -> None:
+    hashed = custom(f.TextField, lambda value: hashlib.sha256(str(value).encode()).hexdigest())
+    items = define(x=hashed(null=True), y=custom(f.TextField, lambda value: value or "-")(null=True)).objects
+    items.create(x=None, y=None)
+    assert items.values_list("x", "y").get(x=None, y=None) == (None, "-")
+
+
+def test_a_signal_handler_interrupts_a_hook_that_gets_none() -> None:
+    class TimeLimit(Exception):
+        pass
+
+    def expire(*args: object) -> None:
+        raise TimeLimit
+
+    items = define(x=custom(f.TextField, lambda value: signal.raise_signal(signal.SIGUSR1))(null=True)).objects
+    former = signal.signal(signal.SIGUSR1, expire)
+    try:
+        with pytest.raises(TimeLimit):
+            items.create(x=None)
+    finally:
+        signal.signal(signal.SIGUSR1, former)
+    assert not items.exists()
+
+
+def test_a_value_that_would_not_load_is_refused() -> None:
+    items = define(x=custom(f.IntegerField, lambda value: value)()).objects
+    with pytest.raises(kv.InvalidValue, match=r"Item\.x cannot store 'many'"):
+        items.create(x="many")
+    with pytest.raises(kv.InvalidValue, match="not between"):
+        items.create(x=str(2**63))
+
+
+def test_a_field_with_a_column_of_another_type() -> None:
+    """Libraries for encryption are built like this."""
+    sealed = custom(
+        f.DateField,
+        load=lambda data: datetime.date.fromisoformat(bytes(data)[::-1].decode()),
+        get_internal_type=lambda self: "BinaryField",
+        get_db_prep_save=lambda self, value, connection: connection.Database.Binary(str(value).encode()[::-1]),
+    )
+    model = define(x=sealed(db_default=DAY))
+    obj = model.objects.create()
+    assert model._storage().data_of(obj._state.record)["x"] == b"92-20-4202" and model.objects.get().x == DAY
+
+
+def test_a_conversion_that_only_suits_a_column_type_is_left_out() -> None:
+    packed = custom(f.UUIDField, get_db_prep_value=lambda self, value, connection, prepared=False: value.bytes)
+    items, token = define(x=packed(primary_key=True)).objects, uuid.uuid4()
+    items.create(x=token)
+    assert items.get(x=token).x == token
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "key"),
+    [
+        (custom(f.UUIDField, str), uuid.UUID(int=1), str(uuid.UUID(int=1))),
+        (custom(f.IntegerField, str), 7, "7"),
+        (
+            custom(f.Field, to_python=lambda self, value: f.DateField().to_python(value), prepare=lambda day: day),
+            DAY,
+            DAY,
+        ),
+    ],
+)
+def test_keys_have_the_type_that_get_prep_value_returns(field: Any, value: Any, key: Any) -> None:
+    model = define(x=field(primary_key=True))
+    assert model.objects.create(x=value).key_bytes() == ordered(key)
+    assert model.objects.get(x=value).x == value
+
+
+def test_an_index_of_numbers_as_text_is_rebuilt(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Release 0.2.0 indexed what get_prep_value() returned, and had no field record."""
+    old = define(x=custom(f.IntegerField, str)(db_index=True))
+    monkeypatch.setattr(old._meta.plans["x"], "column", lambda stored: stored)
+    old.objects.bulk_create([old(x=10), old(x=9)])
+    erase(old, old._storage().schema.fields.key)
+    model = define(x=custom(f.IntegerField, str)(db_index=True))
+    for is_rebuilt in (False, True):
+        found = model.objects.filter(x__gt=1).order_by("x")
+        assert [each.x for each in found] == [9, 10] and ("index x" in found.explain()) == is_rebuilt
+        model.objects.get(x=9).save()
+        call_command("keyspace_reindex", verbosity=0, stdout=io.StringIO())
+
+
+@pytest.mark.parametrize(
+    ("methods", "problem"),
+    [
+        ({"get_placeholder": lambda *_: "encrypt(%s)"}, "its get_placeholder() makes SQL, which is never run"),
+        ({"get_db_prep_save": lambda self, value, connection: connection.cursor()}, "it runs SQL"),
+        ({"from_db_value": lambda self, value, expression, connection: connection.cursor()}, "it runs SQL"),
+        (
+            {"get_db_prep_save": lambda self, value, connection: {"mysql": value}[connection.vendor]},
+            "it supports only certain databases",
+        ),
+        ({"get_prep_value": lambda self, value: {value}}, "the field makes a set, which has no stored form"),
+        ({"get_db_prep_save": lambda self, value, connection: value.name}, None),
+        ({"from_db_value": lambda self, value, *_: Size[value]}, None),
+        ({}, None),
+    ],
+)
+def test_fields_that_need_a_database(methods: dict[str, Any], problem: str | None) -> None:
+    assert field_problem(FieldPlan(custom(f.TextField, **methods)())) == problem
