@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn
 
 from django.core.exceptions import ValidationError
 from django.db import NotSupportedError, models
+from django.db.backends.base.features import BaseDatabaseFeatures
 from django.db.backends.base.operations import BaseDatabaseOperations
 from django.db.backends.dummy import base as dummy
 from django.db.models.expressions import Col
@@ -39,8 +40,9 @@ class _Operations(BaseDatabaseOperations):
     adapt_datefield_value = adapt_datetimefield_value = adapt_timefield_value = _unchanged
 
 
-class _Features(dummy.DatabaseWrapper.features_class):  # type: ignore[misc, name-defined]
+class _Features(BaseDatabaseFeatures):
     has_native_uuid_field = has_native_duration_field = has_native_json_field = True
+    supports_transactions = False
 
 
 class _Connection(dummy.DatabaseWrapper):

@@ -138,7 +138,7 @@ class Resolver:
         else:
             sources = term.children if isinstance(term, Function) and term.name in _KEEP_FIELD else ()
         first = next((each for each in sources if not isinstance(each, Constant) or each.value is not None), None)
-        return first and self._output_plan(first)
+        return None if first is None else self._output_plan(first)
 
     def sort(self, item: Any) -> Sort:
         """Resolve an argument of ``order_by``."""
