@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from django_keyspace.aliases import keyspace_cache
@@ -13,11 +13,20 @@ from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.conf import Config, make_config
 from django_keyspace.exceptions import InvalidArgument, InvalidKey, NotSupported
-from django_keyspace.management.output.value_display import NOT_READ, DisplayedValue, show
+from django_keyspace.management.output.value_display import INVALIDATED, NOT_READ, DisplayedValue, show
 from django_keyspace.management.targets import Target, target_from
 from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.operations import Value, check_key
 from django_keyspace.operations.range_scans import RangeCount
+from django_keyspace.store.tag_records import (
+    RESERVED_PREFIX,
+    UNCOUNTED_KEY,
+    inner_record,
+    is_current,
+    is_tagged,
+    tag_keys,
+    tag_names,
+)
 
 TYPES: Final[dict[str, Callable[[str], Any]]] = {
     "text": str,
@@ -91,8 +100,18 @@ class Keys:
         return Codec(_STORED).encode(value)
 
     def show(self, record: bytes, now_ms: int) -> DisplayedValue:
-        """A record for display."""
-        return show(record, now_ms, None if self._cache is None else self._decode)
+        """Decode a record for display. A tagged value is decoded only if it is current."""
+        decode = None if self._cache is None else self._decode
+        if not is_tagged(record):
+            return show(record, now_ms, decode)
+        shown = replace(show(record, now_ms), kind=INVALIDATED, tags=tuple(tag_names(record)))
+        if not is_current(record, self._tag_records(tag_keys(record))):
+            return shown
+        inner = show(inner_record(record), now_ms, decode)
+        return replace(shown, kind=inner.kind, value=inner.value)
+
+    def _tag_records(self, keys: list[bytes]) -> list[bytes | None]:
+        return list(self._do("get_many", self.database, [*keys, UNCOUNTED_KEY])[:-1])
 
     def _decode(self, record: bytes) -> Any:
         if self._cache is None:
@@ -109,8 +128,9 @@ class Keys:
         return int(self._do("status")["log_time_ms"])
 
     def get(self, key: str) -> DisplayedValue | None:
-        """Return the value of a key."""
-        return self.read(self.stored(key), self.now_ms())
+        """Return the value of a key, or None if it is missing or invalidated."""
+        found = self.read(self.stored(key), self.now_ms())
+        return None if found is None or found.kind == INVALIDATED else found
 
     def read(self, stored: bytes, now_ms: int) -> DisplayedValue | None:
         """Return the value of a stored key."""
@@ -121,11 +141,16 @@ class Keys:
         """Keys that begin with a prefix, in order, and their records."""
         now_ms = self.now_ms()
         for key, record in Database(self._do, self.database).rows(self.stored_prefix(prefix)):
-            yield Row(self.named(key), self.show(record, now_ms))
+            if not key.startswith(RESERVED_PREFIX):
+                yield Row(self.named(key), self.show(record, now_ms))
 
     def count(self, prefix: str) -> int:
         """Return the number of keys that begin with a prefix."""
-        total = RangeCount(self.database, self.stored_prefix(prefix))
+        stored = self.stored_prefix(prefix)
+        return max(self._count(stored) - (0 if stored else self._count(RESERVED_PREFIX)), 0)
+
+    def _count(self, prefix: bytes) -> int:
+        total = RangeCount(self.database, prefix)
         for call in total:
             total.take(self._do(*call))
         return total.number

@@ -18,6 +18,7 @@ from django_keyspace.store.clock import steady_s
 from django_keyspace.store.stats.call_counts import between, report, watch_folder
 from django_keyspace.store.stats.size_by_prefix import survey
 from django_keyspace.store.stats.slow_calls import read_folder
+from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 SHORT_IDLE_S: Final = 3_600
 """Records that are evicted after so short a time are worth a hint."""
@@ -87,7 +88,7 @@ def slow_calls(target: Target) -> tuple[list[dict[str, Any]], list[str]]:
     reports, silent = ask_reports(target.place, "slow_calls")
     calls = [{**call, "node": node} for node, report in reports.items() for call in report]
     for call in calls:
-        call["keys"] = [key.decode(errors="surrogateescape") for key in call["keys"]]
+        call["keys"] = list(map(_text, call["keys"]))
     return sorted(calls, key=lambda call: -float(call["at_s"])), silent
 
 
@@ -126,7 +127,7 @@ def _survey(store: Store) -> list[dict[str, Any]]:
 
 
 def _text(key: bytes) -> str:
-    return key.decode(errors="surrogateescape")
+    return "(tags)" if key.startswith(RESERVED_PREFIX) else key.decode(errors="surrogateescape")
 
 
 def _merge(figures: dict[str, Any], reports: list[list[dict[str, Any]]], window_ms: int, silent: list[str]) -> Top:

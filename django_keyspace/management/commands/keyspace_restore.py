@@ -250,6 +250,8 @@ class Command(KeyspaceCommand):
                 with progress:
                     deleted = sum(one.delete_extra() for one in replacements)
                     written = sum(one.run() for one in replacements)
+                    for one in replacements:
+                        one.invalidate_tags()
             except (KeyspaceError, KeyboardInterrupt) as error:
                 raise CommandError(
                     f"{str(error) or 'Interrupted.'} The restore is incomplete. Run the command again to finish it."

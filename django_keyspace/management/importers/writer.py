@@ -16,6 +16,7 @@ from django_keyspace.management.importers.base import Page, Row
 from django_keyspace.management.importers.values import SkippedRecord, value_of
 from django_keyspace.operations import Call, Value, check_key
 from django_keyspace.store.record import Flag
+from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 _BATCH_BYTES_MAX: Final = 1024 * 1024
 _NAMED_MAX: Final = 10
@@ -105,6 +106,8 @@ class Importer:
         for row in page.rows:
             if not row.key.startswith(self._prefix):
                 self.left_out["without the prefix"] += 1
+                continue
+            if row.key.startswith(RESERVED_PREFIX):  # a node's Redis port lists them
                 continue
             made = self._made(row)
             if made is None:

@@ -22,6 +22,8 @@ from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, inflate, paylo
 
 NOT_READ: Final = object()
 """Stands for a value that must not or cannot be decoded here."""
+INVALIDATED: Final = "invalidated"
+"""The kind of a tagged value that the site reads as a miss."""
 _KINDS: Final = {tag.value: tag.name.lower() for tag in Tag}
 _LOADERS: Final[dict[int, Callable[[bytes], Any]]] = {
     Tag.BYTES: bytes,
@@ -45,6 +47,7 @@ class DisplayedValue:
         expires_ms: milliseconds until it expires; None if it never does.
         is_evictable: whether a full store may drop it.
         value: the value, or :data:`NOT_READ`.
+        tags: the tags that the value depends on.
     """
 
     kind: str
@@ -52,6 +55,7 @@ class DisplayedValue:
     expires_ms: int | None
     is_evictable: bool
     value: Any
+    tags: tuple[str, ...] = ()
 
     @property
     def left(self) -> str:
@@ -68,7 +72,7 @@ class DisplayedValue:
     def text(self, characters_max: int | None = None) -> str:
         """The value for a terminal, cut to so many characters if need be."""
         if self.value is NOT_READ:
-            return f"({self.kind}: not decoded)"
+            return f"({INVALIDATED})" if self.kind == INVALIDATED else f"({self.kind}: not decoded)"
         value = self.value
         if isinstance(value, str):
             text = value
@@ -85,6 +89,7 @@ class DisplayedValue:
             "size_bytes": self.size_bytes,
             "expires_ms": self.expires_ms,
             "evictable": self.is_evictable,
+            **({"tags": list(self.tags)} if self.tags else {}),
         }
         value = self.value
         if value is NOT_READ:

@@ -13,7 +13,7 @@ from django_keyspace.management.output.tables import counted
 from django_keyspace.management.targets import TIMEOUT_MS, Target
 from django_keyspace.management.transfer.copy_plan import CopyPlan
 from django_keyspace.management.transfer.object_copy import ModelCopy, find_models
-from django_keyspace.management.transfer.record_pages import Database, is_lease, write_all
+from django_keyspace.management.transfer.record_pages import Database, belongs_to_tags, is_lease, write_all
 from django_keyspace.management.transfer.resume_files import NoteFile
 from django_keyspace.operations import MODELS_BASE, Call
 from django_keyspace.store import Store
@@ -146,8 +146,8 @@ class RecordCopy:
 
     def _copy_records(self, source: Database, target: Database) -> None:
         for rows in source.pages(self.plan.prefix, self._mark.key):
-            locks = [row for row in rows if is_lease(row[1])]
-            values = [row for row in rows if not is_lease(row[1])]
+            locks = [row for row in rows if is_lease(row[1]) and not belongs_to_tags(*row)]
+            values = [row for row in rows if not is_lease(row[1]) and not belongs_to_tags(*row)]
             self._count(target.put(values, keeps_existing=self.plan.keeps_existing))
             if self.copies_locks:
                 self._count(target.put(locks, keeps_existing=True))  # never take a lock from its holder

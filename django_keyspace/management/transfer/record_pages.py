@@ -11,6 +11,7 @@ from django_keyspace.exceptions import KeyspaceError, error_from_code
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, Call
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, payload_of, unchanged, unpack_header
+from django_keyspace.store.tag_records import RESERVED_PREFIX, is_tagged
 
 BATCH_BYTES_MAX: Final = 1024 * 1024
 _OVERLAID: Final = int(Flag.OVERLAID)
@@ -68,6 +69,11 @@ class Database:
 def is_lease(record: bytes) -> bool:
     """Return whether a record is a lock, or another claim that a running process holds."""
     return bool(record[1] & Flag.LEASE)
+
+
+def belongs_to_tags(key: bytes, record: bytes) -> bool:
+    """Return whether a record is a tag record or a tagged value. A copy could undo an invalidation, so none is made."""
+    return key.startswith(RESERVED_PREFIX) or is_tagged(record)
 
 
 def fingerprint(record: bytes) -> bytes:

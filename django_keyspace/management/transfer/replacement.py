@@ -18,9 +18,17 @@ from django_keyspace.management.transfer.backup_file import Description
 from django_keyspace.management.transfer.copy_plan import CopyPlan, require_database
 from django_keyspace.management.transfer.object_copy import ModelCopy, find_models
 from django_keyspace.management.transfer.record_copy import RecordCopy
-from django_keyspace.management.transfer.record_pages import Database, call_for, fingerprint, is_lease, write_all
+from django_keyspace.management.transfer.record_pages import (
+    Database,
+    belongs_to_tags,
+    call_for,
+    fingerprint,
+    is_lease,
+    write_all,
+)
 from django_keyspace.operations import MODELS_BASE, PAGE_ROWS_MAX, Call
 from django_keyspace.store.record import Flag, flags_and_bucket
+from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 
 def plan_replacement(
@@ -119,6 +127,11 @@ class Replacement(RecordCopy):
             deleted += _delete(target, (key for key in others if source.get(key) is None))
         return deleted
 
+    def invalidate_tags(self) -> None:
+        """Invalidate the values that were computed from a mix of both states. Call this last."""
+        for number in self.plan.databases:
+            self.target.engine.execute("prune", self.plan.destination(number), RESERVED_PREFIX)
+
     def _copy_records(self, source: Database, target: Database) -> None:
         def calls() -> Iterator[Call]:
             for key, record in _differences(source, target):
@@ -139,7 +152,11 @@ def _label(database: int, aliases: dict[str, int]) -> str:
 
 def _differences(source: Database, target: Database) -> Iterator[tuple[bytes, bytes | None]]:
     """Yield each key whose records differ, with the source's record or None. Locks held in the target are left out."""
-    theirs = ((key, "source", record) for key, record in source.rows() if not is_lease(record))
+    theirs = (
+        (key, "source", record)
+        for key, record in source.rows()
+        if not is_lease(record) and not belongs_to_tags(key, record)
+    )
     ours = ((key, "target", record) for key, record in target.rows())
     for key, rows in groupby(merge(theirs, ours), key=itemgetter(0)):
         records = {side: record for _, side, record in rows}

@@ -7,6 +7,7 @@ import os
 import shlex
 import uuid
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
@@ -27,8 +28,10 @@ from django_keyspace.store import Store, forget_store
 from django_keyspace.store.clock import revision_floor
 from django_keyspace.store.files.file_ownership import give_to_owner, make_folders
 from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, STATE_FILE, Folder, FolderState
+from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 _PARTIAL: Final = DATA_FILE + NEW_SUFFIX
+"""The subfolder in which the store is prepared."""
 _LEFTOVERS: Final = {_PARTIAL, STATE_FILE, STATE_FILE + NEW_SUFFIX, LOCK_FILE}
 """Files left by an interrupted restore. They do not open as a store, and the next restore replaces them."""
 _TERM: Final = 1
@@ -68,33 +71,49 @@ def restore_folder(path: str, data: str, advance: Advance, skip_ids: int = 0) ->
     with open_backup(path) as (description, pieces):
         folder = Folder(os.path.abspath(data))
         folder.create()
-        # Until the data is complete, the folder refuses to open.
-        folder.state = FolderState(store_id=uuid.uuid4().hex, boot_id=_BOOT_OF_BACKUP, keeps_records=True)
-        folder.state.revision_floor = revision_floor(description.log_ms if description else 0)
-        folder.save()
-        disk = HostDisk(folder.path)
+        disk, staging = HostDisk(folder.path), Folder(folder.file(_PARTIAL))
         try:
-            _write_file(disk, _PARTIAL, pieces, advance)
+            disk.remove(_PARTIAL)
+            staging.create()
+            # With a state file and no data, the folder refuses to open.
+            floor = revision_floor(description.log_ms if description else 0)
+            state = FolderState(
+                store_id=uuid.uuid4().hex, boot_id=_BOOT_OF_BACKUP, keeps_records=True, revision_floor=floor
+            )
+            for one in (folder, staging):
+                one.state = replace(state)
+                one.save()
+            _write_file(HostDisk(staging.path), DATA_FILE, pieces, advance)
+            figures = _prepare_for_use(staging, skip_ids)
         except BaseException:
             for name in _LEFTOVERS:
                 with contextlib.suppress(KeyspaceError):
                     disk.remove(name)
             raise
-        disk.rename(_PARTIAL, DATA_FILE)
+    for name in (STATE_FILE, DATA_FILE):
+        disk.rename(f"{_PARTIAL}/{name}", name)
         disk.sync_folder()
+    disk.remove(_PARTIAL)
+    _give_all_to_owner(folder.path)
+    return figures
+
+
+def _prepare_for_use(folder: Folder, skip_ids: int) -> dict[str, Any]:
+    """Skip the ids and invalidate the tags that were used after the backup. Returns the store's figures."""
     store = open_folder(folder.path)
     try:
         engine = EmbeddedEngine(store)
-        figures = Target(data, engine).status()
-        for number in range(len(figures["records_by_database"])):
+        for number in range(store.options.databases):
+            store.write("prune", number, RESERVED_PREFIX)
             for key, _ in Database(engine.execute, MODELS_BASE + number).rows(SEQUENCE):
                 store.write("incr", MODELS_BASE + number, key, skip_ids, None, None, 0)
-        keeps = any(figures["kept_records_by_database"]) or any(figures["model_records_by_database"])
+        figures = Target(folder.path, engine).status()
     finally:
         forget_store(store)
-    folder.refresh().keeps_records = keeps
+    folder.refresh().keeps_records = any(figures["kept_records_by_database"]) or any(
+        figures["model_records_by_database"]
+    )
     folder.save()
-    _give_all_to_owner(folder.path)
     return figures
 
 
@@ -115,7 +134,6 @@ def replacement_advice(folder: str) -> str:
 
 
 def _write_file(disk: HostDisk, name: str, pieces: Iterable[bytes], advance: Advance) -> None:
-    disk.remove(name)
     file = disk.create(name)
     try:
         end = 0
