@@ -16,6 +16,7 @@ from django_keyspace.aliases import alias_config, keyspace_aliases
 from django_keyspace.conf import Config
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.django_internals import has_receiver_for
+from django_keyspace.kv.field_checks import field_problem
 from django_keyspace.kv.registry import get_models
 
 if TYPE_CHECKING:
@@ -83,6 +84,22 @@ def check_collations(app_configs: Apps = None, **kwargs: object) -> list[CheckMe
         for model in _models(app_configs)
         for field in model._meta.fields
         if getattr(field, "db_collation", None)
+    ]
+
+
+@register(Tags.models)
+def check_custom_fields(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage]:
+    """Warn about custom fields that need a database."""
+    return [
+        Warning(
+            f"{type(plan.field).__name__} does not work in a key-value model: {problem}.",
+            hint="Convert the value to a number, text or bytes in get_prep_value(), and back in from_db_value().",
+            obj=plan.field,
+            id="keyspace.W130",
+        )
+        for model in _models(app_configs)
+        for plan in model._meta.plans.values()
+        if (problem := field_problem(plan))
     ]
 
 

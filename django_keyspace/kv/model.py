@@ -298,7 +298,8 @@ class Model(ModelHooks, metaclass=ModelBase):
             data: stored values by name, without the version.
             version: what it was written by; 1 where none is told.
         Returns:
-            The data for the present version. Fields that it lacks get their defaults, what is no field is kept.
+            The data for the present version. Missing fields get their defaults. Other names are kept until
+            ``keyspace_reindex`` runs.
         """
         return data
 

@@ -33,13 +33,14 @@ def define(embedded_alias: None) -> Iterator[Define]:
         registry.forget(model)
 
 
-def test_a_field_that_converts_only_for_sql_stores_nothing(define: Define) -> None:
+def test_a_field_that_needs_a_database_is_reported_and_stores_nothing(define: Define) -> None:
     class Encrypted(f.TextField):
-        def get_db_prep_save(self, value: str, connection: Any) -> str:
-            return value[::-1]
+        def get_db_prep_save(self, value: str, connection: Any) -> Any:
+            return connection.cursor().execute("SELECT encrypt(%s)", [value]).fetchone()[0]
 
-    model = define(secret=Encrypted())
-    with pytest.raises(kv.InvalidValue, match=r"get_db_prep_save\(\) needs SQL"):
+    model = define(secret=(field := Encrypted()))
+    assert [message.id for message in checks.check_custom_fields() if message.obj is field] == ["keyspace.W130"]
+    with pytest.raises(kv.InvalidValue, match="it runs SQL"):
         model.objects.create(secret="plain")
     assert not model.objects.exists()
 

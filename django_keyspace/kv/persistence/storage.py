@@ -125,6 +125,7 @@ class Storage(Steppable):
             data = self._upgraded(data)
         if data.keys() >= self._names:
             return data
+        data = self.schema.fields.renamed(data)
         return data | {name: self.default(plan) for name, plan in self.meta.plans.items() if name not in data}
 
     def _upgraded(self, data: Data) -> Data:
