@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 from django.core.cache import cache, caches
-from django.db import IntegrityError
+from django.db import IntegrityError, models
 
+from django_keyspace import kv
 from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.exceptions import NoConnection, NoSpace
@@ -138,6 +139,24 @@ def test_an_index_newer_than_the_backup_is_not_trusted(backup: Path, settings: A
     assert [members.filter(plan=plan, email="ann").count() for plan in ("gold", "free")] == [1, 0]
     succeed("keyspace_reindex", "moves")
     succeed("keyspace_check_models", "moves")
+
+
+@pytest.mark.parametrize("flags", [[], ["--replace"]], ids=str)
+def test_objects_with_former_fields_are_converted_again(
+    flags: list[str], backup: Path, settings: Any, tmp_path: Path
+) -> None:
+    def coupons(code: Any) -> Any:
+        meta = type("Meta", (), {"app_label": "moves"})
+        return type(kv.Model)("Coupon", (kv.Model,), {"__module__": __name__, "Meta": meta, "code": code}).objects
+
+    settings.CACHES = {"default": alias_at(tmp_path / "store")}
+    coupons(models.IntegerField()).create(code=7)
+    succeed("keyspace_backup", "--to", backup)
+    converted = coupons(models.CharField(max_length=9))
+    succeed("keyspace_reindex", "moves")
+    assert "different fields" in succeed("keyspace_restore", backup, "--alias", "default", "--yes", *flags)
+    succeed("keyspace_reindex", "moves")
+    assert converted.get().code == "7"
 
 
 @pytest.mark.slow

@@ -22,7 +22,7 @@ from django_keyspace.operations import Call
 from django_keyspace.store.record import Tag, payload_of, revision_of, unchanged
 
 OBJECT, INDEX, UNIQUE, SEQUENCE, SCHEMA = b"r", b"i", b"u", b"s", b"m"
-_LAYOUT: Final = b"layout"
+_LAYOUT, _FIELDS = b"layout", b"fields"
 _ROUNDS: Final = 5
 """How often a merge retries objects that the site changes meanwhile."""
 _BLOCK_OBJECTS: Final = 200
@@ -77,8 +77,11 @@ class ModelCopy:
     advance: Callable[[int], None]
     warn: Callable[[str], None]
 
-    def run(self, *, keeps_existing: bool, skip_ids: int, skips_equal: bool = False) -> None:
-        """Copy the model. If the target's sequence is behind the source's, it continues ``skip_ids`` after it."""
+    def run(self, *, keeps_existing: bool, skip_ids: int, replaces: bool = False) -> None:
+        """Copy the model. If the target's sequence is behind the source's, it continues ``skip_ids`` after it.
+
+        ``replaces`` says that :meth:`delete_extra` has run, so the target ends up with the source's objects alone.
+        """
         before = self._source_state()
         self._raise_sequence(skip_ids)
         if self.target.get(SCHEMA + self.prefix) is None and not self.target.has_prefix(OBJECT + self.prefix):
@@ -87,7 +90,7 @@ class ModelCopy:
                     self.target.put(rows)
                     self.advance(len(rows))
         else:
-            self._merge(keeps_existing, skips_equal)
+            self._merge(keeps_existing, replaces)
         if self._source_state() != before:
             self._raise_sequence(skip_ids)
             self._trust_indexes(None, "changed during the copy")
@@ -178,9 +181,23 @@ class ModelCopy:
                     return None
         return schema
 
-    def _merge(self, keeps_existing: bool, skips_equal: bool) -> None:
+    def _compare_fields(self, replaces: bool) -> None:
+        """Keep the target's field record, by which ``keyspace_reindex`` converts objects, true for what is copied."""
+        key = SCHEMA + self.prefix + _FIELDS
+        theirs, ours = self.source.get(key), self.target.get(key)
+        if ours is None or (theirs and payload_of(theirs) == payload_of(ours)):
+            return
+        if theirs and replaces:
+            self.target.put([(key, theirs)])
+        else:
+            self.target.execute("delete", self.target.number, key)
+        if theirs:
+            self._report("the source has different fields. Run keyspace_reindex on the target.")
+
+    def _merge(self, keeps_existing: bool, replaces: bool) -> None:
         if not self.source.has_prefix(OBJECT + self.prefix):
             return
+        self._compare_fields(replaces)
         indexes = self._trust_indexes(self._compare_definitions(), "has different indexes")
         scanned = self._scan(self.source, [f"{name}\0".encode() for name in indexes])
         pending = {key: new for key, new in scanned.items() if new.revision is not None}
@@ -189,7 +206,7 @@ class ModelCopy:
             present = self._scan(self.target)
             if keeps_existing:
                 pending = {key: new for key, new in pending.items() if present[key].revision is None}
-            elif skips_equal:
+            elif replaces:
                 pending = {key: new for key, new in pending.items() if not new.equals(present[key])}
             groups, refused = _plan_merge(pending, present)
             duplicates += refused

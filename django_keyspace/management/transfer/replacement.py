@@ -142,7 +142,7 @@ class Replacement(RecordCopy):
         write_all(target.execute, calls())
 
     def _copy_model(self, copy: ModelCopy) -> None:
-        copy.run(keeps_existing=False, skip_ids=self.skip_ids, skips_equal=True)
+        copy.run(keeps_existing=False, skip_ids=self.skip_ids, replaces=True)
 
 
 def _label(database: int, aliases: dict[str, int]) -> str:
