@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 
+from django_keyspace._utils.interrupts import reraise_interrupt
+
 Identity = tuple[int, int]
 """Device and inode."""
 
@@ -12,6 +14,7 @@ def identity_of(descriptor: int) -> Identity | None:
     """The file that a descriptor stands for now; None if it is closed."""
     try:
         found = os.fstat(descriptor)
-    except OSError:
+    except OSError as error:
+        reraise_interrupt(error)
         return None
     return found.st_dev, found.st_ino

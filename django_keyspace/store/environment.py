@@ -30,6 +30,7 @@ from django_keyspace.store.files.disk_space import create_with_room, fill_holes
 from django_keyspace.store.files.file_ownership import give_to_owner, occupy_standard_files
 from django_keyspace.store.files.folder import DATA_FILE, READERS_FILE, Folder, FolderState
 from django_keyspace.store.files.page_check import LmdbFile
+from django_keyspace.store.files.recovery import MaskedTransaction, Recovery
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
 from django_keyspace.store.record import META_KEY as META_KEY
 from django_keyspace.store.retention.access_frequency import Usage
@@ -56,7 +57,9 @@ _COUNT = struct.Struct("<Q")
 _META = struct.Struct("<HHQQQ")
 pack_meta, unpack_meta = _META.pack, _META.unpack
 """For each write: the fields of :class:`Meta` as a plain tuple."""
-_META_FORMAT: Final = 1
+META_FORMAT: Final = 1
+META_FORMAT_RECOVERING: Final = 2
+"""The format while dropped records are still in the file: see ``recovery.py``."""
 _PAGES_OF_DATABASE = struct.Struct("=8xQQQ").unpack_from
 """Branch, leaf and overflow pages in LMDB's record of a named database."""
 META_CLEAN: Final = 1
@@ -117,6 +120,8 @@ class Environment:
         sessions: handle of the table of clients' sessions.
         limits: what arguments are checked against.
         begin: LMDB's ``begin``.
+        begin_unchecked: the fast path of :meth:`begin_read`. After an error, the caller reads again with that method.
+        recovery: hides the records that were dropped after a power cut.
         page_bytes: size of a page of the file.
         readers: LMDB's table of readers.
         checkpoints: protects the last synced state.
@@ -156,8 +161,9 @@ class Environment:
             if not read_only:
                 self._check_roots()
             self.lmdb.reader_check()
-            with self.lmdb.begin() as txn:
+            with self.begin_checked() as txn:
                 self.opening_meta = self.read_meta(txn)
+                self.recovery = Recovery(self, txn)
         except lmdb.BadTxnError as error:
             self._close_files()
             if read_only:
@@ -166,6 +172,7 @@ class Environment:
         except BaseException:
             self._close_files()
             raise
+        self.begin_unchecked: Any = self.begin_read if self.recovery.is_pending else self.begin
         self.page_bytes = int(self.lmdb.stat()["psize"])
         self.usage = Usage(folder.path, options.max_bytes, makes_file=not read_only)
         self.file_bytes = 0
@@ -262,11 +269,11 @@ class Environment:
                 self.lmdb.open_db(name, txn=txn)
             # The clock of a replicated store is its log's, which begins before the first entry.
             log_ms, boot_ms = (0, 0) if self.options.replicated else clock.next_log_time(0, 0)
-            self.write_meta(txn, Meta(_META_FORMAT, META_CLEAN, 0, log_ms, boot_ms))
+            self.write_meta(txn, Meta(META_FORMAT, META_CLEAN, 0, log_ms, boot_ms))
         self.sync()
 
     def _check_format(self) -> None:
-        with self.lmdb.begin() as txn:
+        with self.begin_checked() as txn:
             record = txn.get(META_KEY)
             names = [*_INDEXES, *self._database_names().values()]
             # LMDB 1.0 keeps a name with the zero at its end, and 0.9 without.
@@ -280,10 +287,10 @@ class Environment:
                 "another LOCATION."
             )
         version = _META.unpack(record)[0]
-        if version != _META_FORMAT:
+        if version not in (META_FORMAT, META_FORMAT_RECOVERING):
             raise ForeignStore(
-                f"The data of {self.folder.path} has format {version}; this release knows {_META_FORMAT}. It was not "
-                "touched. Use the release that made it."
+                f"The data of {self.folder.path} has format {version}; this release knows {META_FORMAT} and "
+                f"{META_FORMAT_RECOVERING}. It was not touched. Use the release that made it."
             )
         if not has_all and self._read_only:
             raise ForeignStore(
@@ -303,6 +310,30 @@ class Environment:
         names = {number: b"database%d" % number for number in numbers}
         return names | {MODELS_BASE + number: b"models%d" % number for number in numbers}
 
+    def begin_read(self) -> Any:
+        """Begin a transaction for reading records."""
+        if not self.recovery.is_pending:
+            return self.begin_checked()
+        return self.recovery.mask(self.begin_checked())
+
+    def begin_checked(self) -> Any:
+        """Begin a read transaction whose errors do mean damage.
+
+        A reader that is held up between choosing its snapshot and copying the snapshot's roots finds those of a later one.
+        LMDB 1.0 refuses to mix them, but reports that as damage of the unnamed database.
+        """
+        for _ in range(_LOOKS_MAX):
+            txn = self.begin()
+            try:
+                txn.get(META_KEY)
+                return txn
+            except BaseException as error:
+                is_overtaken = txn.id() < self.lmdb.info()["last_txnid"]
+                txn.abort()
+                if not (is_overtaken and isinstance(error, lmdb.CorruptedError | lmdb.BadTxnError)):
+                    raise
+        raise lmdb.BadTxnError("writers kept overtaking this reader")
+
     def retire(self) -> None:
         """Tell all who have this file open that another one has taken its place."""
         with self.lmdb.begin(write=True) as txn:
@@ -313,7 +344,11 @@ class Environment:
         """Bring every commit so far to the disk. A failure is remembered in the folder: a later success means nothing then."""
         self.check_descriptors()
         try:
-            self.lmdb.sync(True)
+            if self._read_only:  # LMDB refuses to sync these
+                with LmdbFile(self.folder.file(DATA_FILE)) as file:
+                    file.sync()
+            else:
+                self.lmdb.sync(True)
         except lmdb.Error:
             self.folder.note_failed_sync()
             raise
@@ -347,6 +382,8 @@ class Environment:
 
     def child_transaction(self, parent: Any) -> Any:
         """A transaction within a write transaction, for ``atomic``."""
+        if isinstance(parent, MaskedTransaction):
+            return MaskedTransaction(self.child_transaction(parent.raw), self.recovery)
         return self.lmdb.begin(write=True, parent=parent)
 
     def kept_records(self, txn: Any, database: int) -> int:
@@ -408,7 +445,7 @@ class Environment:
 
     def committed_bytes(self) -> int:
         """Bytes of the pages that hold data as of the last commit."""
-        with self.begin() as txn:
+        with self.begin_checked() as txn:
             return self.data_bytes(txn)
 
     def data_bytes(self, txn: Any) -> int:

@@ -2,6 +2,9 @@
 
 It starts with the first write of a process and sleeps while there is nothing to do. Each process that writes runs one;
 their work is cheap to find done already: the sweep first looks, in a read transaction, whether anything is due.
+
+In a store with checkpoints, it also runs in processes that only read. There it takes the checkpoints that killed writers have
+missed, and continues a recovery.
 """
 
 from __future__ import annotations
@@ -28,6 +31,8 @@ _READER_LOOK_TICKS: Final = 5
 _IDLE_TICKS_UNTIL_CLEAN: Final = 3
 _SESSIONS_CHECK_S: Final = 30.0
 _TOUCH_S: Final = 3600.0
+_SLICE_PAUSE_S: Final = 0.003
+"""Longer than a waiting writer sleeps, so that it gets the lock between two slices of a recovery."""
 SESSIONS_AT_A_TIME: Final = 500
 
 
@@ -48,6 +53,8 @@ class Maintenance(BackgroundThread):
         self._seen_commits = 0
         self._unsynced = False
         self._is_clean = True
+        self._is_recovering = False
+        self._progress: bytes | None = None
         self._has_failed = self._must_write_anew = False
         self._idle_ticks = self._ticks = 0
         self.readers = ReaderWatch(store.path)
@@ -59,17 +66,33 @@ class Maintenance(BackgroundThread):
     def work(self) -> None:
         """Do the upkeep once a second."""
         while not self.is_stopping:
-            self.sleep(TICK_S)
+            self.sleep(0 if self._is_recovering else TICK_S)
             if self.is_stopping:
                 return
+            self._is_recovering = False
             try:
-                self.tick()
+                if self._store.counters.commits:
+                    self.tick()
+                elif not self._store.reopen_if_replaced():
+                    self._store.take_checkpoint(only_abandoned=True)
+                self._continue_recovery()
             except KeyspaceError as error:
                 logger.warning("Upkeep of %s: %s", self._store.path, error)
             except Exception:
                 logger.exception("Upkeep of %s failed.", self._store.path)
             if not self._store.is_open:
                 return  # the next write starts the thread again
+
+    def _continue_recovery(self) -> None:
+        """Delete dropped records until the next tick, unless another process is doing that."""
+        store, ends_s = self._store, monotonic() + TICK_S
+        while not self.is_stopping and (began_s := monotonic()) < ends_s:
+            seen, self._progress = self._progress, store.recovery_progress()
+            if self._progress is None or seen not in (None, self._progress):
+                return
+            self._progress = store.recover_slice()
+            self.sleep(max((monotonic() - began_s) / 2, _SLICE_PAUSE_S))
+        self._is_recovering = True
 
     def is_needed(self) -> bool:
         """Return True if the store was opened again while the thread was ending."""

@@ -76,9 +76,8 @@ class ReadOnlyStore(Store):
                 return _READS[name](txn, self._environment, now_ms, *arguments), index
             finally:
                 txn.abort()
-        except lmdb.Error as error:
+        except lmdb.Error:
             active.pop(ident, None)
-            self._recover(error)
             return self._visit_slowly(min_index, now_ms, name, arguments)
         finally:
             active.pop(ident, None)
@@ -145,7 +144,7 @@ class ReadOnlyStore(Store):
         except lmdb.Error as error:
             raise explain(error, self.path) from error
         self._environment = environment
-        self._begin = environment.begin
+        self._begin = environment.begin_unchecked
         self._pid = process_id()
 
     def reopen_if_replaced(self) -> bool:

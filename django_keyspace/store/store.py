@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -34,12 +35,14 @@ from django_keyspace.operations import Call
 from django_keyspace.store import clock, deduplication
 from django_keyspace.store.apply import WRITES, apply
 from django_keyspace.store.concurrency.exclusive_writes import ExclusiveWrites
+from django_keyspace.store.concurrency.exit_guard import exit_guard
 from django_keyspace.store.concurrency.locking import LockClosed, WriterLock
 from django_keyspace.store.concurrency.signal_safe_thread import run_apart
 from django_keyspace.store.concurrency.transaction_gate import TransactionGate
 from django_keyspace.store.concurrency.writer_thread import Done, WriterThread
 from django_keyspace.store.environment import (
     META_CLEAN,
+    META_FORMAT,
     META_KEY,
     META_OVERLAY,
     META_RETIRED,
@@ -59,14 +62,17 @@ from django_keyspace.store.errors import (
 from django_keyspace.store.files.backup import StoreCopy
 from django_keyspace.store.files.compaction import renew
 from django_keyspace.store.files.disk_space import DiskLimit
-from django_keyspace.store.files.folder import LOCK_FILE, Folder
+from django_keyspace.store.files.folder import CHECKPOINT_FILE, LOCK_FILE, Folder
 from django_keyspace.store.files.open_elsewhere import Presence
+from django_keyspace.store.files.recovery import PROGRESS_KEY, MaskedTransaction, delete_slice
 from django_keyspace.store.files.startup import open_beside_writer, open_environment
 from django_keyspace.store.maintenance import Maintenance
 from django_keyspace.store.options import Counters, StoreOptions
 from django_keyspace.store.queries import READS
+from django_keyspace.store.replies import drop_excess
 from django_keyspace.store.retention import expiry
 from django_keyspace.store.retention.capacity import COMMIT_FIRST, Admission, grows, written_keys
+from django_keyspace.store.retention.clearing import SLICE_RECORDS
 from django_keyspace.store.stats.call_counts import Reads, count_writes, reads_for
 from django_keyspace.store.stats.slow_calls import SLOW_S, note_in_folder
 from django_keyspace.store.write_transaction import WriteContext
@@ -276,9 +282,15 @@ class Store:
         self._presence = Presence(self.path)
         self._identities = self.folder.identities()
         self._lock = lock
-        self._begin = environment.begin
+        self._begin = environment.begin_unchecked
         self._pid = process_id()
         self.fit_to_disk()
+        self._watch_checkpoints()
+
+    def _watch_checkpoints(self) -> None:
+        """Start the upkeep of a store that has checkpoints, even in a process that only reads: its writers may be gone."""
+        if self._lock and not self._maintenance.is_running and os.access(self.folder.file(CHECKPOINT_FILE), os.F_OK):
+            self._maintenance.start()
 
     def _open_environment(self) -> Environment:
         return open_environment(self.folder, self.options, self.counters)
@@ -315,9 +327,7 @@ class Store:
         elif isinstance(error, lmdb.ReadonlyError):  # see open_beside_writer
             self._close(close_lock=lock is None)
         elif isinstance(error, lmdb.BadTxnError):
-            # A reader that was held up between choosing its snapshot and copying the snapshot's roots found those of a
-            # later one, and LMDB 1.0 refuses to mix them. Nothing was read; the next transaction is a new one. A writer cannot
-            # lose such a race: opening the store again shows whether the page is damaged.
+            # Only a reader can lose the race in Environment.begin_checked. Reopening shows whether the page is damaged.
             if lock is not None:
                 self._close(close_lock=False)
         elif not (isinstance(error, lmdb.ReadersFullError) and self.check_readers()):
@@ -435,7 +445,7 @@ class Store:
             try:
                 self.gate.enter(what)
                 if environment is self._environment:
-                    txn = environment.begin()
+                    txn = environment.begin_read()
                     result = do(txn, environment)
                     txn.abort()
                     self.gate.leave(outer)
@@ -524,6 +534,7 @@ class Store:
             lock.close()  # not within the gate: its holder may stand in front of it
         self._last_commit = (0, ())
         self._sessions = {}
+        exit_guard.forget(self)
 
     def _close_environment(self, caller: int) -> WriterLock | None:
         """Close the environment. Runs where no signal handler comes in between.
@@ -671,6 +682,7 @@ class Store:
             held: the writer lock, if the caller holds it and keeps it.
         """
         acquire: Callable[[float], None]
+        release: Callable[[], None]
         for attempt in _ATTEMPTS:
             environment = self._environment if held or self._pid == process_id() else self._opened()
             lock = self._lock
@@ -760,7 +772,7 @@ class Store:
             if meta[1] & META_RETIRED:
                 raise RetiredFile(f"The data file of {self.path} was replaced.")
         version, flags, revision, log_ms, boot_ms = meta
-        if flags & ~META_CLEAN:
+        if flags & ~META_CLEAN or version != META_FORMAT:
             self._plain_context = None
         elif self._plain_context is None:
             self._plain_context = WriteContext(None, environment, 0, 0, False)
@@ -773,7 +785,11 @@ class Store:
             context.sessions = self._sessions
         if flags & META_CLEAN:
             environment.checkpoints.pin(txn, txn_id, self._admission.limit_bytes)
+        if version != META_FORMAT:
+            context.txn = MaskedTransaction(txn, environment.recovery)
         result = work(context, *arguments)
+        if version != META_FORMAT and txn.get(PROGRESS_KEY) is None:
+            version = META_FORMAT
         if context.changed:
             self._commit(context, txn_id, version, flags, boot_ms, log_ms)
         else:
@@ -794,13 +810,13 @@ class Store:
         if refusal is COMMIT_FIRST:
             context.changed = True
             return None
-        results: list[Any] = []
-        for call in calls:
-            if refusal is not None and grows(call) and not deduplication.is_kept(context, call):
-                results.append(refusal)
-            else:
-                results.append(_outcome(context, call))
-        return results
+        results = (
+            refusal
+            if refusal is not None and grows(call) and not deduplication.is_kept(context, call)
+            else _outcome(context, call)
+            for call in calls
+        )
+        return drop_excess(results, self.options.reply_bytes_max)
 
     def _follow_up(self, environment: Environment) -> None:
         """Remove the pin after a commit, and take or request the checkpoint that the commit has asked for."""
@@ -832,9 +848,12 @@ class Store:
         if context.kept:
             self._note_kept_records(context, flags)
             context.kept = {}
-        if flags & META_CLEAN and not context.store.checkpoints.cover(context, txn_id):
-            self.folder.mark_dirty()
-            flags ^= META_CLEAN
+        if flags & META_CLEAN:
+            if not context.store.checkpoints.cover(context, txn_id):
+                self.folder.mark_dirty()
+                flags ^= META_CLEAN
+            elif self not in exit_guard.stores and self.options.durability == "interval":
+                exit_guard.watch(self)
         flags = flags | META_OVERLAY if context.has_overlay else flags & ~META_OVERLAY
         sessions = deduplication.remembered(context) if context.sessions else context.sessions
         meta = (version, flags, context.revision, log_ms, boot_ms)
@@ -957,7 +976,6 @@ class Store:
             active.pop(ident, None)
             if not isinstance(error, lmdb.Error):
                 raise
-            self._recover(error)
         return self._read_slowly(name, arguments)
 
     def _read_slowly(self, name: str, arguments: Sequence[Any]) -> Any:
@@ -979,6 +997,7 @@ class Store:
             if not self.reopen_if_replaced() and environment is not None:
                 environment.usage.look()
             self.count_if_watched()
+            self._watch_checkpoints()
         if now_ms != log_ms:
             self._look_at_ms = 0
             return now_ms
@@ -1051,7 +1070,7 @@ class Store:
         if environment is not self._environment:
             return None
         try:
-            return environment.begin()
+            return environment.begin_read()
         except lmdb.Error as error:
             self._recover(error)
             return None
@@ -1068,24 +1087,52 @@ class Store:
             else:
                 environment.sync()
 
+    def take_checkpoint(self, *, only_abandoned: bool = False) -> None:
+        """Move the checkpoint to the last commit, if the store has one that is behind. Needs no writer lock.
+
+        Arguments:
+            only_abandoned: leave a checkpoint alone that has moved since the last such call.
+        """
+        if not self.is_open or self.folder.refresh().clean is not None:
+            return
+        with self._inside("checkpoint") as environment:
+            checkpoints = environment and environment.checkpoints
+            if checkpoints and (checkpoints.is_abandoned() if only_abandoned else checkpoints.is_behind()):
+                checkpoints.take()
+
     def repair_checkpoint(self) -> None:
         """Take the checkpoint that a killed writer has missed, or resume checkpoints after they were withdrawn."""
-        state = self.folder.refresh()
-        if state.clean or not state.keeps_records:
-            return
 
         def resume() -> None:
             with self._inside("checkpoint") as environment:
                 is_possible = environment is not None and environment.checkpoints.is_possible()
             if is_possible and self._lock is not None:
-                self._set_flag(META_CLEAN, self.folder.mark_clean, held=self._lock)
+                self._set_flag(META_CLEAN, self._note_clean, held=self._lock)
 
-        if state.clean is False:
+        state = self.folder.refresh()
+        if state.clean is None:
+            self.take_checkpoint(only_abandoned=True)
+        elif not state.clean and state.keeps_records:
             self._with_lock(resume)
-            return
-        with self._inside("checkpoint") as environment:
-            if environment is not None and environment.checkpoints.is_abandoned():
-                environment.checkpoints.take()
+
+    def recovery_progress(self) -> bytes | None:
+        """Return a value that changes with each slice of a recovery, or None if no dropped records are left."""
+        environment = self._environment
+        if environment is None or not environment.recovery.is_pending:
+            return None
+        progress: bytes | None = self.look("recovery", lambda txn, _: txn.get(PROGRESS_KEY))
+        return progress
+
+    def recover_slice(self, records_max: int = SLICE_RECORDS) -> bytes | None:
+        """Delete some of the records that were dropped after a power cut. Return :meth:`recovery_progress` after that."""
+        try:
+            return self._write(
+                lambda environment: self._in_transaction(environment, delete_slice, records_max), self._lock_wait_s
+            )
+        except NoSpace:
+            if records_max == 1:
+                raise
+        return self.recover_slice(max(records_max // 10, 1))
 
     def mark_clean(self, wait_s: float | None = None) -> None:
         """Sync, and say in the state file that nothing is unsynced.
@@ -1094,7 +1141,11 @@ class Store:
             wait_s: how long to wait for the writer lock; default: the option ``lock_wait_ms``.
         """
         if self.options.durability != "commit":
-            self._set_flag(META_CLEAN, self.folder.mark_clean, wait_s)
+            self._set_flag(META_CLEAN, self._note_clean, wait_s)
+
+    def _note_clean(self) -> None:
+        self.folder.mark_clean()
+        exit_guard.forget(self)
 
     def retire(self) -> None:
         """Say in the store, durably, that another one has taken its place. Those who read it beside this process look there."""
@@ -1117,12 +1168,8 @@ class Store:
         with self._inside("look for due records") as environment:
             if environment is None:
                 return False
-            with (
-                contextlib.suppress(lmdb.BadTxnError),
-                environment.begin() as txn,
-            ):  # see _recover; there is a next tick
+            with environment.begin_checked() as txn:
                 return expiry.is_sweep_due(WriteContext(txn, environment, self._now(txn), 0))
-            return False
 
     def is_filling(self) -> bool:
         """Return whether the data has taken an eighth of ``max_bytes``, as far as this process knows. Looks at nothing."""
@@ -1138,12 +1185,8 @@ class Store:
         with self._inside("look for sessions") as environment:
             if environment is None:
                 return []
-            with (
-                contextlib.suppress(lmdb.BadTxnError),
-                environment.begin() as txn,
-            ):  # see _recover; there is a next time
+            with environment.begin_checked() as txn:
                 return deduplication.due(txn, environment, self._now(txn), most)
-            return []
 
     def before_fork(self) -> dict[int, str]:
         """End this store's threads and hold transactions back until :meth:`after_fork_in_parent`.
@@ -1152,11 +1195,11 @@ class Store:
             What still runs after a bounded wait, by thread id.
         """
         self._writer.stop()  # first: what it commits may start the other thread
-        if self._maintenance.is_running:
-            self._maintenance.stop()  # the next write starts it again: threads must not be there before the hooks are over
-            if self.options.durability == "interval" and not self.folder.state.clean:
-                with contextlib.suppress(KeyspaceError):
-                    self.mark_clean(_FORK_WAIT_S)  # a process that only forks from now on leaves nothing unsynced
+        was_running = self._maintenance.is_running
+        self._maintenance.stop()  # the next call starts it again: threads must not be there before the hooks are over
+        is_unsynced = self in exit_guard.stores or (was_running and not self.folder.state.clean)
+        if is_unsynced and self.is_open and self.counters.commits and self.options.durability == "interval":
+            self._sync_finally(_FORK_WAIT_S)  # the parent may never write again
         self._cancel_copies()
         return self.gate.shut(_QUIET_WAIT_S)
 
@@ -1166,10 +1209,16 @@ class Store:
             return
         self._writer.stop()
         self._maintenance.stop()
+        self._sync_finally()
+        self._close()
+
+    def _sync_finally(self, wait_s: float | None = None) -> None:
+        """Mark the store clean if this process has written. Otherwise, or without the writer lock, take a checkpoint."""
         if self.counters.commits:
             with contextlib.suppress(KeyspaceError):
-                self.mark_clean()
-        self._close()
+                self.mark_clean(wait_s)
+        with contextlib.suppress(KeyspaceError):
+            self.take_checkpoint()
 
 
 _child_locks: dict[int, threading.Lock] = {}

@@ -55,11 +55,16 @@ class BackgroundThread:
                 return False
         return True
 
+    @property
+    def is_starting(self) -> bool:
+        """Whether a thread was started that has not begun its work yet."""
+        started = self._started
+        return started is not None and started.is_alive() and not self.is_running
+
     def stop(self) -> None:
         """End the thread and wait for it; does not wait in the thread itself."""
-        started = self._started
-        while started is not None and started.is_alive() and not self.is_running:
-            time.sleep(0.0001)  # until it has begun
+        while self.is_starting:
+            time.sleep(0.0001)
         thread = self._thread
         if not self.is_running or thread is None:
             return

@@ -28,6 +28,7 @@ from typing import Any, Final
 
 import lmdb
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import LockTimeout, StorageError
 from django_keyspace.store.clock import steady_s
 from django_keyspace.store.errors import advice
@@ -127,7 +128,8 @@ class WriterLock:
         self.restarts = 0
         try:
             flock(self._file, _EXCLUSIVE_NOW)
-        except (OSError, ValueError):  # held by another process, or closed: acquire() tells which
+        except (OSError, ValueError) as error:  # held by another process, or closed: acquire() tells which
+            reraise_interrupt(error)
             self._mutex.release()
             return False
         return True

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import lmdb
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.store.files.closed_descriptors import (
     close_unless_reused,
     find_descriptors,
@@ -84,7 +85,8 @@ class ReaderTable:
         try:
             if os.lseek(self._file, 0, os.SEEK_CUR) == _POSITION:
                 return False
-        except OSError:
+        except OSError as error:
+            reraise_interrupt(error)
             return True
         return identity_of(self._file) != self._identity
 
@@ -123,6 +125,7 @@ class ReaderTable:
             self._table = table
         except BaseException as error:
             self.release_slot()
+            reraise_interrupt(error)
             # No descriptor is left, or a reentrant call has written or closed the store.
             if not isinstance(error, OSError | ValueError):
                 raise
@@ -170,5 +173,6 @@ class ReaderTable:
         try:
             os.lockf(self._file, os.F_TEST, length)
         except OSError as error:
+            reraise_interrupt(error)
             return error.errno in (errno.EACCES, errno.EAGAIN)
         return False

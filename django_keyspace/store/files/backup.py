@@ -53,6 +53,9 @@ class StoreCopy:
         self._thread = Thread(target=self._run, name="keyspace-copy", daemon=True)
 
     def __enter__(self) -> StoreCopy:
+        self._store._opened()
+        while self._store.recovery_progress():  # the copy must not hold dropped records
+            self._store.recover_slice()
         self._store.copies.add(self)
         self._thread.start()
         self.facts = self._begun.get()
@@ -93,7 +96,7 @@ class StoreCopy:
             environment = store._opened()
             store.gate.enter("copy")
             try:
-                with environment.begin() as transaction:
+                with environment.begin_checked() as transaction:
                     self._begun.put(self._read(transaction))
                     environment.lmdb.copyfd(self._sending.fileno(), compact=True, txn=transaction)
             finally:

@@ -38,14 +38,14 @@ class Checkpoint(NamedTuple):
     roots: bytes
     meta: bytes
 
-    def is_intact(self, data_path: str) -> bool:
-        """Return whether a data file still has this state. Reads all of its trees.
+    def is_intact(self, data_path: str, limit_s: float) -> bool:
+        """Return whether a data file still has this state, as far as reading its trees for some seconds shows.
 
         This finds a checkpoint that belongs to another file, or that a program has overwritten without withdrawing it.
         """
         try:
             with LmdbFile(data_path, self.roots) as file:
-                file.check_all()
+                file.check_all(limit_s)
                 return self.meta in dict(file.main_records()).values()
         except lmdb.CorruptedError:
             return False

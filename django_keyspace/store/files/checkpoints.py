@@ -18,7 +18,9 @@ from typing import TYPE_CHECKING, Final
 
 import lmdb
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import StorageError
+from django_keyspace.store.clock import wall_ms
 from django_keyspace.store.concurrency.signal_safe_thread import run_apart
 from django_keyspace.store.errors import advice
 from django_keyspace.store.files.checkpoint_file import Checkpoint, read_checkpoint, save_checkpoint
@@ -41,10 +43,11 @@ _BUDGET_BYTES_MIN: Final = 2**20
 _PAGES_PER_COMMIT: Final = 7
 """About how many pages a commit writes besides the leaves with its records."""
 _CAPTURES_MAX: Final = 1000
+_OVERDUE_S: Final = 2.0
 
 
 class Checkpoints:
-    """The checkpoints of one environment. All methods but :meth:`take` and :meth:`is_abandoned` need the writer lock.
+    """The checkpoints of one environment. All methods that change something, except :meth:`take`, need the writer lock.
 
     A write transaction that finds ``META_CLEAN`` calls :meth:`pin` first, and :meth:`cover` just before its commit.
 
@@ -186,6 +189,7 @@ class Checkpoints:
             checkpoint, written_bytes = captured
             run_apart(lambda: save_checkpoint(self._path, checkpoint, previous))
         except OSError as error:
+            reraise_interrupt(error)
             raise StorageError(f"{self._path} cannot be written: {error.strerror}. {advice(error.errno)}") from error
         self._latest = max(self._latest, (checkpoint.transaction, written_bytes))
         environment.lmdb.reader_check()  # a killed writer leaves its pin behind
@@ -195,7 +199,7 @@ class Checkpoints:
         """Return the current state and the bytes written up to it. None if writers kept overtaking this thread."""
         with LmdbFile(self._folder.file(DATA_FILE)) as file:
             for _ in range(_CAPTURES_MAX):
-                with contextlib.suppress(lmdb.BadTxnError), self._environment.begin() as txn:
+                with contextlib.suppress(lmdb.BadTxnError), self._environment.begin_checked() as txn:
                     roots = file.read_roots(txn.id())
                     if self._last_commit() == txn.id():  # otherwise the next but one may be overwriting that meta page
                         stamp = txn.get(STAMP_KEY)
@@ -205,9 +209,26 @@ class Checkpoints:
     def _last_commit(self) -> int:
         return int(self._environment.lmdb.info()["last_txnid"])
 
+    def is_behind(self) -> bool:
+        """Return whether there are commits after the saved checkpoint."""
+        saved = self._saved()
+        return saved is None or saved.transaction != self._last_commit()
+
     def is_abandoned(self) -> bool:
         """Return whether the checkpoint is behind and has not moved since the last call, as when a writer was killed."""
-        seen = self._seen
-        with contextlib.suppress(OSError):
-            self._seen = read_checkpoint(self._path)
-        return seen == self._seen and (seen is None or seen.transaction != self._last_commit())
+        seen, self._seen = self._seen, self._saved()
+        return seen == self._seen and self.is_behind()
+
+    def is_overdue(self) -> bool:
+        """Like :meth:`is_abandoned`, for a process that has just opened the store and goes by the checkpoint's age."""
+        with contextlib.suppress(FileNotFoundError):
+            if abs(wall_ms() / 1000 - os.stat(self._path).st_mtime) < _OVERDUE_S:
+                return False
+        return self.is_behind()
+
+    def _saved(self) -> Checkpoint | None:
+        try:
+            return read_checkpoint(self._path)
+        except OSError as error:
+            reraise_interrupt(error)
+            return None

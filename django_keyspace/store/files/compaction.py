@@ -15,6 +15,7 @@ import os
 
 import lmdb
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.store.environment import READERS_BYTES, Environment
 from django_keyspace.store.errors import free_disk_bytes
 from django_keyspace.store.files.disk_space import create_with_room
@@ -66,6 +67,7 @@ def replace_file(environment: Environment) -> bool:
         os.replace(new, folder.file(DATA_FILE))
         sync_folder(folder.path)
     except (lmdb.Error, OSError) as error:
+        reraise_interrupt(error)
         logger.warning("The data of %s could not be copied into a smaller file: %s", folder.path, error)
         return False
     return True

@@ -15,8 +15,9 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.store.errors import free_disk_bytes
-from django_keyspace.store.files.file_ownership import create_file
+from django_keyspace.store.files.file_ownership import create_file, ignore_os_errors
 from django_keyspace.store.files.folder import DATA_FILE, RESERVE_FILE
 
 _RESERVE_BYTES: Final = 2 * 2**20
@@ -78,7 +79,8 @@ class DiskLimit:
         try:
             _keep_reserve(self._folder, self._reserve)
             limit_bytes = min(room_for_store(self._folder), self._max_bytes)
-        except OSError:
+        except OSError as error:
+            reraise_interrupt(error)
             return None
         if limit_bytes < self._max_bytes:  # little at a time: what evicts takes pages itself
             used_bytes = data_bytes()
@@ -101,7 +103,7 @@ class DiskLimit:
         is_in_a_row = now_s - self._last_refusal_s < _IN_A_ROW_S and writes == self._writes
         self._refusals = self._refusals + 1 if is_in_a_row else 1
         self._last_refusal_s, self._writes = now_s, writes
-        with contextlib.suppress(OSError):
+        with ignore_os_errors():
             os.remove(self._reserve)
         if self._refusals > _REFUSALS_MAX:
             return None
@@ -122,7 +124,7 @@ def _step_bytes(data_bytes: int) -> int:
 def _keep_reserve(folder: str, path: str) -> None:
     """Make the reserve if the disk is small, and still has room for more than that."""
     if 4 * _RESERVE_BYTES < free_disk_bytes(folder) < _SMALL_BYTES and not os.path.exists(path):
-        with contextlib.suppress(OSError):
+        with ignore_os_errors():
             create_with_room(path, _RESERVE_BYTES)
 
 

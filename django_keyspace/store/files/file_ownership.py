@@ -17,13 +17,25 @@ import errno
 import fcntl
 import os
 import stat
+from collections.abc import Iterator
 from typing import Final
+
+from django_keyspace._utils.interrupts import reraise_interrupt
 
 _STANDARD_FILES: Final = 3
 _HIGH_NUMBER: Final = 512
 _FOR_THE_GROUP: Final = stat.S_IRGRP | stat.S_IWGRP
 _SYNCS_NO_FOLDERS: Final = (errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EBADF)
 """Errors of file systems that cannot sync a folder, such as the shared folders of virtual machines."""
+
+
+@contextlib.contextmanager
+def ignore_os_errors() -> Iterator[None]:
+    """Like ``suppress(OSError)``, but let a signal handler's ``TimeoutError`` pass."""
+    try:
+        yield
+    except OSError as error:
+        reraise_interrupt(error)
 
 
 def create_file(path: str, flags: int = os.O_RDWR | os.O_CREAT, mode: int = 0o600, *, for_path: str = "") -> int:
@@ -49,7 +61,7 @@ def create_file(path: str, flags: int = os.O_RDWR | os.O_CREAT, mode: int = 0o60
             raise
         return os.open(path, flags, mode)
     owner = _owner_to_be(path, for_path)
-    with contextlib.suppress(OSError):  # a file system without owners
+    with ignore_os_errors():  # a file system without owners
         if owner is not None:
             os.fchown(descriptor, *owner)
         if _is_shared(path):
@@ -109,7 +121,7 @@ def give_to_owner(path: str) -> None:
 
 def occupy_standard_files() -> None:
     """Open the null device for standard input, output and error where the process has none."""
-    with contextlib.suppress(OSError):  # no more files can be opened, so these are; or there is no null device
+    with ignore_os_errors():  # no more files can be opened, so these are; or there is no null device
         while (descriptor := os.open(os.devnull, os.O_RDWR)) < _STANDARD_FILES:
             os.set_inheritable(descriptor, True)
         os.close(descriptor)

@@ -24,6 +24,7 @@ from typing import Final
 
 import lmdb
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import DamagedStore, ForeignStore, StorageError, UncleanStore
 from django_keyspace.store import clock
 from django_keyspace.store.errors import OUT_OF_FILES, advice, salvage_advice
@@ -63,6 +64,8 @@ _FILES: Final = (
 
 _CLOCK_SLACK_MS: Final = 60_000
 """By how much the wall clock may be corrected after the machine has started."""
+_CHECK_S: Final = 0.5
+"""A site waits while the pages of a checkpoint are checked, so the check of a large store is partial."""
 _RECOVERING: Final = "recovering"
 """Stands for the boot id while a store returns to its checkpoint."""
 
@@ -270,19 +273,25 @@ class Folder:
             pass  # no damage: opening the store explains these
         return None
 
-    def trusted_checkpoint(self) -> Checkpoint | None:
-        """Return the checkpoint if it covers the unsynced writes and its pages are intact. Raises OSError."""
+    def trusted_checkpoint(self, limit_s: float = _CHECK_S) -> Checkpoint | None:
+        """Return the checkpoint if it covers the unsynced writes and its pages are intact. Raises OSError.
+
+        Arguments:
+            limit_s: for how long to check pages.
+        """
         if self.state.clean is not None or self.has_failed_sync():
             return None
         checkpoint = read_checkpoint(self.file(CHECKPOINT_FILE))
-        return checkpoint if checkpoint is not None and checkpoint.is_intact(self.file(DATA_FILE)) else None
+        return checkpoint if checkpoint is not None and checkpoint.is_intact(self.file(DATA_FILE), limit_s) else None
 
     def _roll_back(self) -> None:
         """Put the data file back to its checkpoint. Raises UncleanStore if there is none to trust."""
-        checkpoint = self.trusted_checkpoint()
+        checkpoint = self.trusted_checkpoint(0 if self.is_recovering else _CHECK_S)  # a killed process has checked it
         if checkpoint is None:
             raise self._unclean()
         self.last_write_ms = self._last_known_ms()
+        with contextlib.suppress(FileNotFoundError):
+            os.remove(self.file(RESERVE_FILE))  # the disk may be full
         self._change(boot_id=_RECOVERING)
         with contextlib.suppress(FileNotFoundError):
             os.remove(self.file(READERS_FILE))  # it names the last commit
@@ -346,7 +355,8 @@ class Folder:
         """Return the device and inode of a file of the folder, or zeros if it is missing."""
         try:
             found = os.stat(self.file(name))
-        except OSError:
+        except OSError as error:
+            reraise_interrupt(error)
             return (0, 0)
         return (found.st_dev, found.st_ino)
 
@@ -419,6 +429,7 @@ class Folder:
             os.close(create_file(self.file(FAILED_SYNC_FILE)))
             sync_folder(self.path)
         except OSError as error:
+            reraise_interrupt(error)
             self._has_unnoted_failure = True
             logger.error("The failed sync of %s could not be recorded: %s", self.path, error.strerror)
 
@@ -427,6 +438,7 @@ class Folder:
         try:
             write_anew(self.file(DATA_FILE))
         except OSError as error:
+            reraise_interrupt(error)
             raise StorageError(
                 f"A sync of {self.path} has failed, and its data could not be rewritten: {error.strerror}. The store remains "
                 f"usable, but may not survive a power cut. {advice(error.errno)}"
@@ -451,6 +463,7 @@ class Folder:
             try:
                 return sync_folder(self.path)  # the process that wrote this may have been killed before its sync
             except OSError as error:
+                reraise_interrupt(error)
                 raise StorageError(f"{self.path} cannot be synced: {error.strerror}. {advice(error.errno)}") from error
         state = copy.copy(state)
         for name, value in fields.items():
@@ -483,6 +496,7 @@ class Folder:
             os.replace(temporary, path)
             sync_folder(self.path)
         except OSError as error:
+            reraise_interrupt(error)
             raise StorageError(
                 f"The state file {path} cannot be written: {error.strerror}. Nothing was changed. {advice(error.errno)}"
             ) from error
@@ -501,6 +515,7 @@ class Folder:
                 ) from None
             return None
         except OSError as error:
+            reraise_interrupt(error)
             raise StorageError(
                 f"The state file {path} cannot be opened: {error.strerror}. Nothing was changed. {advice(error.errno)}"
             ) from error

@@ -9,12 +9,16 @@ transaction, so only a page that the trees use has to be there.
 
 from __future__ import annotations
 
+import math
 import os
 import struct
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple, Self
 
 import lmdb
+
+from django_keyspace._utils.interrupts import reraise_interrupt
+from django_keyspace.store.clock import steady_s
 
 # Integers are in the host's byte order: LMDB's files do not move between architectures.
 _MAGIC: Final = 0xBEEFC0DE
@@ -27,6 +31,8 @@ _NODE = struct.Struct("=HHHH")
 _NUMBER = struct.Struct("=Q")
 _NO_PAGE: Final = 2**64 - 1
 _METAS: Final = 2
+_CHECKED_PAGES_MIN: Final = 256
+_OVERFLOW_PAGES_AND_ROOT = struct.Struct("=24xQ8xQ")
 
 _BRANCH, _LEAF, _OVERFLOW = 0x01, 0x02, 0x04
 _KINDS: Final = 0x6F
@@ -159,18 +165,44 @@ class LmdbFile:
     def check_roots(self) -> None:
         """Check the path to the first leaf of each database. Raises ``lmdb.CorruptedError``."""
         for page in self._leaves(self._main_root):
-            for root in self._databases(page):
+            for root, _ in self._databases(page):
                 next(self._leaves(root), None)
 
-    def check_all(self) -> None:
-        """Check every page that is in use, which reads all of the file. Raises ``lmdb.CorruptedError``."""
-        for page in self._leaves(self._free_root):
-            self._check_overflow(page)
-        for page in self._leaves(self._main_root):
-            self._check_overflow(page)
-            for root in self._databases(page):
-                for leaf in self._leaves(root):
-                    self._check_overflow(leaf)
+    def check_all(self, limit_s: float = math.inf) -> None:
+        """Check every page that is in use, level by level from the roots. Raises ``lmdb.CorruptedError``.
+
+        Arguments:
+            limit_s: stop after so many seconds. Each commit replaces the upper pages, so these show best whether a state is
+                still there.
+        """
+        ends_s, looked_at = steady_s() + limit_s, 0
+        # The number of each page, and whether its tree has values with pages of their own.
+        level = [(root, True) for root in (self._free_root, self._main_root) if root != _NO_PAGE]
+        while level:
+            below: list[tuple[int, bool]] = []
+            for number, has_overflow in sorted(level):  # in the order of the file
+                looked_at += 1
+                if looked_at > self.last_page:
+                    raise lmdb.CorruptedError("a page leads back to itself")
+                if looked_at > _CHECKED_PAGES_MIN and steady_s() > ends_s:
+                    return
+                kind, page = self._page(number)
+                if kind == _BRANCH:
+                    below += [(child, has_overflow) for child in self._children(page)]
+                elif has_overflow:
+                    self._check_overflow(page)
+                    below += self._databases(page)
+                else:
+                    self._index(page)
+            level = below
+
+    def sync(self) -> None:
+        """Bring the file to the disk. Raises ``lmdb.Error``."""
+        try:
+            os.fsync(self._file)
+        except OSError as error:
+            reraise_interrupt(error)
+            raise lmdb.Error(f"fsync: {error.strerror}") from error
 
     def main_records(self) -> Iterator[tuple[bytes, bytes]]:
         """Keys and values of the unnamed database; of a value that does not fit into its page, where it is.
@@ -228,18 +260,24 @@ class LmdbFile:
             return self._read(self._overflow(page, position, size) * self.page_bytes + self._layout.header.size, size)
         return self._part(page, position, size)
 
-    def _nodes(self, page: bytes) -> Iterator[tuple[int, int, int, int, int]]:
-        """Position and header of each node of a branch or leaf page."""
+    def _index(self, page: bytes) -> tuple[int, ...]:
+        """The stored position of each node of a branch or leaf page."""
         *_, lower, upper = self._layout.header.unpack_from(page)
         start, offset = self._layout.header.size, self._layout.offset
         count = (lower + offset - start) // 2
         if count < 0 or lower > upper or upper + offset > len(page):
             raise lmdb.CorruptedError("a page's index is damaged")
-        for position in struct.unpack_from(f"={count}H", page, start):
-            try:
-                yield position + offset, *_NODE.unpack_from(page, position + offset)
-            except struct.error:
-                raise lmdb.CorruptedError("a page's index is damaged") from None
+        positions = struct.unpack_from(f"={count}H", page, start)
+        if max(positions, default=0) + offset + _NODE.size > len(page):
+            raise lmdb.CorruptedError("a page's index is damaged")
+        return positions
+
+    def _nodes(self, page: bytes) -> Iterator[tuple[int, int, int, int, int]]:
+        """Position and header of each node of a branch or leaf page."""
+        offset = self._layout.offset
+        for position in self._index(page):
+            low, high, flags, key_bytes = _NODE.unpack_from(page, position + offset)
+            yield position + offset, low, high, flags, key_bytes
 
     def _values(self, page: bytes) -> Iterator[tuple[int, int, int]]:
         """Flags, position and size of each value of a leaf page."""
@@ -247,13 +285,13 @@ class LmdbFile:
             padding = key_bytes & 1 if self._layout.has_transactions else 0
             yield flags, position + _NODE.size + key_bytes + padding, low | high << 16
 
-    def _databases(self, page: bytes) -> Iterator[int]:
-        """The root pages of the databases whose records are in a leaf page of the unnamed one."""
+    def _databases(self, page: bytes) -> Iterator[tuple[int, bool]]:
+        """The root of each database whose record is in a leaf page, and whether it has values with pages of their own."""
         for flags, position, _ in self._values(page):
             if flags & _IS_DATABASE:
-                root = _DATABASE.unpack(self._part(page, position, _DATABASE.size))[3]
+                overflow_pages, root = _OVERFLOW_PAGES_AND_ROOT.unpack(self._part(page, position, _DATABASE.size))
                 if root != _NO_PAGE:
-                    yield root
+                    yield root, overflow_pages > 0
 
     def _check_overflow(self, page: bytes) -> None:
         """Check the pages of the values that do not fit into a leaf page."""

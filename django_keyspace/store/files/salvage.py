@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import re
 import shutil
@@ -76,7 +77,7 @@ def salvage(source: str, target: str) -> Report:
         checkpoint, is_synced = None, False
         with contextlib.suppress(DamagedStore):  # the state file is unreadable
             is_synced = bool(old.refresh().clean) and not old.lacks_state() and not old.has_failed_sync()
-            checkpoint = old.trusted_checkpoint()
+            checkpoint = old.trusted_checkpoint(math.inf)
         with DamagedFile(old.file(DATA_FILE), checkpoint.roots if checkpoint else None) as file:
             map_bytes = max(MAP_BYTES_DEFAULT, 3 * os.path.getsize(old.file(DATA_FILE)))
             report = _Salvage(file, is_synced or checkpoint is not None).into(new, map_bytes)

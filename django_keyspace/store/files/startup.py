@@ -11,12 +11,13 @@ from typing import Final
 
 import lmdb
 
-from django_keyspace.exceptions import StorageError
+from django_keyspace.exceptions import NoSpace, StorageError
 from django_keyspace.store import clock
-from django_keyspace.store.apply import apply
 from django_keyspace.store.environment import (
     GROWTH_LEAST,
     META_CLEAN,
+    META_FORMAT,
+    META_FORMAT_RECOVERING,
     Environment,
     Meta,
     count_databases,
@@ -26,6 +27,7 @@ from django_keyspace.store.errors import DAMAGE, MissingDatabases, explain
 from django_keyspace.store.files.compaction import replace_file
 from django_keyspace.store.files.folder import DATA_FILE, Folder
 from django_keyspace.store.files.page_check import LmdbFile
+from django_keyspace.store.files.recovery import delete_slice, evictable_counts, start_recovery
 from django_keyspace.store.options import Counters, StoreOptions
 from django_keyspace.store.sequences import skip_blocks
 from django_keyspace.store.write_transaction import WriteContext
@@ -34,6 +36,8 @@ logger = logging.getLogger("django_keyspace.store")
 
 _LOST_COMMITS_MAX: Final = 10_000
 """More than the budget between two checkpoints allows."""
+_FIRST_SLICE_RECORDS: Final = 5000
+"""The opening deletes so many dropped records, which completes the recovery of a small store."""
 
 
 def open_environment(folder: Folder, options: StoreOptions, counters: Counters) -> Environment:
@@ -60,7 +64,7 @@ def open_environment(folder: Folder, options: StoreOptions, counters: Counters) 
             if meta != environment.opening_meta and not options.replicated:
                 environment.close()
                 _write_meta(folder, options, meta)
-                environment = Environment(folder, options, is_new=False)
+                environment = Environment(folder, environment.options, is_new=False)
             if not folder.state.made:
                 folder.mark_made(keeps_records=options.replicated)
         except BaseException:
@@ -72,7 +76,7 @@ def open_environment(folder: Folder, options: StoreOptions, counters: Counters) 
 
 
 def _open_existing(folder: Folder, options: StoreOptions) -> Environment:
-    """Open a data file. The only process that has it open syncs what a killed one has left, and shrinks the file."""
+    """Open a data file, and sync what a killed process has left. The only process that has it open also shrinks it."""
     size_bytes = os.path.getsize(folder.file(DATA_FILE))
     is_large = size_bytes > options.max_bytes * 5 // 4 + GROWTH_LEAST and not options.replicated
     is_alone = (is_large or folder.state.clean is None) and not folder.is_in_use()
@@ -82,9 +86,11 @@ def _open_existing(folder: Folder, options: StoreOptions) -> Environment:
         _open_synced(folder, options).close()
         environment = Environment(folder, options, is_new=False)
     try:
-        if is_alone and folder.state.clean is None:
+        if folder.state.clean is None and (is_alone or environment.checkpoints.is_overdue()):
             environment.checkpoints.catch_up()
-        if not (is_alone and is_large and environment.is_mostly_free() and replace_file(environment)):
+        if environment.recovery.is_pending:
+            options = _with_all_databases(folder, options)
+        elif not (is_alone and is_large and environment.is_mostly_free() and replace_file(environment)):
             return environment
     except BaseException:
         environment.close()
@@ -118,31 +124,25 @@ def _write_meta(folder: Folder, options: StoreOptions, meta: Meta) -> None:
             environment.write_meta(txn, meta)
 
 
-def _recover(folder: Folder, options: StoreOptions) -> None:
-    """Finish the return to a checkpoint: drop evictable records, and skip the revisions and ids that may have been used.
-
-    This is one transaction, which leaves the checkpoint's pages alone. After another power cut it simply runs again.
-    """
+def _with_all_databases(folder: Folder, options: StoreOptions) -> StoreOptions:
+    """Return options that open the databases of every process that has used the store, which a recovery has to visit."""
     with LmdbFile(folder.file(DATA_FILE)) as file:
-        databases = count_databases(dict(file.main_records()))  # other processes may use more than this one
-    map_bytes = max(options.map_bytes, 3 * os.path.getsize(folder.file(DATA_FILE)))
-    environment = Environment(folder, replace(options, databases=databases, map_bytes=map_bytes), is_new=False)
-    try:
-        with environment.begin(write=True) as txn:
-            meta = environment.read_meta(txn)
-            log_ms, boot_ms = clock.restarted(meta.log_ms)
-            revision = max(meta.revision + _LOST_COMMITS_MAX, clock.revision_floor(meta.log_ms))
-            context = WriteContext(txn, environment, log_ms, revision)
-            dropped = sum(
-                apply(context, ("clear", number, False))
-                for number, handle in environment.databases.items()
-                if txn.stat(handle)["entries"] > environment.kept_records(txn, number)
-            )
-            skip_blocks(context)
-            environment.write_meta(txn, meta._replace(revision=revision, log_ms=log_ms, boot_ms=boot_ms))
+        return replace(options, databases=count_databases(dict(file.main_records())))
+
+
+def _recover(folder: Folder, options: StoreOptions) -> None:
+    """Finish the return to a checkpoint. Its pages stay intact, so after another power cut this simply runs again."""
+    map_bytes = max(options.map_bytes, 2 * os.path.getsize(folder.file(DATA_FILE)))
+    options = replace(_with_all_databases(folder, options), map_bytes=map_bytes)
+    with closing(Environment(folder, options, is_new=False)) as environment:
+        meta = environment.opening_meta
+        try:
+            dropped = _commit_recovery(environment, _FIRST_SLICE_RECORDS)
+        except lmdb.Error as error:
+            if not isinstance(explain(error, folder.path), NoSpace):
+                raise
+            dropped = _commit_recovery(environment, 0)
         environment.sync()
-    finally:
-        environment.close()
     folder.mark_recovered()
     logger.warning(
         "The machine went down while %s was being written. The store is back at its checkpoint of %s (revision %d). Later "
@@ -153,6 +153,25 @@ def _recover(folder: Folder, options: StoreOptions) -> None:
         _moment(max(folder.last_write_ms, meta.log_ms)),
         dropped,
     )
+
+
+def _commit_recovery(environment: Environment, records_max: int) -> int:
+    """Skip the revisions and ids that may have been used, drop the evictable records, and delete the first of them.
+
+    Returns:
+        The number of dropped records.
+    """
+    with environment.begin(write=True) as txn:
+        meta = environment.read_meta(txn)
+        log_ms, boot_ms = clock.restarted(meta.log_ms)
+        revision = max(meta.revision + _LOST_COMMITS_MAX, clock.revision_floor(meta.log_ms))
+        context = WriteContext(txn, environment, log_ms, revision)
+        dropped = sum(evictable_counts(txn, environment).values())
+        start_recovery(context)
+        version = META_FORMAT_RECOVERING if delete_slice(context, records_max) else META_FORMAT
+        skip_blocks(context)
+        environment.write_meta(txn, Meta(version, meta.flags, revision, log_ms, boot_ms))
+    return dropped
 
 
 def _moment(time_ms: int) -> str:

@@ -32,6 +32,7 @@ from threading import get_ident
 from typing import Any, Final
 
 from django_keyspace._utils.checksum import crc32
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.operations.arguments import KEY_SCORES_MAX
 from django_keyspace.operations.results import UsageStats
 from django_keyspace.store.files.closed_descriptors import map_file
@@ -356,6 +357,7 @@ class Usage:
         except FileNotFoundError:
             pass
         except (OSError, ValueError) as error:
+            reraise_interrupt(error)
             logger.debug("The access statistics in %s cannot be read: %s", self._path, error)
 
     def _map(self) -> None:
@@ -409,6 +411,7 @@ class Usage:
         except FileExistsError:
             pass  # another process was faster
         except OSError as error:
+            reraise_interrupt(error)
             logger.info(
                 "Access statistics of %s cannot be saved, so the oldest records are evicted first: %s",
                 self._path,

@@ -7,7 +7,9 @@ logging filters do. Here a trace function does both at the n-th line of the stor
 from __future__ import annotations
 
 import fcntl
+import itertools
 import os
+import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -19,6 +21,8 @@ import pytest
 
 from django_keyspace.exceptions import LockTimeout, MissingKey
 from django_keyspace.store import Store
+from django_keyspace.store.environment import Environment
+from django_keyspace.store.files import checkpoint_file
 from django_keyspace.store.store import _NOT_DONE
 from tests.store.helpers import got, put, small_options, val
 from tests.waiting import await_condition
@@ -186,6 +190,45 @@ def test_a_call_at_any_line_of_another_one_is_done_and_so_is_the_other(store: St
         assert write_in_another_thread(store) == [], line.place
         assert store.gate.active == {}, line.place
     assert number > 5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name", ["write", "read", "mark clean", "first pin", pytest.param("checkpoint", marks=pytest.mark.exhaustive)]
+)
+def test_a_time_limit_that_is_an_os_error_passes_through_at_any_line(
+    store: Store, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "count_if_watched", lambda: None)
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+    monkeypatch.setattr(checkpoint_file, "_sync_data", lambda _: None)
+    monkeypatch.setattr(Environment, "sync", lambda _: None)
+
+    def time_limit(number: int, frame: FrameType | None) -> None:
+        raise TimeoutError
+
+    def prepare() -> None:
+        put(store, b"kept", kept=True)
+        if name == "checkpoint":
+            store.mark_clean()
+        store._look_at_ms = store._look_at_boot_ms = 0  # so that a read looks at the folder
+
+    before, swallowed = signal.signal(signal.SIGUSR1, time_limit), []
+    try:
+        for number in itertools.count(1):
+            prepare()
+            with AtLine(number, lambda: signal.raise_signal(signal.SIGUSR1)) as line:
+                try:
+                    CALLS.get(name, CALLS["write"])(store)
+                except Exception as error:
+                    if type(error) is TimeoutError:
+                        continue
+            if not line.place:
+                break
+            swallowed.append(line.place)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert number > 5 and not swallowed, "\n".join(sorted(set(swallowed)))
 
 
 def test_writes_within_a_write_are_done_first(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:

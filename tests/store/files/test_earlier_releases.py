@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from django_keyspace.exceptions import UncleanStore
+from django_keyspace.store.files import startup
 from tests.earlier_releases import RELEASES, release_source
 from tests.store.files.helpers import cut_power, make
 from tests.store.helpers import MIB, got, put
@@ -93,3 +94,23 @@ def test_an_earlier_release_refuses_a_store_that_needs_its_checkpoint(
     put(store, b"kept", kept=True)
     store._close()
     assert ask(old, "store.read('get', 0, b'kept')") == "UncleanStore"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", [*RELEASES, "e123679"], indirect=True)
+def test_an_earlier_release_refuses_a_store_until_its_dropped_records_are_deleted(
+    old: subprocess.Popen[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(startup, "_FIRST_SLICE_RECORDS", 0)
+    store = make(tmp_path)
+    store.folder._boot = "an earlier boot"
+    put(store, b"kept", kept=True)
+    put(store, b"cached")
+    store.sync()
+    store._close()
+    store.folder._boot = None
+    assert got(store, b"cached") is None
+    assert ask(old, "store.read('get', 0, b'cached')") == "ForeignStore"
+    assert store.recover_slice() is None
+    assert ask(old, "store.read('exists', 0, b'cached'), store.read('exists', 0, b'kept')") == "(False, True)"
+    store.shutdown()

@@ -125,7 +125,7 @@ def test_a_store_of_a_newer_format_is_not_touched(tmp_path: Path, monkeypatch: p
         got(make(tmp_path), b"k")
     change_state(tmp_path, format=1, something_new=True)
     with monkeypatch.context() as patch:
-        patch.setattr(environment, "_META_FORMAT", 9)
+        patch.setattr(environment, "META_FORMAT", 9)
         with pytest.raises(ForeignStore, match="format 1"):
             got(make(tmp_path), b"k")
     again = make(tmp_path)

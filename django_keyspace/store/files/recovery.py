@@ -1,0 +1,165 @@
+"""Drops the evictable records of a store that has returned to its checkpoint: at once for readers, then in slices on the disk.
+
+The lost writes may have invalidated any evictable record. Recovery raises the store's revision, and saves it as the *cutoff* in a
+progress record. While that record exists, transactions show older evictable records as expired, so operations need no special
+case. The meta record has format 2 meanwhile: earlier releases would serve those records, and refuse the store instead.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+from django_keyspace.store.record import HEADER_BYTES, Flag, flags_and_revision, pack_header, unpack_header
+
+if TYPE_CHECKING:
+    from django_keyspace.store.environment import Environment
+    from django_keyspace.store.write_transaction import WriteContext
+
+PROGRESS_KEY: Final = b"\0recovery"
+_PROGRESS: Final = struct.Struct("<QH")
+"""The cutoff, and the database that the next slice begins in. The key that it begins at follows."""
+_VISITS_PER_DELETE: Final = 10
+"""Passing over a record takes about a tenth of the time of deleting one."""
+_EVICTABLE: Final = int(Flag.EVICTABLE)
+_LONG_AGO_MS: Final = 1
+
+
+def start_recovery(context: WriteContext) -> None:
+    """Drop all evictable records that are older than a transaction. Replaces a recovery that a power cut has interrupted."""
+    context.txn.put(PROGRESS_KEY, _PROGRESS.pack(context.revision, 0))
+
+
+def delete_slice(context: WriteContext, records_max: int) -> bytes | None:
+    """Delete the next dropped records. The environment must have all of the store's databases open.
+
+    Returns:
+        The new progress record, or None if the recovery is complete.
+    """
+    txn = context.txn
+    progress = txn.get(PROGRESS_KEY)
+    if progress is None:
+        return None
+    cutoff, first = _PROGRESS.unpack_from(progress)
+    context.changed, visits_left = True, records_max * _VISITS_PER_DELETE
+    for database in sorted(evictable_counts(txn, context.store)):
+        if database < first:
+            continue
+        cursor = txn.cursor(context.databases[database])
+        start = progress[_PROGRESS.size :] if database == first else b""
+        found = cursor.set_range(start) if start else cursor.first()
+        while found and (key := cursor.key()):
+            if visits_left <= 0:
+                progress = _PROGRESS.pack(cutoff, database) + key
+                txn.put(PROGRESS_KEY, progress)
+                return bytes(progress)
+            if _is_dropped(record := cursor.value(), cutoff):
+                context.account_drop(database, key, record)
+                found, visits_left = cursor.delete(), visits_left - _VISITS_PER_DELETE
+            else:
+                found, visits_left = cursor.next(), visits_left - 1
+    txn.delete(PROGRESS_KEY)
+    return None
+
+
+def evictable_counts(txn: Any, environment: Environment) -> dict[int, int]:
+    """Return the number of evictable records in each database that has any."""
+    counts = {
+        number: txn.stat(handle)["entries"] - environment.kept_records(txn, number)
+        for number, handle in environment.databases.items()
+    }
+    return {number: count for number, count in counts.items() if count > 0}
+
+
+def _is_dropped(record: bytes, cutoff: int) -> bool:
+    flags, revision = flags_and_revision(record)
+    return bool(flags & _EVICTABLE and revision < cutoff)
+
+
+class Recovery:
+    """Hides the dropped records of an environment. A recovery never starts while an environment is open.
+
+    Arguments:
+        txn: a transaction from when the environment was opened.
+
+    Attributes:
+        is_pending: False once this process has seen that no dropped records are left.
+    """
+
+    def __init__(self, environment: Environment, txn: Any) -> None:
+        progress = txn.get(PROGRESS_KEY)
+        self.is_pending = progress is not None
+        self.cutoff: int = _PROGRESS.unpack_from(progress)[0] if self.is_pending else 0
+        numbers = evictable_counts(txn, environment) if self.is_pending else {}
+        self.handles = [environment.databases[number] for number in numbers]
+
+    def mask(self, txn: Any) -> Any:
+        """Return a read transaction as one that shows dropped records as expired."""
+        if txn.get(PROGRESS_KEY) is None:
+            self.is_pending = False
+            return txn
+        return MaskedTransaction(txn, self)
+
+
+class _Mask:
+    """Forwards the methods that return no records. Others raise AttributeError, so that none can leak a dropped record."""
+
+    _FORWARDED: tuple[str, ...] = ()
+
+    def __init__(self, raw: Any, recovery: Recovery) -> None:
+        self.raw = raw
+        self._recovery = recovery
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in self._FORWARDED:
+            raise AttributeError(name)
+        return getattr(self.raw, name)
+
+    def _masked(self, record: Any) -> Any:
+        if not record or not _is_dropped(record, self._recovery.cutoff):
+            return record
+        *start, _, bucket = unpack_header(record)
+        return pack_header(*start, _LONG_AGO_MS, bucket) + record[HEADER_BYTES:]
+
+
+class MaskedTransaction(_Mask):
+    """An LMDB transaction in which dropped records have a deadline in the past."""
+
+    _FORWARDED = ("abort", "commit", "delete", "drop", "id", "put", "stat")
+
+    def get(self, key: bytes, default: Any = None, db: Any = None) -> Any:
+        """Return the value of a key."""
+        record = self.raw.get(key, default, db)
+        return self._masked(record) if db in self._recovery.handles else record
+
+    def cursor(self, db: Any = None) -> Any:
+        """Return a cursor over a database."""
+        cursor = self.raw.cursor(db)
+        return _MaskedCursor(cursor, self._recovery) if db in self._recovery.handles else cursor
+
+
+class _MaskedCursor(_Mask):
+    _FORWARDED = ("close", "delete", "first", "key", "last", "next", "prev", "put", "putmulti", "set_key", "set_range")
+
+    def value(self) -> Any:
+        return self._masked(self.raw.value())
+
+    def get(self, key: bytes, default: Any = None) -> Any:
+        return self._masked(self.raw.get(key, default))
+
+    def pop(self, key: bytes) -> Any:
+        return self._masked(self.raw.pop(key))
+
+    def iternext(self, keys: bool = True, values: bool = True) -> Iterator[Any]:
+        return self._rows(self.raw.iternext(keys, values), keys, values)
+
+    def iterprev(self, keys: bool = True, values: bool = True) -> Iterator[Any]:
+        return self._rows(self.raw.iterprev(keys, values), keys, values)
+
+    __iter__ = iternext
+
+    def _rows(self, rows: Iterator[Any], keys: bool, values: bool) -> Iterator[Any]:
+        if not values:
+            return rows
+        return ((key, self._masked(record)) for key, record in rows) if keys else map(self._masked, rows)
