@@ -285,14 +285,19 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         """Return the results without keeping them. At least ``chunk_size`` (2,000) are read at a time."""
         return self._iterate(_chunk_size(chunk_size))
 
+    def _stream(self) -> Steps[Results]:
+        results = yield from self._start(self._query)
+        results.cursor.streams = True
+        return results
+
     def _iterate(self, size: int) -> Iterator[T]:
-        results = self._run(self._start(self._query))
+        results = self._run(self._stream())
         while chunk := self._run(results.next_chunk(size)):
             yield from chunk
 
     async def aiterator(self, chunk_size: int | None = None) -> AsyncIterator[T]:
         """Like :meth:`iterator`, for ``async for``."""
-        size, results = _chunk_size(chunk_size), await self._arun(self._start(self._query))
+        size, results = _chunk_size(chunk_size), await self._arun(self._stream())
         while chunk := await self._arun(results.next_chunk(size)):
             for result in chunk:
                 yield result

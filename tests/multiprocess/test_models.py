@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -103,3 +104,25 @@ def test_8_processes_on_a_node_that_is_killed(fleet: Any, folder: str, guest: An
                     assert drift(engine, guest) == []
             finally:
                 engine.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ["folder", "node"])
+def test_objects_that_move_in_an_index_lose_no_update(fleet: Any, folder: str, guest: Any, engine: str) -> None:
+    processes, rounds, guests = 3, 6, 70  # more objects than the first page of a query has
+    with contextlib.ExitStack() as stack:
+        if engine == "node":
+            location = stack.enter_context(running_node(data=folder)).location
+        else:
+            location = folder
+            stack.callback(lambda: forget_store(open_store(folder)))
+        stack.enter_context(settings_for(location, OPTIONS))
+        guest.objects.bulk_create(guest(name=f"g{number}") for number in range(guests))
+        arguments = {"location": location, "options": OPTIONS, "rounds": rounds, "guests": guests}
+        actors = [fleet.start("modelling.count_visits", **arguments) for _ in range(processes)]
+        assert [actor.hear() for actor in actors] == ["ready"] * processes
+        for actor in actors:
+            actor.tell("go")
+        assert [actor.result(90) for actor in actors] == [[guests]] * processes
+        expected = {f"g{number}": processes * rounds * (1 if number % 7 else 2) for number in range(guests)}
+        assert dict(guest.objects.values_list("name", "visits")) == expected

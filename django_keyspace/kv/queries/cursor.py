@@ -1,8 +1,7 @@
 """Finds the records of a query, page by page.
 
-Between two pages nothing is held: no transaction, no snapshot. An object that changes during a query is found as it was or as
-it is, and one that moves in an index may be missed, but is never found twice. An index entry leads to an object only if the
-record, which is read after it, still has the entry's values.
+Between two pages nothing is held: no transaction, no snapshot. An index entry leads to an object only if the record, which is
+read after it, still has the entry's values. Objects that move in an index during the query come last (``moved_objects.py``).
 
 There are no statistics. If several plans are possible, the cursor counts their keys in growing steps, which costs a fraction
 of reading objects, and takes the first plan that turns out to be small.
@@ -15,15 +14,17 @@ import heapq
 import os
 import sys
 import warnings
+from collections.abc import Callable
 from operator import itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.kv.queries.lookups import Condition, joined
+from django_keyspace.kv.queries.moved_objects import LISTED_ROWS_MAX, MoveTracker
 from django_keyspace.kv.queries.planner import QueryPlan, Range, make_plans, total_order
 from django_keyspace.kv.queries.terms import Order, Term
 from django_keyspace.kv.records import Found
-from django_keyspace.operations import AFTER, KEY_BYTES_MAX, PAGE_ROWS_MAX, ops
+from django_keyspace.operations import AFTER, KEY_BYTES_MAX, PAGE_ROWS_MAX
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import HEADER_BYTES, revision_of
 
@@ -37,6 +38,8 @@ _PROBES: Final = (64, 512, 4096)
 """How many keys of each plan are counted, step by step, before the planner's own ranking decides."""
 _KEYS_PER_OBJECT: Final = 4
 """While a sliced query reads one object in the wanted order, it counts so many keys of the other plans."""
+_RECOUNTED_MAX: Final = 10_000
+"""Up to so many objects are read to correct a count that concurrent writes may have disturbed."""
 _PACKAGE: Final = str(Path(os.path.abspath(__file__)).parents[2]) + os.sep
 
 
@@ -48,30 +51,50 @@ class Walk:
     """Reads the records of a plan in the order of its source.
 
     Arguments:
+        where: the query's whole condition.
         rows: how many rows may be enough; None if that is not known.
+        moves: the tracker of a query that this walk is a part of.
 
     Attributes:
         examined: how many records were read.
     """
 
-    def __init__(self, storage: Storage, plan: QueryPlan, rows: int | None = None) -> None:
-        self.storage, self.plan = storage, plan
+    def __init__(
+        self, storage: Storage, plan: QueryPlan, where: Term, rows: int | None = None, moves: MoveTracker | None = None
+    ) -> None:
+        self.storage, self.plan, self._where = storage, plan, where
+        self.moves = moves or (MoveTracker(storage) if _uses_index(plan) else None)
         self.examined = 0
-        self._rows = min(rows or _FIRST_ROWS, PAGE_ROWS_MAX)
+        self._is_done = False
+        self._rows_max = min(PAGE_ROWS_MAX, LISTED_ROWS_MAX) if self.moves else PAGE_ROWS_MAX
+        self._rows = min(rows or _FIRST_ROWS, self._rows_max)
         self._position = 0
         self._start: bytes | None = None
         """The key that the next page begins after; None at the beginning of a range."""
         self._passes = storage.evaluator(plan.rest) if plan.rest.children else None
-        self._branches = [Walk(storage, branch, rows) for branch in reversed(plan.branches)]
+        self._branches = [Walk(storage, branch, where, rows, self.moves) for branch in reversed(plan.branches)]
         self._seen: set[bytes] = set()
 
     def next_page(self) -> Steps[list[Found] | None]:
         """Return the next records that match, which may be none; None at the end."""
+        if self._is_done:
+            return None
+        if (page := (yield from self.next_in_order())) is not None:
+            return page
+        self._is_done = True
+        return (yield from self.moved()) or None
+
+    def moved(self) -> Steps[list[Found]]:
+        """Return the records that match, but were missed so far because they moved."""
+        return (yield from self.moves.missed(self._where, self._seen)) if self.moves else []
+
+    def next_in_order(self) -> Steps[list[Found] | None]:
+        """Like :meth:`next_page`, without the records that have moved."""
         found = yield from (self._next_branch() if self.plan.branches else self._next_records())
         if found is None:
             return None
         self._count_examined(len(found))
-        if self.plan.branches or self.plan.source.index is not None:
+        if self.moves:
             # Branches overlap, and a loop over the results may move an object ahead in the index.
             found = [each for each in found if each[0] not in self._seen]
             self._seen.update(key for key, _ in found)
@@ -81,7 +104,7 @@ class Walk:
 
     def _next_branch(self) -> Steps[list[Found] | None]:
         while self._branches:
-            if (page := (yield from self._branches[-1].next_page())) is not None:
+            if (page := (yield from self._branches[-1].next_in_order())) is not None:
                 return page
             self._branches.pop()
         return None
@@ -106,13 +129,21 @@ class Walk:
                 if (trusts and revision_of(value) == revision_of(record))
                 or index.entry(storage.current_data(record), key) == entry
             ]
+            if self.moves and len(found) < len(keys):
+                self.moves.outdated += sorted(set(keys).difference(key for key, _ in found))
         return (yield from storage.filled(found)) if storage.schema.known.unfilled else found
 
     def _look_up(self, wanted: tuple[bytes, ...]) -> Steps[list[Found] | None]:
         keys = wanted[self._position : self._position + PAGE_ROWS_MAX]
+        if not keys:
+            return None
         self._position += len(keys)
-        records = yield from self.storage.read_keys(keys)
-        return [(key, record) for key, record in zip(keys, records, strict=True) if record] if keys else None
+        call = "get_many", self.storage.database, keys
+        records = yield from (self.moves.read(*call) if self.moves else self.storage.read_keys(keys))
+        rows = [(key, record) for key, record in zip(keys, records, strict=True) if record]
+        if self.moves:
+            self.moves.remember(call, rows)
+        return rows
 
     def _list(self) -> Steps[list[Found] | None]:
         """Read one page of a range; the next range begins when one is at its end."""
@@ -129,17 +160,18 @@ class Walk:
             # A bound that had to be cut short is itself below the bound.
             skip = wanted.high is not None and len(wanted.high) <= KEY_BYTES_MAX and AFTER
         rows: list[Found]
-        rows, more = yield from ops.list_page(
-            self.storage.database, wanted.prefix, start, skip, forward, self._rows, True
-        )
+        call = "list", self.storage.database, wanted.prefix, start, skip, forward, self._rows, True
+        rows, more = (yield from self.moves.read(*call)) if self.moves else (yield call)
         if rows:
             self._start = rows[-1][0]
             if forward and wanted.high is not None and self._start >= wanted.high:
                 rows, more = [row for row in rows if row[0] < wanted.high], False
             elif not forward and self._start < wanted.low:
                 rows, more = [row for row in rows if row[0] >= wanted.low], False
+        if self.moves:
+            self.moves.remember(call, rows, self._start if more else wanted.high if forward else wanted.low)
         if more:
-            self._rows = min(2 * self._rows, PAGE_ROWS_MAX)
+            self._rows = min(2 * self._rows, self._rows_max)
         else:
             self._position, self._start = self._position + 1, None
         return list(rows)
@@ -159,8 +191,11 @@ class Walk:
 class _Top:
     """Collects the first ``most`` records of a plan in the wanted order, and reads no further than necessary."""
 
-    def __init__(self, storage: Storage, plan: QueryPlan, where: Term, order: Order, most: int | None) -> None:
-        self.walk = Walk(storage, plan, most and (most + _FEW if plan.sort or plan.rest.children else most))
+    def __init__(
+        self, storage: Storage, plan: QueryPlan, where: Term, order: Order, most: int | None, moves: MoveTracker | None
+    ) -> None:
+        rows = most and (most + _FEW if plan.sort or plan.rest.children else most)
+        self.walk = Walk(storage, plan, where, rows, moves)
         self._storage, self._plan, self._where, self._order, self._most = storage, plan, where, order, most
         self._read = storage.row_reader(sort.term for sort in (*plan.presorted, *plan.sort))
         self._rows: list[tuple[bytes, bytes, Found]] = []
@@ -169,7 +204,7 @@ class _Top:
     def advance(self, examined_max: float) -> Steps[list[Found] | None]:
         """Return the result, or None if it takes more than so many records."""
         plan, most = self._plan, self._most
-        while (page := (yield from self.walk.next_page())) is not None:
+        while (page := (yield from self.walk.next_in_order())) is not None:
             rows = self._rows
             rows += map(self._keyed, page)
             if most is not None and len(rows) >= most:
@@ -181,7 +216,20 @@ class _Top:
                     self._rows = heapq.nsmallest(most, rows, key=itemgetter(0, 1))
             if self.walk.examined >= examined_max:
                 return None
-        return self._sorted()[:most]
+        return (yield from self._with_moved(self._sorted()[:most]))
+
+    def _with_moved(self, found: list[Found]) -> Steps[list[Found]]:
+        """Sort the records that have moved into the result."""
+        return self._merged(found, moved) if (moved := (yield from self.walk.moved())) else found
+
+    def _merged(self, found: list[Found], more: list[Found]) -> list[Found]:
+        read = self._storage.row_reader(sort.term for sort in self._order)
+
+        def position(each: Found) -> list[bytes]:
+            row = read(self._storage.current_data(each[1]))
+            return [sort.key(row) for sort in self._order]
+
+        return sorted(dict(more + found).items(), key=position)[: self._most]
 
     def _keyed(self, found: Found) -> tuple[bytes, bytes, Found]:
         plan = self._plan
@@ -196,13 +244,12 @@ class _Top:
 
     def _split_tie(self, most: int) -> Steps[list[Found]]:
         """The slice ends inside a long run of equal values: ask for the best of that run with a query of its own."""
-        tie, _, (_, record) = self._rows[-1]
+        _, record = self._rows[-1][2]
         row = self._read(self._storage.current_data(record))
         names = [str(sort.field) for sort in self._plan.presorted]
         equal = [Condition(name, *(("isnull", True) if row[name] is None else ("exact", row[name]))) for name in names]
-        self._rows = [each for each in self._rows if each[0] != tie]
-        rest = Cursor(self._storage, joined(self._where, *equal), self._order, 0, most - len(self._rows))
-        return self._sorted() + (yield from rest.all())
+        rest = Cursor(self._storage, joined(self._where, *equal), self._order, 0, most, self.walk.moves)
+        return (yield from self._with_moved(self._merged(self._sorted()[:most], (yield from rest.all()))))
 
 
 class Cursor:
@@ -211,10 +258,23 @@ class Cursor:
     Arguments:
         where, order: bound terms.
         low, high: the slice.
+        moves: the tracker of a query that this one is a part of.
+
+    Attributes:
+        streams: whether to return pages in the order of an index as they are read. Objects that move then come last.
     """
 
-    def __init__(self, storage: Storage, where: Term, order: Order = (), low: int = 0, high: int | None = None) -> None:
-        self.storage, self._where = storage, where
+    def __init__(
+        self,
+        storage: Storage,
+        where: Term,
+        order: Order = (),
+        low: int = 0,
+        high: int | None = None,
+        moves: MoveTracker | None = None,
+    ) -> None:
+        self.storage, self._where, self._moves = storage, where, moves
+        self.streams = False
         self._order = total_order(storage.meta, where, order) if order else ()
         self._low, self._high = low, high
         self._walk: Walk | None = None
@@ -247,7 +307,7 @@ class Cursor:
         return best
 
     def _top(self, plan: QueryPlan) -> _Top:
-        return _Top(self.storage, plan, self._where, self._order, self._high)
+        return _Top(self.storage, plan, self._where, self._order, self._high, self._moves)
 
     def _first_in_order(self, plans: list[QueryPlan], high: int) -> Steps[list[Found] | None]:
         """Read a source that has the order, unless a condition turns out to leave so few objects that sorting is cheaper."""
@@ -270,10 +330,10 @@ class Cursor:
             page = yield from self._walk.next_page()
         elif self._order and self._high is not None:
             page = yield from self._first_in_order((yield from self._plans()), self._high)
-        elif (plan := (yield from self.plan())).sort:
+        elif (plan := (yield from self.plan())).sort or (self._order and _uses_index(plan) and not self.streams):
             page = yield from self._top(plan).advance(sys.maxsize)
         else:
-            self._walk = Walk(self.storage, plan, None if plan.rest.children else self._high)
+            self._walk = Walk(self.storage, plan, self._where, None if plan.rest.children else self._high)
             page = yield from self._walk.next_page()
         if page is None:
             return None
@@ -291,43 +351,53 @@ class Cursor:
     def count(self) -> Steps[int]:
         """Return the number of records in the slice."""
         plan, most = (yield from self.plan()), sys.maxsize if self._high is None else self._high
-        number = 0
+        number, moves = 0, MoveTracker(self.storage) if _uses_index(plan) else None
         if plan.ranges and not plan.rest.children and most > _FEW:
-            number = yield from _size(self.storage, plan, most)
+            number = yield from _size(self.storage, plan, most, moves)
         # A few entries are checked against their records, so that count() agrees with get() even on a damaged index.
-        if number <= _FEW:
-            walk, number = Walk(self.storage, plan, None if plan.rest.children else self._high), 0
+        if number <= (_RECOUNTED_MAX if moves and moves.saw_writes else _FEW):
+            walk, number = Walk(self.storage, plan, self._where, None if plan.rest.children else self._high), 0
             while number < most and (page := (yield from walk.next_page())) is not None:
                 number += len(page)
         return max(min(number, most) - self._low, 0)
 
 
-def _size(storage: Storage, plan: QueryPlan, most: int) -> Steps[int]:
+def _uses_index(plan: QueryPlan) -> bool:
+    return bool(plan.branches) or plan.source.index is not None
+
+
+def _read(*call: Any) -> Steps[Any]:
+    return (yield call)
+
+
+def _size(storage: Storage, plan: QueryPlan, most: int, moves: MoveTracker | None = None) -> Steps[int]:
     """Count the keys that a plan would read; stops when it has reached ``most``."""
     number = len(plan.keys or ())
     for branch in plan.branches:
         number += yield from _size(storage, branch, most - number)
     for wanted in plan.ranges:
-        number += yield from _count_range(storage.database, wanted, most - number)
+        number += yield from _count_range(moves.read if moves else _read, storage.database, wanted, most - number)
     return number
 
 
-def _count_range(database: int, wanted: Range, most: int) -> Steps[int]:
+def _count_range(read: Callable[..., Steps[Any]], database: int, wanted: Range, most: int) -> Steps[int]:
     number, (start, skip), high, is_near_end = 0, wanted.start, wanted.high, False
     while number < most:
         rows = min(most - number, PAGE_ROWS_MAX)
         # The store counts to the end of the prefix. The slice in which the range ends is therefore listed, and so is a first
         # short one, which is all that a narrow range needs.
         if high is None or (number and not is_near_end):
-            counted, last = yield from ops.count(database, wanted.prefix, start, skip, True, min(most - number, 2**31))
+            counted, last = yield from read(
+                "count", database, wanted.prefix, start, skip, True, min(most - number, 2**31)
+            )
             if last is not None and (high is None or last < high):
                 number, start, skip = number + counted, last, AFTER
                 continue
             if high is None:
-                return number + counted
+                return number + int(counted)
             is_near_end = True
-        keys, more = yield from ops.list_page(
-            database, wanted.prefix, start, skip, True, rows if number else _PROBES[0], False
+        keys, more = yield from read(
+            "list", database, wanted.prefix, start, skip, True, rows if number else _PROBES[0], False
         )
         number += bisect.bisect_left(keys, high)
         if not more or keys[-1] >= high:

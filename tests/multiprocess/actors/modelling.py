@@ -104,6 +104,24 @@ def race(location: str, options: dict[str, Any], number: int, rounds: int) -> No
     say({"won": won, "created": created, "done": done, "maybe": maybe, "conflicts": conflicts})
 
 
+def count_visits(location: str, options: dict[str, Any], rounds: int, guests: int) -> None:
+    """Raise the visits of all guests through the index on visits, and tell how many objects each query found."""
+    from django.db.models import F
+
+    guest = define(location, options)
+    everyone, found = guest.objects.filter(visits__gte=0), set()
+    say("ready")
+    hear()
+    for _ in range(rounds):
+        found.add(everyone.update(visits=F("visits") + 1))
+        found.add(everyone.count())
+        for number in range(0, guests, 7):
+            guest.objects.update_or_create(name=f"g{number}", defaults={"visits": F("visits") + 1})
+            names = [each.name for each in everyone.order_by("-visits")]
+            found |= {len(names), len(set(names))}
+    say(sorted(found))
+
+
 def _answers(guest: Any) -> bool:
     from django_keyspace.exceptions import KeyspaceError
 

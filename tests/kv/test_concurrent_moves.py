@@ -1,0 +1,128 @@
+"""An object that matches before and after each concurrent write is found exactly once.
+
+The writes are made between the reads of a query, so each seed repeats one interleaving.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from django.db import models as f
+from django.db.models import F, Q
+
+from django_keyspace import kv
+from django_keyspace.kv import registry
+from django_keyspace.kv.queries import cursor
+
+pytestmark = pytest.mark.usefixtures("alias")
+STAYING = list(range(1, 13))
+
+
+class Mover(kv.Model):
+    city = f.TextField()
+    score = f.IntegerField(db_index=True)
+    seat = f.IntegerField(unique=True)
+    flag = f.BooleanField(default=False)
+    hits = f.IntegerField(default=0)
+
+    class Meta:
+        app_label = "moves"
+        indexes = [("city", "score")]
+
+
+registry.forget(Mover)
+
+CONDITIONS = {
+    "prefix": (Q(city="a"), "a"),
+    "range": (Q(score__gte=0, score__lt=50), "ab"),
+    "ranges": (Q(city__in=["a", "b"]), "ab"),
+    "rest": (Q(city="a", hits__gte=0), "a"),
+    "unique range": (Q(seat__lt=1000), "ab"),
+    "unique values": (Q(seat__in=range(200)), "ab"),
+    "union": (Q(city="a") | Q(city="b", score__lt=50), "ab"),
+    "union with rests": (Q(pk__lte=12, flag=True) | Q(score__lt=50, flag=False), "ab"),
+}
+"""Each with the cities among which the objects may move without leaving it."""
+
+
+@pytest.fixture(autouse=True)
+def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"_FIRST_ROWS": 2, "_FEW": 1, "_PROBES": (2, 4096), "PAGE_ROWS_MAX": 4}.items():
+        monkeypatch.setattr(cursor, name, value)
+
+
+def between_reads(monkeypatch: pytest.MonkeyPatch, write: Callable[[], object]) -> None:
+    storage = Mover._storage()
+    execute = storage._do
+
+    def do(*call: Any) -> Any:
+        answer = execute(*call)
+        if call[0] != "atomic":
+            storage._do = execute
+            write()
+            storage._do = do
+        return answer
+
+    monkeypatch.setattr(storage, "_do", do)
+
+
+def start_moving(monkeypatch: pytest.MonkeyPatch, cities: str, seed: int) -> None:
+    chance = random.Random(seed)
+    Mover.objects.bulk_create(
+        [Mover(pk=pk, city=chance.choice(cities), score=chance.randrange(5), seat=pk) for pk in STAYING]
+        + [Mover(pk=pk, city="z", score=99, seat=1000 + pk) for pk in range(20, 30)]
+    )
+
+    def move() -> None:
+        pk = chance.choice(STAYING)
+        Mover.objects.filter(pk=pk).update(
+            city=chance.choice(cities), score=chance.randrange(5), seat=pk + 20 * chance.randrange(9), flag=~F("flag")
+        )
+
+    between_reads(monkeypatch, move)
+
+
+@pytest.mark.parametrize("name", CONDITIONS)
+@pytest.mark.parametrize("too_large", [False, True])
+def test_reads(monkeypatch: pytest.MonkeyPatch, name: str, too_large: bool) -> None:
+    if too_large:
+        monkeypatch.setattr("django_keyspace.kv.queries.moved_objects._RELISTED_BYTES_MAX", 0)
+    condition, cities = CONDITIONS[name]
+    start_moving(monkeypatch, cities, seed=int(too_large))
+    found = Mover.objects.filter(condition)
+    assert "scan" not in found.explain()
+    for _ in range(4):
+        assert sorted(found.values_list("pk", flat=True)) == STAYING
+        assert sorted(each.pk for each in found.order_by("score").iterator()) == STAYING
+        assert found.count() == len(STAYING)
+        for ordered in (found.order_by("-score"), found.order_by("-score", "seat")[:20]):
+            scores = [each.score for each in ordered]
+            assert scores == sorted(scores, reverse=True) and sorted(each.pk for each in ordered) == STAYING
+
+
+@pytest.mark.parametrize("name", CONDITIONS)
+def test_writes(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    condition, cities = CONDITIONS[name]
+    start_moving(monkeypatch, cities, seed=2)
+    for _ in range(3):
+        assert Mover.objects.filter(condition).update(hits=F("hits") + 1) == len(STAYING)
+    assert list(Mover.objects.filter(hits=3).values_list("pk", flat=True)) == STAYING
+    assert Mover.objects.filter(condition).delete()[0] == len(STAYING)
+
+
+def test_a_slice_that_ends_among_equal_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    Mover.objects.bulk_create(Mover(pk=pk, city="a", score=1, seat=-pk) for pk in range(1, 41))
+    chance = random.Random(0)
+    between_reads(monkeypatch, lambda: Mover.objects.filter(pk=40).update(score=chance.randrange(2)))
+    for _ in range(20):
+        assert [each.pk for each in Mover.objects.order_by("score", "seat")[:3]] == [40, 39, 38]
+
+
+def test_an_object_that_stops_matching_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    Mover.objects.create(city="a", score=0, seat=1)
+    Mover.objects.exists()
+    between_reads(monkeypatch, lambda: Mover.objects.update(city="b"))
+    assert not list(Mover.objects.filter(city="a"))
