@@ -20,11 +20,8 @@ from django_keyspace.kv.errors import (
 )
 from django_keyspace.kv.expressions import F, Value
 from django_keyspace.kv.forms import ModelForm, modelform_factory
-from django_keyspace.kv.manager import Manager
-from django_keyspace.kv.model import Model
 from django_keyspace.kv.permissions import create_permissions
 from django_keyspace.kv.queries.cursor import ScanWarning
-from django_keyspace.kv.queryset import QuerySet
 from django_keyspace.kv.registry import get_model, get_models
 from django_keyspace.kv.signals import post_delete, post_save, pre_delete, pre_save
 
@@ -63,7 +60,11 @@ post_migrate.connect(create_permissions)
 
 if TYPE_CHECKING:
     from django_keyspace.kv.admin import ModelAdmin
+    from django_keyspace.kv.for_type_checkers import Manager, Model, QuerySet
 else:
+    from django_keyspace.kv.manager import Manager
+    from django_keyspace.kv.model import Model
+    from django_keyspace.kv.queryset import QuerySet
 
     def __getattr__(name: str) -> type:
         """Import Django's admin only for sites that use it."""
