@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import sys
+from importlib import import_module
 
 from django_keyspace.former_names import FormerNames
 
 __version__ = "0.2.0"
 
 sys.meta_path.append(FormerNames())
+# By name, because this is no dependency of the layers that import the version: the hooks load nothing until tests run.
+import_module("django_keyspace.testing.hooks").install()

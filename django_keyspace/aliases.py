@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import sys
 from collections.abc import Mapping
 from typing import Any, cast
 
@@ -55,6 +57,22 @@ def alias_config(alias: str) -> Config:
         ConfigurationError: see :func:`keyspace_cache`.
     """
     return keyspace_cache(alias)._runtime.config
+
+
+def valid_configs() -> dict[str, Config]:
+    """Return :func:`alias_config` for each alias of this package, except those with invalid settings."""
+    configs = {}
+    for alias in keyspace_aliases():
+        # The system checks report invalid settings.
+        with contextlib.suppress(ConfigurationError, ImproperlyConfigured, ImportError):
+            configs[alias] = alias_config(alias)
+    return configs
+
+
+def defined_models() -> list[Any]:
+    """Return the site's key-value models, without importing their package on a site that has none."""
+    registry = sys.modules.get("django_keyspace.kv.registry")
+    return [] if registry is None else list(registry.get_models())
 
 
 def entry_config(alias: str) -> Config | None:

@@ -18,17 +18,18 @@ from typing import Any, Final
 from django.utils.module_loading import import_string
 
 from django_keyspace._utils.quoting import shown
-from django_keyspace._utils.units import checked_integer, duration_s, meant_duration, meant_size
+from django_keyspace._utils.units import checked_integer, duration_s, meant_duration, parse_size
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.foreign_options import advice, restore_case
 from django_keyspace.locations import EMBEDDED_SCHEME, find_place
 from django_keyspace.operations import LEVELS
 from django_keyspace.protocol.security import NO_SECURITY, Security, Tls, make_security
+from django_keyspace.redirects import redirected
 from django_keyspace.store.options import StoreOptions
 
 logger = logging.getLogger("django_keyspace.conf")
 
-__all__ = ["EMBEDDED_SCHEME", "OPTIONS", "Config", "default_timeout", "make_config", "timeout_problem"]
+__all__ = ["EMBEDDED_SCHEME", "OPTIONS", "Config", "default_timeout", "make_config", "read_config", "timeout_problem"]
 
 SERIALIZERS: Final = ("pickle", "json", "django-json", "msgpack", "raw")
 COMPRESSORS: Final = ("auto", "zlib")
@@ -36,10 +37,10 @@ COMPRESS_MIN_BYTES_DEFAULT: Final = 1024
 ON_ERROR: Final = ("raise", "miss")
 
 OPTIONS: Final[dict[str, str]] = {
-    "durability": "'interval' (default), 'commit' or 'none': when writes reach the disk. Embedded only.",
-    "max_bytes": "soft limit of the store in bytes, default 1 GiB; a cache evicts beyond it. Embedded only.",
-    "map_bytes": "address space to reserve in bytes, default 64 GiB; grows if need be. Embedded only.",
-    "databases": "how many numbered databases the store has, default 16. Embedded only.",
+    "durability": "'interval' (default), 'commit' or 'none': when writes reach the disk. A node uses its flag instead.",
+    "max_bytes": "soft limit of the store in bytes, default 1 GiB; a cache evicts beyond it. A node uses its flag instead.",
+    "map_bytes": "address space to reserve in bytes, default 64 GiB; grows if need be. A node uses its flag instead.",
+    "databases": "how many numbered databases the store has, default 16. A node uses its flag instead.",
     "database": "number of the database that this alias uses, default 0 or the number at the end of the URL.",
     "value_bytes_max": "largest encoded value in bytes, default 64 MiB.",
     "timeout_ms": "how long a call may take, in milliseconds, default 5,000: also the wait for the writer lock.",
@@ -77,6 +78,7 @@ class Config:
         tls: how to use TLS, None for a location without.
         replica_by_default: whether ``replica`` was chosen by default, not by the site.
         is_relative: whether the folder in ``LOCATION`` depends on the working directory.
+        original: in tests, the site's configuration that this one replaces.
     """
 
     location: str
@@ -105,6 +107,12 @@ class Config:
     is_relative: bool = field(default=False, compare=False)
     read_cache_bytes: int = 16_000_000
     model_prefix: str | None = None
+    original: Config | None = None
+
+    @property
+    def as_written(self) -> Config:
+        """The configuration as the settings have it, even while tests use a temporary store."""
+        return self.original or self
 
     @property
     def security(self) -> Security:
@@ -165,6 +173,11 @@ def default_timeout(timeout: Any) -> Any:
 
 
 def make_config(location: Any, options: Mapping[str, Any]) -> Config:
+    """Like :func:`read_config`, but while tests run, a temporary store replaces each of the site's."""
+    return redirected(read_config(location, options))
+
+
+def read_config(location: Any, options: Mapping[str, Any]) -> Config:
     """Check one alias's settings.
 
     Arguments:
@@ -182,10 +195,10 @@ def make_config(location: Any, options: Mapping[str, Any]) -> Config:
             raise ConfigurationError(f"Option {name} must be one of {choices}, not {shown(options[name], 80)}.")
     for name in _SIZES:
         if isinstance(options.get(name), str):
-            size = options[name]
-            raise ConfigurationError(
-                f"Option {name} must be a number of bytes, not {shown(size, 80)}{meant_size(size)}."
-            )
+            try:
+                options = {**options, name: parse_size(options[name])}
+            except ConfigurationError as error:
+                raise ConfigurationError(f"Option {name}: {error}") from None
     for name, (least, most) in _RANGES.items():
         number = options.get(name, least)
         if number is None and name in _MAY_BE_NONE:
@@ -195,7 +208,6 @@ def make_config(location: Any, options: Mapping[str, Any]) -> Config:
         )
     security = NO_SECURITY
     if is_remote:
-        _refuse_embedded_options(options)
         uses_tls = address.startswith("keyspaces://")
         security = make_security(uses_tls=uses_tls, secret=options.get("secret"), tls=options.get("tls"))
     elif not options.keys().isdisjoint(("secret", "tls", "replica")):
@@ -209,7 +221,9 @@ def make_config(location: Any, options: Mapping[str, Any]) -> Config:
         **{name: options[name] for name in _STORE_OPTIONS if name in options},
         lock_wait_ms=options.get("timeout_ms", 5000),
     )
-    if not is_remote and database >= store.databases:
+    if is_remote:  # the node's flags apply instead; check --deploy compares them
+        store = StoreOptions(value_bytes_max=store.value_bytes_max, lock_wait_ms=store.lock_wait_ms)
+    elif database >= store.databases:
         raise ConfigurationError(f"There is no database {database}: the store has {store.databases}, numbered from 0.")
     replica = _replica(options.get("replica"), address)
     plain = {name: options[name] for name in _PLAIN_OPTIONS if name in options}
@@ -278,15 +292,6 @@ def _unknown(name: str) -> str:
     nearest = difflib.get_close_matches(str(name).lower(), by_lower_case, n=1)
     hint = f" Did you mean {by_lower_case[nearest[0]]!r}?" if nearest else ""
     return f"There is no option {shown(name, 80)} in OPTIONS.{hint}"
-
-
-def _refuse_embedded_options(options: Mapping[str, Any]) -> None:
-    for name in ("durability", "max_bytes", "map_bytes", "databases"):
-        if name in options:
-            raise ConfigurationError(
-                f"Option {name} cannot be set here, because LOCATION is a node. Start the node with "
-                f"--{name.replace('_', '-')} instead."
-            )
 
 
 def _replica(place: Any, address: str) -> str | None:

@@ -1,6 +1,8 @@
 """System checks of the aliases that use this backend, and of models: ``keyspace.E...`` errors, ``keyspace.W...`` warnings.
 
 They look at settings and at the folder from outside; nothing is opened and nothing is written.
+
+``django.setup()`` imports this module in every process, and most never run a check. So the checks import what they need.
 """
 
 from __future__ import annotations
@@ -8,21 +10,14 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from django.conf import settings as django_settings  # the submodule "settings" takes the plain name
 from django.core.checks import CheckMessage, Error, Info, Tags, Warning, register
 from django.core.exceptions import ImproperlyConfigured
 
-from django_keyspace._utils.quoting import printable
-from django_keyspace.aliases import entry_config, keyspace_aliases
-from django_keyspace.backend.settings import native_options
-from django_keyspace.checks.settings import check_entry, check_names
-from django_keyspace.conf import Config, make_config
-from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.protocol.addresses import parse_location
-from django_keyspace.protocol.security import is_loopback
-from django_keyspace.store.files.disk_space import room_for_store
+if TYPE_CHECKING:
+    from django_keyspace.conf import Config
 
 NETWORK_FILESYSTEMS: Final = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "ceph", "glusterfs", "fuse.sshfs", "fuse.glusterfs", "lustre"}
@@ -39,12 +34,19 @@ _POWER_CUT: Final = {
 @register(Tags.caches)
 def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Check every alias of ours."""
+    from django_keyspace._utils.quoting import printable
+    from django_keyspace.aliases import keyspace_aliases
+    from django_keyspace.backend.settings import native_options
+    from django_keyspace.checks.settings import check_entry, check_names
+    from django_keyspace.conf import read_config
+    from django_keyspace.exceptions import ConfigurationError
+
     messages: list[CheckMessage] = []
     configs: dict[str, Config] = {}
     for alias in keyspace_aliases():
         entry: dict[str, Any] = django_settings.CACHES[alias]
         try:
-            config = make_config(entry.get("LOCATION", ""), native_options(entry))
+            config = read_config(entry.get("LOCATION", ""), native_options(entry))
         except (ConfigurationError, ImproperlyConfigured, ImportError) as error:
             messages.append(Error(printable(f"CACHES[{alias!r}]: {error}"), id="keyspace.E001"))
             continue
@@ -59,6 +61,9 @@ def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
 
 
 def _check_options(alias: str, entry: dict[str, Any], config: Config) -> Iterator[CheckMessage]:
+    from django_keyspace.protocol.addresses import parse_location
+    from django_keyspace.protocol.security import is_loopback
+
     if config.serializer == "pickle" and not config.signed:
         yield Warning(
             f"CACHES[{alias!r}] reads unsigned pickles: anyone who can write to the store can run code in this site.",
@@ -97,6 +102,8 @@ def _check_options(alias: str, entry: dict[str, Any], config: Config) -> Iterato
 
 
 def _check_replica(alias: str, config: Config, place: str) -> Iterator[CheckMessage]:
+    from django_keyspace.protocol.addresses import parse_location
+
     if config.consistency in ("safe", "lease") and len(parse_location(config.location).endpoints) > 1:
         yield Info(
             f"CACHES[{alias!r}] has a replica and consistency {config.consistency!r}: in a cluster, only dirty_get and the other "
@@ -148,6 +155,8 @@ def _check_folder(alias: str, config: Config) -> Iterator[CheckMessage]:
 
 
 def _check_room(alias: str, config: Config) -> Iterator[CheckMessage]:
+    from django_keyspace.store.files.disk_space import room_for_store
+
     try:
         room_bytes = room_for_store(config.location)
     except OSError:
@@ -178,14 +187,14 @@ def _check_shared_folders(configs: dict[str, Config]) -> Iterator[CheckMessage]:
 @register(Tags.models)
 def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Check every key-value model, or those of some apps."""
-    from django_keyspace.kv.registry import get_models
+    from django_keyspace.aliases import defined_models, entry_config, keyspace_aliases
 
     labels = None if app_configs is None else {config.label for config in app_configs}
     ours = {alias: entry_config(alias) for alias in keyspace_aliases()}
     messages: list[CheckMessage] = []
     places: dict[tuple[Any, ...], Any] = {}
-    used: dict[str, Any] = {}
-    for model in get_models():
+    at_risk: dict[str, tuple[Config, list[str]]] = {}
+    for model in defined_models():
         meta = model._meta
         is_asked_for = labels is None or meta.app_label in labels
         if is_asked_for:
@@ -199,6 +208,7 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
         config = ours[meta.using]
         if config is None:
             continue  # check_aliases says why
+        config = config.as_written
         path = config.location if config.is_remote else os.path.realpath(config.location)
         other = places.setdefault((path, config.database, config.model_prefix, meta.prefix), model)
         if is_asked_for and other is not model:
@@ -212,8 +222,16 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
                 )
             )
         if is_asked_for and not config.is_remote and config.store.durability != "commit":
-            used.setdefault(meta.using, (model, config.store.durability))
-    return messages + [_durability_warning(alias, *found) for alias, found in used.items()]
+            at_risk.setdefault(meta.using, (config, []))[1].append(meta.label)
+    return messages + [_durability_warning(alias, *found) for alias, found in at_risk.items()]
+
+
+@register(Tags.caches, deploy=True)
+def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
+    """Run the checks that read the stores."""
+    from django_keyspace.checks.stores import check_stores
+
+    return check_stores()
 
 
 def _alias_error(model: Any) -> CheckMessage:
@@ -228,10 +246,24 @@ def _alias_error(model: Any) -> CheckMessage:
     )
 
 
-def _durability_warning(alias: str, model: Any, durability: str) -> CheckMessage:
+def _durability_warning(alias: str, config: Config, labels: list[str]) -> CheckMessage:
+    hint = "Set OPTIONS['durability'] = 'commit', or silence the check if that is acceptable."
+    if config.evictable:  # with "commit", every write of the cache would wait for the disk
+        new = "objects" if "records" in django_settings.CACHES else "records"
+        entry = {
+            "BACKEND": "django_keyspace.backend.KeyspaceCache",
+            "LOCATION": str(Path(config.location).with_name(f"{Path(config.location).name}-{new}")),
+            "TIMEOUT": None,
+            "OPTIONS": {"durability": "commit", "evictable": False},
+        }
+        hint = (
+            f"Give the models their own store: add CACHES[{new!r}] = {entry} and set Meta.using = {new!r}. To move existing "
+            f"objects, stop the site and run: manage.py keyspace_dump_models {' '.join(labels)} --alias {alias} -o objects.jsonl "
+            "&& manage.py keyspace_load_models objects.jsonl"
+        )
     return Warning(
-        f"CACHES[{alias!r}] holds objects of {model._meta.label}. {_POWER_CUT[durability]}",
-        hint="Set OPTIONS['durability'] = 'commit', or silence the check if that is acceptable.",
+        f"CACHES[{alias!r}] holds objects of {', '.join(labels)}. {_POWER_CUT[config.store.durability]}",
+        hint=hint,
         id="keyspace.W101",
     )
 

@@ -16,7 +16,7 @@ from django_keyspace._utils.quoting import shown
 from django_keyspace.conf import OPTIONS, Config, timeout_problem
 
 _ENTRY_NAMES: Final = ("BACKEND", "LOCATION", "OPTIONS", "TIMEOUT", "KEY_PREFIX", "VERSION", "KEY_FUNCTION")
-_SETTING_NAMES: Final = ("SCRIPTS", "NODE")
+_SETTING_NAMES: Final = ("SCRIPTS", "NODE", "ISOLATE_TESTS")
 """The keys of ``settings.KEYSPACE``."""
 
 
@@ -58,14 +58,20 @@ def check_names() -> Iterator[CheckMessage]:
     found = getattr(settings, "KEYSPACE", {})
     if not isinstance(found, Mapping):
         yield Warning(
-            f"settings.KEYSPACE must be a dict with {' and '.join(_SETTING_NAMES)}, not {shown(found, 80)}.",
+            f"settings.KEYSPACE must be a dict with the keys {', '.join(_SETTING_NAMES)}, not {shown(found, 80)}.",
             id="keyspace.E007",
         )
         return
+    if not isinstance(isolates := found.get("ISOLATE_TESTS", True), bool):
+        yield Warning(
+            f"settings.KEYSPACE['ISOLATE_TESTS'] must be True or False, not {shown(isolates, 80)}.",
+            hint="Tests use temporary stores unless it is False.",
+            id="keyspace.E007",
+        )
     for name in found:
         if name not in _SETTING_NAMES:
             meant = _meant(name, _SETTING_NAMES)
-            remedy = f"Write {meant!r}." if meant else f"Valid keys are {' and '.join(_SETTING_NAMES)}."
+            remedy = f"Write {meant!r}." if meant else f"Valid keys are {', '.join(_SETTING_NAMES)}."
             yield _ignored(f"settings.KEYSPACE[{shown(name, 80)}]", remedy)
 
 

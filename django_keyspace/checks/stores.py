@@ -5,17 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from django.conf import settings
-from django.core.checks import CheckMessage, Tags, Warning, register
+from django.core.checks import CheckMessage, Warning
 from django.core.management.base import CommandError
 
-from django_keyspace.aliases import entry_config, keyspace_aliases
+from django_keyspace._utils.units import parse_size
+from django_keyspace.aliases import entry_config, keyspace_aliases, keyspace_cache
+from django_keyspace.backend.settings import native_options
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.output.tables import counted
+from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, count_signatures
 from django_keyspace.store.files.folder import Folder
+from django_keyspace.store.options import DURABILITIES
 
 
-@register(Tags.caches, deploy=True)
 def check_stores(app_configs: object = None, **kwargs: object) -> list[CheckMessage]:
-    """Warn about folders that refuse to open, and about records that depend on an old ``SECRET_KEY``."""
+    """Warn about folders that refuse to open, nodes that promise less than ``OPTIONS``, and records of an old ``SECRET_KEY``."""
     messages: list[CheckMessage] = []
     for alias in keyspace_aliases():
         config = entry_config(alias)
@@ -25,6 +29,7 @@ def check_stores(app_configs: object = None, **kwargs: object) -> list[CheckMess
             if not config.is_remote and (refusal := Folder(config.location).refusal()):
                 messages.append(Warning(f"CACHES[{alias!r}]: {refusal}", id="keyspace.W020"))
             else:
+                messages += _check_node(alias) if config.is_remote else ()
                 messages += _check_signatures(alias)
         except (KeyspaceError, CommandError) as error:
             if settings.SECRET_KEY_FALLBACKS:  # otherwise no news: deploy checks often run without the stores
@@ -33,11 +38,28 @@ def check_stores(app_configs: object = None, **kwargs: object) -> list[CheckMess
     return messages
 
 
-def _check_signatures(alias: str) -> Iterator[CheckMessage]:
-    # Imported here, so that sites do not load the commands' modules when they start.
-    from django_keyspace.management.output.tables import counted
-    from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, count_signatures
+def _check_node(alias: str) -> Iterator[CheckMessage]:
+    """Compare the options that a folder would have obeyed with the node's flags."""
+    options = native_options(settings.CACHES[alias])
+    if options.keys().isdisjoint(("durability", "max_bytes")):
+        return
+    engine = keyspace_cache(alias)._runtime.safe_engine
+    status = engine.execute("status")
+    unmet = []
+    if DURABILITIES.index(options.get("durability", "none")) < DURABILITIES.index(status["durability"]):
+        if engine.execute("members")["cluster"] is None:  # a cluster syncs every write
+            unmet.append("durability")
+    if parse_size(str(options.get("max_bytes", 0))) > status["max_bytes"]:
+        unmet.append("max_bytes")
+    for name in unmet:
+        yield Warning(
+            f"CACHES[{alias!r}] asks for {name} {options[name]!r}, but its node runs with {status[name]!r}.",
+            hint=f"Start the node with --{name.replace('_', '-')} {options[name]}, or remove the option.",
+            id="keyspace.W023",
+        )
 
+
+def _check_signatures(alias: str) -> Iterator[CheckMessage]:
     counts = count_signatures(alias)
     if counts.fallback:
         yield Warning(

@@ -11,22 +11,30 @@
 
 :func:`running_cluster` does the same with several nodes that form a cluster.
 
-:func:`isolated_caches` gives each test process stores and nodes of its own. Django's test runner does that with
-``TEST_RUNNER = "django_keyspace.testing.runner.KeyspaceTestRunner"``, pytest with the fixture ``keyspace_caches``.
+Tests get temporary stores without any set-up: see ``hooks.py``. :func:`isolated_caches` also puts them into the settings.
 """
 
 from __future__ import annotations
 
-from django_keyspace.node_process import NodeDidNotStart, RunningNode, running_node
-from django_keyspace.testing.cluster import RunningCluster, running_cluster
+from importlib import import_module
+from typing import TYPE_CHECKING, Final
 
 __all__ = ["NodeDidNotStart", "RunningCluster", "RunningNode", "isolated_caches", "running_cluster", "running_node"]
 
+_MODULES: Final = {
+    **dict.fromkeys(("NodeDidNotStart", "RunningNode", "running_node"), "django_keyspace.node_process"),
+    **dict.fromkeys(("RunningCluster", "running_cluster"), "django_keyspace.testing.cluster"),
+    "isolated_caches": "django_keyspace.testing.isolation",
+}
 
-def __getattr__(name: str) -> object:
-    # Imported lazily: it needs Django, and the node helpers also work without Django.
-    if name == "isolated_caches":
-        from django_keyspace.testing.isolation import isolated_caches
+if TYPE_CHECKING:
+    from django_keyspace.node_process import NodeDidNotStart, RunningNode, running_node
+    from django_keyspace.testing.cluster import RunningCluster, running_cluster
+    from django_keyspace.testing.isolation import isolated_caches
+else:
 
-        return isolated_caches
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    def __getattr__(name: str) -> object:
+        # Imported lazily: every process imports this package for its hooks.
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(_MODULES[name]), name)

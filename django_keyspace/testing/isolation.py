@@ -1,27 +1,31 @@
-"""Gives each test process its own stores and nodes, whatever the settings say.
+"""Points ``settings.CACHES`` at temporary stores: a folder in place of a folder, and a real node in place of a node.
 
-Parallel tests must not see each other's records, or the site's. So each alias of this package gets another ``LOCATION``: a
-temporary folder in place of a folder, and a temporary node in place of a node. Aliases that shared a store still share one.
+Tests are isolated without this. It is for tests that need a node, or that pass ``LOCATION`` to a client or to another process.
 """
 
 from __future__ import annotations
 
 import contextlib
-import tempfile
-from collections.abc import Callable, Hashable, Iterator
+import os
+from collections.abc import Hashable, Iterator
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from django.conf import settings
-from django.core.cache import caches
 from django.test import override_settings
 
-from django_keyspace.aliases import is_keyspace_entry
+from django_keyspace.aliases import is_keyspace_entry, keyspace_cache, valid_configs
 from django_keyspace.backend.settings import native_options
-from django_keyspace.conf import make_config
+from django_keyspace.conf import Config, read_config
+from django_keyspace.locations import find_place
 from django_keyspace.node_process import running_node
-from django_keyspace.operations import MODELS_BASE
-from django_keyspace.protocol.addresses import parse_location
+from django_keyspace.operations import DATABASES_DEFAULT
+from django_keyspace.protocol.security import make_security
+from django_keyspace.redirects import sandboxes
+from django_keyspace.testing.sandbox import Sandbox, addresses, aliases_by_address, site_settings
+
+_OF_THE_REAL_NODE: Final = ("secret", "tls", "replica")
 
 
 @contextlib.contextmanager
@@ -36,67 +40,75 @@ def isolated_caches(folder: Path | str | None = None) -> Iterator[dict[str, dict
         ConfigurationError: an alias has wrong settings.
         NodeDidNotStart: a node is needed and does not start.
     """
-    from django_keyspace.backend.alias import forget_runtimes
-    from django_keyspace.store import forget_store, registry
-
-    with contextlib.ExitStack() as stack:
-        if folder is None:
-            folder = stack.enter_context(
-                tempfile.TemporaryDirectory(prefix="keyspace-tests-", ignore_cleanup_errors=True)
-            )
-        root = Path(folder).resolve()
-        places = _Places(root, stack)
-        aliases = {
-            alias: places.moved(entry) if is_keyspace_entry(entry) else entry
-            for alias, entry in settings.CACHES.items()
-        }
-        stack.enter_context(override_settings(CACHES=aliases))
-        try:
-            yield aliases
-        finally:
-            forget_runtimes()
-            for path, store in list(registry._stores.items()):
-                if Path(path).is_relative_to(root):
-                    forget_store(store)
+    with contextlib.ExitStack() as nodes:
+        sandbox = _SettingsSandbox(folder)
+        nodes.callback(sandbox.remove_stores)
+        aliases = sandbox.move_aliases(nodes)
+        with sandbox, override_settings(CACHES=aliases):
+            try:
+                yield aliases
+            finally:
+                nodes.close()  # before the sandbox removes their folders
 
 
 def clear_caches() -> None:
-    """Empty every alias of this package, including its non-evictable records and its models."""
-    for alias, entry in settings.CACHES.items():
-        if is_keyspace_entry(entry):
-            cache: Any = caches[alias]
-            for database in (cache._database, MODELS_BASE + cache._database):
-                cache._execute(("clear", database, True))
+    """Delete all cache records in the temporary stores, including non-evictable ones. Objects are left to the rollback."""
+    for alias, config in valid_configs().items():
+        if sandboxes and sandboxes[-1].owns(config.location):
+            keyspace_cache(alias)._execute(("clear", config.database, True))
 
 
-class _Places:
-    """Maps configured locations to temporary ones."""
+class _SettingsSandbox(Sandbox):
+    """A sandbox whose stores are those of the entries that :meth:`move_aliases` returns."""
 
-    def __init__(self, root: Path, stack: contextlib.ExitStack) -> None:
-        self._root = root
-        self._stack = stack
-        self._moved: dict[Hashable, str] = {}
+    def __init__(self, folder: Path | str | None) -> None:
+        super().__init__(folder)
+        self._moved: dict[str, Config] = {}
 
-    def moved(self, entry: dict[str, Any]) -> dict[str, Any]:
-        """Return a copy of an entry of ``CACHES`` with a temporary location."""
-        config = make_config(entry.get("LOCATION"), native_options(entry))
-        if not config.is_remote:
-            return entry | {"LOCATION": self._place(config.location, self._new_folder)}
-        # The temporary node has no secret and no TLS.
-        options = {name: value for name, value in native_options(entry).items() if name not in ("secret", "tls")}
-        options["database"] = config.database
-        endpoints = parse_location(config.location).endpoints
-        return entry | {"LOCATION": self._place(endpoints, self._new_node), "OPTIONS": options}
+    def move_aliases(self, nodes: contextlib.ExitStack) -> dict[str, dict[str, Any]]:
+        """Return ``CACHES`` with temporary locations. Aliases that shared a store still share one."""
+        entries: dict[str, dict[str, Any]] = dict(settings.CACHES)
+        places = {
+            alias: find_place(entry.get("LOCATION")) for alias, entry in entries.items() if is_keyspace_entry(entry)
+        }
+        present = aliases_by_address(entries)
+        options = {alias: native_options(entries[alias]) for alias in places}
+        numbers = {alias: options[alias].get("database", place.database or 0) for alias, place in places.items()}
+        locations: dict[str, str] = {}
+        for alias, place in places.items():
+            first = present[addresses(place.location)[0]]
+            if first not in locations:
+                path = self.root / f"store{len(locations)}"
+                locations[first] = _start_node(path, max(numbers.values()), nodes) if place.is_remote else str(path)
+            entries[alias] = entries[alias] | {"LOCATION": locations[first]}
+            if place.is_remote:
+                kept = {name: value for name, value in options[alias].items() if name not in _OF_THE_REAL_NODE}
+                entries[alias]["OPTIONS"] = options[alias] = kept | {"database": numbers[alias]}
+            self._moved[alias] = read_config(locations[first], options[alias])
+        # An override that was built before this block still names the site's stores, or those of an enclosing block.
+        enclosing: dict[Hashable, str] = aliases_by_address(site_settings().CACHES)
+        for outer in sandboxes:
+            enclosing |= outer.read_settings()
+        self._site = enclosing | present
+        return entries
 
-    def _place(self, old: Hashable, make: Callable[[], str]) -> str:
-        if old not in self._moved:
-            self._moved[old] = make()
-        return self._moved[old]
+    def owns(self, location: str) -> bool:
+        return super().owns(location) or any(location == config.location for config in self._moved.values())
 
-    def _new_folder(self) -> str:
-        return str(self._root / f"store{len(self._moved)}")
+    def _stand_in(self, alias: str, config: Config) -> Config:
+        moved = self._moved.get(alias)
+        if moved is None or (moved.is_remote, moved.store) != (config.is_remote, config.store):
+            return super()._stand_in(alias, config)
+        return replace(config, location=moved.location, secret=moved.secret)
 
-    def _new_node(self) -> str:
-        data = self._root / f"node{len(self._moved)}"
-        node = self._stack.enter_context(running_node(data=data, durability="none"))
-        return node.location.rpartition("/")[0]
+
+def _start_node(data: Path, last_database: int, nodes: contextlib.ExitStack) -> str:
+    # Clients present a secret that they find in the environment, and refuse a node that has none.
+    secret = make_security(uses_tls=False).secret
+    node = running_node(
+        data=data,
+        secret=(secret and os.fsdecode(secret)) or None,
+        durability="none",
+        databases=max(DATABASES_DEFAULT, last_database + 1),
+    )
+    return nodes.enter_context(node).location.rpartition("/")[0]

@@ -119,7 +119,7 @@ def test_a_folder_that_is_not_there_yet_stops_no_command(
     ("alias", "words"),
     [
         ({"OPTIONS": {"durabilty": "commit"}}, "Did you mean 'durability'"),
-        ({"OPTIONS": {"max_bytes": "1G"}}, "write 1073741824"),
+        ({"OPTIONS": {"max_bytes": "1 gig"}}, "is not a size"),
         ({"OPTIONS": {"timeout_ms": "50"}}, "write 50"),
         ({"OPTIONS": {"timeout_ms": timedelta(seconds=2)}}, "write 2000"),
         ({"OPTIONS": {"reverse_key_function": "no.such"}}, "No module named 'no'"),
@@ -191,7 +191,7 @@ def test_near_misses_of_the_setting(check: Any, settings: Any) -> None:
 
 
 def test_a_disk_that_is_smaller_than_the_store(check: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checks, "room_for_store", lambda folder: 50_000_000)
+    monkeypatch.setattr("django_keyspace.store.files.disk_space.room_for_store", lambda folder: 50_000_000)
     assert check() == ["keyspace.W011"]
     assert check(max_bytes=50_000_000) == []
 

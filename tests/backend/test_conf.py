@@ -93,7 +93,7 @@ BAD = [
     ("timeout_ms", 0), ("timeout_ms", 1.5), ("timeout_ms", "5000"), ("timeout_ms", True), ("compress_min_bytes", -1),
     ("compress_level", 0), ("compress_level", 10), ("database", -1), ("database", 1.0), ("database", 16),
     ("MAX_ENTRIES", 0), ("MAX_ENTRIES", "300"), ("CULL_FREQUENCY", -1), ("durability", "always"), ("durability", None),
-    ("max_bytes", 0), ("max_bytes", "1G"), ("map_bytes", 5), ("databases", 0), ("value_bytes_max", 0),
+    ("max_bytes", 0), ("max_bytes", "1 gig"), ("map_bytes", 5), ("databases", 0), ("value_bytes_max", 0),
     ("reverse_key_function", 5), ("secret", "long enough for a secret"), ("tls", {}), ("scan_warning_keys", -1),
     ("consistency", "eventual"), ("consistency", None), ("max_staleness_ms", -1), ("max_staleness_ms", "1 s"),
     ("leader_timeout_ms", 0), ("leader_timeout_ms", 1.5), ("replica", "auto"), ("replica", None),
@@ -144,10 +144,15 @@ def test_a_unix_socket_has_a_replica_unless_somebody_says_no() -> None:
     assert make_config("keyspace://h:1/0", {}).replica_by_default is False
 
 
-@pytest.mark.parametrize("name", ["durability", "max_bytes", "map_bytes", "databases"])
-def test_options_of_the_store_are_refused_for_a_node(name: str) -> None:
-    with pytest.raises(ConfigurationError, match=f"--{name.replace('_', '-')}"):
-        make_config("keyspace://h:1/0", {name: "commit" if name == "durability" else 2**30})
+def test_a_node_accepts_the_options_of_a_folder() -> None:
+    options = {"durability": "commit", "max_bytes": 2**31, "map_bytes": 2**32, "databases": 4}
+    assert make_config("keyspace://h:1/9", options) == make_config("keyspace://h:1/9", {})
+    with pytest.raises(ConfigurationError, match="durability must be one of"):
+        make_config("keyspace://h:1/0", {"durability": "always"})
+
+
+def test_sizes_may_be_text() -> None:
+    assert make_config("/folder", {"max_bytes": "1.5G"}).store.max_bytes == 3 * 2**29
 
 
 def test_the_database_is_named_once() -> None:

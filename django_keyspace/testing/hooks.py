@@ -1,0 +1,183 @@
+"""Notices that Django runs tests, so that no setting is needed to isolate them.
+
+Django has no signal for this, so methods of its test classes are wrapped when their modules are imported. Only running a
+test, a test runner or ``create_test_db`` has an effect. Importing ``django.test``, using its client or calling
+``setup_test_environment()`` in a shell leaves a process on the site's stores, as it leaves it on the site's database.
+
+Every process imports this module, so it imports the rest only in tests.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from types import FrameType, MethodType, ModuleType
+from typing import TYPE_CHECKING, Any, Final
+
+from django_keyspace.redirects import sandboxes
+
+if TYPE_CHECKING:
+    from importlib.machinery import ModuleSpec
+
+    from django_keyspace.testing.sandbox import Sandbox
+
+_RUNNER: Final = "django.test.runner"
+_started: dict[int, Sandbox] = {}
+
+
+def start(owner: object) -> None:
+    """Isolate this process until :func:`stop` is called with the same owner. Does nothing if it is isolated already."""
+    if not sandboxes:
+        from django_keyspace.testing.sandbox import Sandbox
+
+        sandbox = _started[id(owner)] = Sandbox().__enter__()
+        atexit.register(sandbox.remove_stores)  # testserver, for one, never stops
+    sandboxes[-1].read_settings()
+
+
+def stop(owner: object) -> None:
+    """Return to the site's stores, if this owner has started the isolation."""
+    if (sandbox := _started.pop(id(owner), None)) is not None:
+        atexit.unregister(sandbox.remove_stores)
+        sandbox.__exit__()
+
+
+@contextlib.contextmanager
+def _isolated() -> Iterator[None]:
+    start(owner := object())
+    try:
+        yield
+    finally:
+        stop(owner)
+
+
+@contextlib.contextmanager
+def isolated_test() -> Iterator[None]:
+    """Isolate a test or a test class, and roll its objects back."""
+    from django_keyspace.testing.rollback import rolled_back
+
+    with _isolated(), rolled_back():
+        yield
+
+
+# Each of these takes the method that it wraps, and then that method's arguments.
+
+
+def _set_up(method: Callable[..., Any], self: object, /, *args: Any, **kwargs: Any) -> Any:
+    start(self)
+    return method(self, *args, **kwargs)
+
+
+def _tear_down(method: Callable[..., Any], self: object, /, *args: Any, **kwargs: Any) -> Any:
+    try:
+        return method(self, *args, **kwargs)
+    finally:
+        stop(self)
+
+
+def _create_test_db(method: Callable[..., Any], self: Any, /, *args: Any, **kwargs: Any) -> Any:
+    from django_keyspace.testing.migrated_objects import keeping_migrated_objects
+
+    start(self)
+    with keeping_migrated_objects(self.connection):
+        return method(self, *args, **kwargs)
+
+
+def _set_up_class(method: Callable[..., Any], cls: Any, /) -> Any:
+    cls.enterClassContext(isolated_test())
+    return method(cls)
+
+
+def _run_test(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    with isolated_test():
+        return method(*args, **kwargs)
+
+
+def _run_in_parallel(method: Callable[..., Any], suite: Any, /, *args: Any, **kwargs: Any) -> Any:
+    from django_keyspace.testing.workers import worker_initializer
+
+    with _isolated():
+        suite.init_worker = MethodType(worker_initializer(suite.init_worker.__func__), suite)
+        return method(suite, *args, **kwargs)
+
+
+_WRAPPERS: Final[dict[str, dict[str, Callable[..., Any]]]] = {
+    "django.db.backends.base.creation": {
+        "BaseDatabaseCreation.create_test_db": _create_test_db,
+        "BaseDatabaseCreation.destroy_test_db": _tear_down,
+    },
+    "django.test.testcases": {"SimpleTestCase.setUpClass": _set_up_class, "SimpleTestCase.__call__": _run_test},
+    _RUNNER: {
+        "DiscoverRunner.setup_test_environment": _set_up,
+        "DiscoverRunner.teardown_test_environment": _tear_down,
+        "ParallelTestSuite.run": _run_in_parallel,
+    },
+}
+
+
+def _wrap(cls: type, name: str, wrapper: Callable[..., Any]) -> None:
+    found = vars(cls)[name]
+    method = found.__func__ if isinstance(found, classmethod) else found
+
+    @functools.wraps(method)
+    def wrapped(*args: Any, **kwargs: Any) -> Any:
+        return wrapper(method, *args, **kwargs)
+
+    setattr(cls, name, classmethod(wrapped) if isinstance(found, classmethod) else wrapped)
+
+
+def _wrap_methods(module: ModuleType) -> None:
+    for path, wrapper in _WRAPPERS[module.__name__].items():
+        class_name, _, name = path.partition(".")
+        cls: Any = getattr(module, class_name, object)
+        if name in vars(cls):  # if Django moves one, the site must still start; the others isolate its tests
+            _wrap(cls, name, wrapper)
+
+
+class _ImportWatcher:
+    """A finder for ``sys.meta_path`` that lets the other finders load Django's test modules, and then wraps their methods."""
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if name not in _WRAPPERS:
+            return None
+        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+            spec = finder.find_spec(name, path, target) if hasattr(finder, "find_spec") else None
+            if spec is not None and spec.loader is not None:
+                spec.loader = _WrappingLoader(spec.loader)  # type: ignore[assignment]
+                return spec
+        return None
+
+
+class _WrappingLoader:
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        self._loader.exec_module(module)
+        _wrap_methods(module)
+
+
+def install() -> None:
+    """Wrap the methods now, or when their modules are imported."""
+    sys.meta_path.insert(0, _ImportWatcher())
+    for name in _WRAPPERS.keys() & sys.modules.keys():
+        _wrap_methods(sys.modules[name])
+    _join_running_tests()
+
+
+def _join_running_tests() -> None:
+    """Isolate a test run that began before this package was imported, as on a site that has not installed the app."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and _RUNNER in sys.modules:
+        if frame.f_globals.get("__name__") == _RUNNER and frame.f_code.co_qualname.startswith("DiscoverRunner."):
+            start(frame.f_locals.get("self"))
+            return
+        frame = frame.f_back
