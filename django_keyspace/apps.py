@@ -13,4 +13,4 @@ class KeyspaceConfig(AppConfig):
 
     def ready(self) -> None:
         """Register the system checks."""
-        from django_keyspace import checks  # noqa: F401
+        from django_keyspace.checks import tags  # noqa: F401 - the package registers the other checks

@@ -51,8 +51,14 @@ def no_pending_deletes() -> Iterator[None]:
         if thread.name == "keyspace-deletes":
             for reference in getattr(thread, "_args", ()):
                 if (engine := reference()) is not None:
-                    engine._keys.clear()
-                    engine._ranges.clear()
+                    for pending in (engine._keys, engine._ranges, engine._tags, engine._releases):
+                        pending.clear()
+
+
+@pytest.fixture(autouse=True)
+def no_tags_yet(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A process that has used tags keeps a log record in its caches, which would show in other tests' counts."""
+    monkeypatch.setattr("django_keyspace.backend.tagging.computations._is_in_use", False)
 
 
 @pytest.fixture

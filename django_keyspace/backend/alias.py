@@ -35,7 +35,9 @@ class AliasState:
         codec: encodes and decodes values.
         counters: hits and misses of this process.
         outages: counts the errors that became misses.
-        invalidations: with ``on_error="miss"``, remembers the keys of failed writes.
+        store_id: the location and the database.
+        pending: repeats failed invalidations of tags, and releases of leases.
+        invalidations: with ``on_error="miss"``, the same object. It then also remembers the keys of failed writes.
         last_status: status of the last call, per thread and task.
         last_read: where the last read with a level was answered, per thread and task.
         safe_engine: the same with safe reads, whatever the option ``consistency`` says.
@@ -83,11 +85,10 @@ class AliasState:
             self.engine = self.safe_engine = EmbeddedEngine(store, config.timeout_ms)
             self.counters = store.counters
             self.codec = Codec(config, lacks_room=store.is_filling)
-        self.invalidations: InvalidatingEngine | None = None
-        if config.on_error == "miss":
-            self.engine = self.invalidations = InvalidatingEngine(
-                self.engine, config, remote if config.is_remote else None
-            )
+        self.store_id = (config.location, config.database)
+        self.pending = InvalidatingEngine(self.engine, config, remote if config.is_remote else None)
+        self.invalidations = self.pending if config.on_error == "miss" else None
+        self.engine = self.invalidations or self.engine
 
 
 _runtimes: dict[Config, AliasState] = {}

@@ -6,6 +6,7 @@ import fnmatch
 import math
 import re
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Final
 
 from django_keyspace._utils.quoting import shown
@@ -39,6 +40,17 @@ def parse_glob(pattern: str) -> tuple[str, Callable[[str], bool]]:
     prefix = pattern[: special.start()] if special else pattern
     compiled = re.compile(fnmatch.translate(pattern))
     return prefix, lambda key: compiled.match(key) is not None
+
+
+@dataclass(frozen=True)
+class KeyMatcher:
+    """Tests stored keys. Matchers of the same pattern are equal, so that a failed delete is repeated only once."""
+
+    pattern: str
+    matches: Callable[[bytes], bool] = field(compare=False)
+
+    def __call__(self, key: bytes) -> bool:
+        return self.matches(key)
 
 
 def checked_limit(max_keys: object) -> int | None:

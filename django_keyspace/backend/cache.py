@@ -6,10 +6,12 @@ calls them often enough that the generator would show. Other names for a method 
 
 from __future__ import annotations
 
+import contextlib
 import inspect
+import logging
 import os
 import platform
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from time import monotonic
 from typing import Any, ClassVar, Final
@@ -22,7 +24,7 @@ import django_keyspace
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.units import checked_int64, checked_integer
 from django_keyspace.backend.alias import AliasState, get_runtime
-from django_keyspace.backend.arguments import checked_float, checked_limit, parse_glob, search_word
+from django_keyspace.backend.arguments import KeyMatcher, checked_float, checked_limit, parse_glob, search_word
 from django_keyspace.backend.batch import Atomic, Batch
 from django_keyspace.backend.django_redis.unsupported import REPLACED
 from django_keyspace.backend.fallbacks import MISS_ANSWERS, OUTAGES
@@ -30,15 +32,19 @@ from django_keyspace.backend.former_bases import FormerBases
 from django_keyspace.backend.keys import KeyMethods
 from django_keyspace.backend.locks import WAIT_S_DEFAULT, Lock
 from django_keyspace.backend.memoize import Memoize
-from django_keyspace.backend.overridden_methods import adapt
-from django_keyspace.backend.planner import PLANNED, Planner
+from django_keyspace.backend.overridden_methods import adapt, show_async_calls
+from django_keyspace.backend.planner import PLANNED, Planner, latest_records
 from django_keyspace.backend.scripts import configured_sources
 from django_keyspace.backend.settings import list_addresses, runs_checks
 from django_keyspace.backend.single_flight import Flight
+from django_keyspace.backend.tagging import checking, computations, tag_store, transactions
+from django_keyspace.backend.tagging.computations import FRAGMENT_PREFIX, UNKNOWN_START, Computation, Dependencies
+from django_keyspace.backend.tagging.computations import current as current_computation
+from django_keyspace.backend.tagging.names import names_of
 from django_keyspace.backend.timeouts import Timeout, duration_ms, expire_of_backend_timeout, make_deadline, make_expire
 from django_keyspace.backend.twins import twins
 from django_keyspace.backend.values.codec import Unreadable
-from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, seconds
+from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, Waiting, seconds
 from django_keyspace.build_form import BUILD_FORM
 from django_keyspace.client.consistency import LastRead
 from django_keyspace.conf import default_timeout
@@ -48,6 +54,7 @@ from django_keyspace.exceptions import (
     KeyspaceError,
     MissingKey,
     NotANumber,
+    NotSupported,
     WrongType,
 )
 from django_keyspace.operations import INT64_MAX, INT64_MIN, KEY_BYTES_MAX, UNCHANGED, Call, Expire, ops, searches
@@ -57,6 +64,9 @@ from django_keyspace.operations.steps import R, Steps, arun_steps, run_steps
 from django_keyspace.status_codes import Status, status_of_answer, status_of_error
 from django_keyspace.store.record import FINGERPRINT_BYTES, revision_of
 from django_keyspace.store.scripting import Source, script_call, script_result
+from django_keyspace.store.tag_records import CHECK_TAGS, PLACEHOLDER, TAGS_MAX, Current, tag_key, tag_names
+
+logger = logging.getLogger("django_keyspace.backend")
 
 _SUCCESS, _FAILED = Status.SUCCESS, Status.FAILED
 _OLD_NODE_RETRY_S: Final = 600
@@ -64,6 +74,7 @@ _DISTANCE_DEFAULT: Final = 1
 _MISSING: Final = object()
 
 
+@show_async_calls
 class KeyspaceCache(FormerBases, KeyMethods):
     """A Django cache backend.
 
@@ -116,6 +127,8 @@ class KeyspaceCache(FormerBases, KeyMethods):
         self._write = runtime.engine.write
         self._reads_inline = runtime.engine.reads_inline
         self._revalidates = config.is_remote and config.replica is None
+        self._is_remote = config.is_remote
+        self._unchecked = checking.UNCHECKED_ON_NODE if config.is_remote else checking.UNCHECKED_IN_FOLDER
         self._encode = runtime.codec.encode
         self._decode = runtime.codec.decode
         self._counters = runtime.counters
@@ -131,6 +144,8 @@ class KeyspaceCache(FormerBases, KeyMethods):
                 answer = run_steps(self._plan(call), lambda operation: self._do(*operation))
             else:
                 answer = self._do(*call)
+                if call[0] in self._unchecked and checking.has_tagged_values(call, answer):
+                    answer = run_steps(self._checked(call, answer), lambda operation: self._do(*operation))
         except KeyspaceError as error:
             answer = self._failed(call, error)
         else:
@@ -143,6 +158,8 @@ class KeyspaceCache(FormerBases, KeyMethods):
                 answer = await arun_steps(self._plan(call), lambda operation: self._ado(*operation))
             else:
                 answer = await self._ado(*call)
+                if call[0] in self._unchecked and checking.has_tagged_values(call, answer):
+                    answer = await arun_steps(self._checked(call, answer), lambda operation: self._ado(*operation))
         except KeyspaceError as error:
             answer = self._failed(call, error)
         else:
@@ -151,16 +168,18 @@ class KeyspaceCache(FormerBases, KeyMethods):
 
     def _plan(self, call: Call) -> Steps[Any]:
         entry_limit = (max(self._max_entries, 0), self._cull_frequency) if self._culls else None
-        return Planner(self._runtime.codec, self._database, entry_limit).steps(call)
+        return Planner(self._runtime.codec, self._database, entry_limit, self._runtime.config.consistency).steps(call)
+
+    def _checked(self, call: Call, answer: Any) -> Steps[Any]:
+        return checking.checked(self._database, call, answer, self._runtime.config.consistency)
 
     def _failed(self, call: Call, error: KeyspaceError) -> Any:
         """Raise an operation's error; or, with ``on_error="miss"``, make an outage a miss."""
         self._note(status_of_error(error))
         invalidations = self._runtime.invalidations
-        if invalidations is None or not isinstance(error, OUTAGES):
-            raise error
-        invalidations.remember(call)
-        if call[0] not in MISS_ANSWERS:
+        if isinstance(error, OUTAGES) and (invalidations is not None or call[0] == "invalidate"):
+            self._runtime.pending.remember(call, error)
+        if invalidations is None or not isinstance(error, OUTAGES) or call[0] not in MISS_ANSWERS:
             raise error
         self._runtime.outages.note(self._runtime.config.location, error)
         return MISS_ANSWERS[call[0]](call[1:], error)
@@ -194,38 +213,50 @@ class KeyspaceCache(FormerBases, KeyMethods):
         """Return the value under a key, or ``default``."""
         full = self._key(key, version)
         try:
-            if (
-                self._revalidates
-                and (held := self._held_record(full))
-                and monotonic() >= self._runtime.revalidate_from_s
-            ):
+            if self._revalidates and (held := self._held_record(full)) and (call := self._conditional_get(full, held)):
                 try:
-                    record = self._read("get", self._database, full, held[:FINGERPRINT_BYTES])
+                    record = self._read(*call)
                 except InvalidArgument:
                     record = self._read(*self._plain_get(full))
                 if record == UNCHANGED:
                     record = held
             else:
                 record = self._read("get", self._database, full)
+            if self._is_remote and record and record[0] == PLACEHOLDER:
+                record = run_steps(self._checked(("get",), record), lambda operation: self._do(*operation))
         except KeyspaceError as error:
-            return self._value(self._failed(("get", self._database, full), error), default)
-        if record is None:
-            self._note(_FAILED)
-            self._counters.misses += 1
-            return default
-        self._note(_SUCCESS)
-        try:
-            value = self._decode(record, full)
-        except Unreadable:
-            self._counters.misses += 1
-            return default
-        self._counters.hits += 1
-        return value
+            self._failed(("get", self._database, full), error)
+        else:
+            if record is None:
+                self._note(_FAILED)
+            else:
+                self._note(_SUCCESS)
+                try:
+                    value = self._decode(record, full)
+                except Unreadable:
+                    pass
+                else:
+                    self._counters.hits += 1
+                    return value
+        self._counters.misses += 1
+        if type(key) is str and key.startswith(FRAGMENT_PREFIX):
+            computations.open_fragment(key)
+        return default
 
     def _get(self, key: Any, default: Any = None, version: Any = None) -> Steps[Any]:
         """Return the value under a key, or ``default``: for batches."""
         full = self._key(key, version)
         return self._value((yield from ops.get(self._database, full)), default, full)
+
+    def _conditional_get(self, full: bytes, held: bytes) -> Call | None:
+        """Return the read that a node answers with ``UNCHANGED`` if the held record is still right, or None."""
+        if monotonic() < self._runtime.revalidate_from_s:
+            return None
+        if type(held) is not Current:
+            return "get", self._database, full, held[:FINGERPRINT_BYTES]
+        # A computation has its tags checked by a safe read.
+        is_safe = self._runtime.config.consistency == "safe" or current_computation() is None
+        return ("get", self._database, full, CHECK_TAGS + held[:FINGERPRINT_BYTES]) if is_safe else None
 
     def _plain_get(self, full: bytes) -> Call:
         """Return the read to send after a node of an earlier release has refused a fingerprint, and send none for a while."""
@@ -237,9 +268,9 @@ class KeyspaceCache(FormerBases, KeyMethods):
         if self._reads_inline:
             return self.get(key, default, version)
         full = self._key(key, version)
-        if self._revalidates and (held := self._held_record(full)) and monotonic() >= self._runtime.revalidate_from_s:
+        if self._revalidates and (held := self._held_record(full)) and (call := self._conditional_get(full, held)):
             try:
-                record = await self._aexecute(("get", self._database, full, held[:FINGERPRINT_BYTES]))
+                record = await self._aexecute(call)
             except InvalidArgument:
                 record = await self._aexecute(self._plain_get(full))
             return self._value(held if record == UNCHANGED else record, default, full)
@@ -253,16 +284,16 @@ class KeyspaceCache(FormerBases, KeyMethods):
         version: Any = None,
         nx: bool = False,
         xx: bool = False,
+        *,
+        tags: object = None,
     ) -> Steps[bool]:
         """Store a value without the fast path of :meth:`set`."""
         if nx and xx:
             raise InvalidArgument("nx and xx exclude each other. Pass only one of them.")
         presence: ops.Presence = "absent" if nx else "present" if xx else "always"
-        return (
-            yield from ops.set(
-                self._database, self._key(key, version), self._encode(value), self._expire(timeout), presence
-            )
-        )
+        call = ("set", self._database, self._key(key, version), self._encode(value), self._expire(timeout), presence)
+        stored: bool = yield self._with_dependencies(call, key, tags)
+        return stored
 
     _set_slowly, _aset_slowly = twins(_set)
 
@@ -274,6 +305,8 @@ class KeyspaceCache(FormerBases, KeyMethods):
         version: Any = None,
         nx: bool = False,
         xx: bool = False,
+        *,
+        tags: object = None,
     ) -> bool:
         """Store a value.
 
@@ -281,11 +314,18 @@ class KeyspaceCache(FormerBases, KeyMethods):
             timeout: seconds, a timedelta, or None for no expiry.
             nx: only if there is none under the key.
             xx: only if there is one.
+            tags: what the value depends on: see :meth:`invalidate_tags`.
         Returns:
             True if it was stored.
         """
-        if nx or xx or self._sets_slowly:
-            return self._set_slowly(key, value, timeout, version, nx, xx)
+        if (
+            nx
+            or xx
+            or tags is not None
+            or self._sets_slowly
+            or (current_computation() and computations.inherits_tags(key))
+        ):
+            return self._set_slowly(key, value, timeout, version, nx, xx, tags=tags)
         expire = make_expire(self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout)
         full, encoded = self._key(key, version), self._encode(value)
         try:
@@ -303,10 +343,12 @@ class KeyspaceCache(FormerBases, KeyMethods):
         version: Any = None,
         nx: bool = False,
         xx: bool = False,
+        *,
+        tags: object = None,
     ) -> bool:
         """Store a value. See :meth:`set`."""
-        if nx or xx or self._sets_slowly or type(value) is not str:
-            return await self._aset_slowly(key, value, timeout, version, nx, xx)
+        if nx or xx or tags is not None or self._sets_slowly or type(value) is not str or current_computation():
+            return await self._aset_slowly(key, value, timeout, version, nx, xx, tags=tags)
         expire = make_expire(self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout)
         full, encoded = self._key(key, version), self._encode(value)
         call = ("set", self._database, full, encoded, expire, "always")
@@ -317,9 +359,11 @@ class KeyspaceCache(FormerBases, KeyMethods):
         self._note(_SUCCESS)
         return stored
 
-    def _add(self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[bool]:
+    def _add(
+        self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None, *, tags: object = None
+    ) -> Steps[bool]:
         """Store a value if there is none under the key. Returns True if it was stored."""
-        return (yield from self._set(key, value, timeout, version, nx=True))
+        return (yield from self._set(key, value, timeout, version, nx=True, tags=tags))
 
     add, aadd = twins(_add)
 
@@ -337,14 +381,14 @@ class KeyspaceCache(FormerBases, KeyMethods):
     get_many, aget_many = twins(_get_many)
 
     def _set_many(
-        self, data: Mapping[Any, Any], timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None
+        self, data: Mapping[Any, Any], timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None, *, tags: object = None
     ) -> Steps[list[Any]]:
         """Store many values, all or none of them. Returns the keys that were not stored: an empty list."""
         if not data:
             return []
         full = self._key_list(list(data), version)
         pairs = list(zip(full, self._runtime.codec.encode_many(data.values()), strict=True))
-        stored = yield from ops.set_many(self._database, pairs, self._expire(timeout))
+        stored = yield self._with_dependencies(("set_many", self._database, pairs, self._expire(timeout)), None, tags)
         return [] if stored else list(data)
 
     set_many, aset_many = twins(_set_many)
@@ -656,6 +700,76 @@ class KeyspaceCache(FormerBases, KeyMethods):
 
     length, alength = twins(_length)
 
+    # ------------------------------------------------------------------------------------------- tags
+
+    def _invalidate_tags(self, *tags: object) -> Steps[bool]:
+        """Turn every value of this alias that depends on one of the tags into a miss, even one that is still being computed.
+
+        Inside a database transaction, the tags are invalidated again when it commits.
+
+        Arguments:
+            tags: text, saved model instances, model classes, or iterables of these.
+        Returns:
+            True; False if ``on_error="miss"`` has postponed it.
+        """
+        names = names_of(tags)
+        self._require_evictable()
+        for connection in transactions.open_transactions():
+            computations.note_uncommitted(transactions.defer(connection, names, self._invalidate_now))
+        return (yield from self._invalidate_names(names))
+
+    invalidate_tags, ainvalidate_tags = twins(_invalidate_tags)
+
+    def _invalidate_names(self, names: Collection[str]) -> Steps[bool]:
+        keys = [tag_key(self.key_prefix, name) for name in names]
+        return not keys or bool((yield "invalidate", self._database, keys))
+
+    def _invalidate_now(self, names: Collection[str]) -> None:
+        self._run(self._invalidate_names(names))
+
+    def _tags_of(self, key: Any, version: Any = None) -> Steps[list[str]]:
+        """Return the tags of a key's value, in order. A missing or invalidated value has none."""
+        (record,) = yield from latest_records(self._database, [self._key(key, version)])
+        return tag_names(record) if type(record) is Current else []
+
+    tags_of, atags_of = twins(_tags_of)
+
+    def _declared(self, tags: object) -> Collection[str]:
+        names = computations.declared(tags)
+        if names:
+            self._require_evictable()
+        return names
+
+    def _require_evictable(self) -> None:
+        if not self._runtime.config.evictable:
+            raise NotSupported("Tags need an evictable alias, since an invalidation drops values. Use another alias.")
+
+    def _dependencies(self, key: object, tags: object = None) -> Dependencies | None:
+        """Return the declared and the inherited tags of a value that is stored now, or None."""
+        if tags is None and current_computation() is None:
+            return None
+        found = computations.dependencies(key, self._declared(tags), self.key_prefix, self._runtime.store_id)
+        if found is None or (self._runtime.config.evictable and len(found.names) <= TAGS_MAX):
+            return found
+        reason = computations.too_many_tags()
+        if not self._runtime.config.evictable:
+            reason = "It has inherited tags, so it was not cached. Use an evictable alias."
+        logger.error("Key %s: %s", shown(key), reason)
+        return Dependencies((), self.key_prefix, UNKNOWN_START)
+
+    def _with_dependencies(self, call: Call, key: object, tags: object) -> Call:
+        dependencies = self._dependencies(key, tags)
+        return call if dependencies is None else (*call, dependencies)
+
+    def _read_start(self, computation: Computation) -> Steps[None]:
+        """Note the store's invalidation log, unless an enclosing computation has done so. Run it with ``Waiting``."""
+        store = self._runtime.store_id
+        if store not in computation.starts and computations.start_of(store) is None:
+            computation.starts[store] = UNKNOWN_START
+            if computations.is_in_use() and self._runtime.config.evictable:
+                with contextlib.suppress(*OUTAGES):  # then no tagged value is stored
+                    computation.starts[store] = yield from tag_store.read_start(self._database)
+
     # ------------------------------------------------------------------------------------------- several operations
 
     def batch(self) -> Batch:
@@ -808,7 +922,11 @@ class KeyspaceCache(FormerBases, KeyMethods):
         if pattern == f"{prefix}*":
             return (yield from self._prune(prefix, version))
         reverse = self._key_reverser(version)
-        return (yield from self._delete_matching(self._prefix_key(prefix, version), lambda key: matches(reverse(key))))
+        return (
+            yield from self._delete_matching(
+                self._prefix_key(prefix, version), KeyMatcher(pattern, lambda key: matches(reverse(key)))
+            )
+        )
 
     delete_pattern, adelete_pattern = twins(_delete_pattern)
 
@@ -1076,6 +1194,8 @@ class KeyspaceCache(FormerBases, KeyMethods):
         version: Any = None,
         lock: Any = None,
         stale_timeout: Any = None,
+        *,
+        tags: object = None,
     ) -> Any:
         """Return a key's value. If it is missing, store and return ``default``, or the result of calling it.
 
@@ -1085,20 +1205,28 @@ class KeyspaceCache(FormerBases, KeyMethods):
                 computation keeps the result from being stored.
             stale_timeout: seconds to keep a value beyond ``timeout``. Meanwhile one caller computes the new value and the
                 others get the old one. All callers of a key must pass the same number. Implies ``lock``.
+            tags: what the value depends on, besides the tags that turn up while it is computed.
         Raises:
             Whatever ``default`` raises; the next caller tries again.
         """
-        if stale_timeout is None:
-            value = self.get(key, _MISSING, version)
-            if value is not _MISSING:
-                return value
-        flight = self._flight(key, default, timeout, version, lock, stale_timeout)
-        if flight is not None:
-            return flight._run(flight.steps(is_looked_up=stale_timeout is None))
-        if callable(default):
-            default = default()
-        self.add(key, default, timeout, version)
-        return self.get(key, default, version)
+        is_plain = stale_timeout is None and tags is None
+        if is_plain and (value := self.get(key, _MISSING, version)) is not _MISSING:
+            return value
+        with Computation(self._declared(tags)) as computation:
+            if not is_plain:
+                value = self.get(key, _MISSING, version) if stale_timeout is None else _MISSING
+                if value is not _MISSING and computation.has_required_tags():
+                    return value
+            flight = self._flight(key, default, timeout, version, lock, stale_timeout)
+            if flight is not None:
+                return flight._run(flight.steps(computation, is_looked_up=stale_timeout is None))
+            Waiting(self)._run(self._read_start(computation))
+            computation.begin()
+            if callable(default):
+                default = default()
+            with computation.storing():
+                (self.add if value is _MISSING else self.set)(key, default, timeout, version)
+        return self._reread(key, default, version)
 
     async def aget_or_set(
         self,
@@ -1108,21 +1236,40 @@ class KeyspaceCache(FormerBases, KeyMethods):
         version: Any = None,
         lock: Any = None,
         stale_timeout: Any = None,
+        *,
+        tags: object = None,
     ) -> Any:
         """Async version of :meth:`get_or_set`. ``default`` may also be a coroutine function."""
-        if stale_timeout is None:
-            value = await self.aget(key, _MISSING, version)
-            if value is not _MISSING:
-                return value
-        flight = self._flight(key, default, timeout, version, lock, stale_timeout)
-        if flight is not None:
-            return await flight._arun(flight.steps(is_looked_up=stale_timeout is None))
-        if callable(default):
-            default = default()
-            if inspect.isawaitable(default):
-                default = await default
-        await self.aadd(key, default, timeout, version)
-        return await self.aget(key, default, version)
+        is_plain = stale_timeout is None and tags is None
+        if is_plain and (value := await self.aget(key, _MISSING, version)) is not _MISSING:
+            return value
+        with Computation(self._declared(tags)) as computation:
+            if not is_plain:
+                value = await self.aget(key, _MISSING, version) if stale_timeout is None else _MISSING
+                if value is not _MISSING and computation.has_required_tags():
+                    return value
+            flight = self._flight(key, default, timeout, version, lock, stale_timeout)
+            if flight is not None:
+                return await flight._arun(flight.steps(computation, is_looked_up=stale_timeout is None))
+            await Waiting(self)._arun(self._read_start(computation))
+            computation.begin()
+            if callable(default):
+                default = default()
+                if inspect.isawaitable(default):
+                    default = await default
+            with computation.storing():
+                await (self.aadd if value is _MISSING else self.aset)(key, default, timeout, version)
+        return await self._areread(key, default, version)
+
+    def _get_uncounted(self, key: Any, default: Any, version: Any) -> Steps[Any]:
+        """The second read of ``get_or_set``, which has counted as a miss already."""
+        full = self._key(key, version)
+        with contextlib.suppress(Unreadable, *OUTAGES):
+            (record,) = yield from latest_records(self._database, [full])
+            return default if record is None else self._decode(record, full)
+        return default
+
+    _reread, _areread = twins(_get_uncounted)
 
     def memoize(
         self,
@@ -1133,6 +1280,7 @@ class KeyspaceCache(FormerBases, KeyMethods):
         lock: Any = None,
         stale_timeout: Any = None,
         key: Callable[..., Any] | None = None,
+        tags: object = None,
     ) -> Memoize:
         """Decorate a function or a coroutine function so that its results are cached: ``@cache.memoize(timeout=60)``.
 
@@ -1141,6 +1289,7 @@ class KeyspaceCache(FormerBases, KeyMethods):
             prefix: the start of the keys; by default, the function's module and qualified name.
             key: called with the function's arguments; its result replaces them in the key. Needed for arguments
                 without a stable text, such as a request or a queryset.
+            tags: as for :meth:`get_or_set`, or a function of the same arguments that returns them.
         Returns:
             A decorator; :mod:`django_keyspace.backend.memoize` says what it adds to the function.
         """
@@ -1149,7 +1298,9 @@ class KeyspaceCache(FormerBases, KeyMethods):
         # Refuse wrong arguments now, not at the function's first call.
         make_expire(0 if timeout is DEFAULT_TIMEOUT else timeout)
         self._flight("key", None, timeout, version, lock, stale_timeout)
-        return Memoize(self, timeout, prefix, version, lock, stale_timeout, key)
+        if tags is not None and (isinstance(tags, type) or not callable(tags)):
+            tags = list(self._declared(tags))
+        return Memoize(self, timeout, prefix, version, lock, stale_timeout, key, tags)
 
     def _flight(
         self, key: Any, default: Any, timeout: Timeout, version: Any, lock: Any, stale_timeout: Any

@@ -68,6 +68,7 @@ MISS_ANSWERS: Final[dict[str, Callable[[tuple[Any, ...], KeyspaceError], Any]]] 
     "remove_expiry": _answer(0),
     "clear_expiries": _answer(0),
     "cull": _answer(0),
+    "invalidate": _answer(False),
     "batch": lambda arguments, error: [(error.code, str(error))] * len(arguments[0]),
 }
 """The answer of each operation while the store is out of reach. An operation that is not here raises."""

@@ -17,13 +17,15 @@ from itertools import repeat
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from django_keyspace.backend.planner import latest_records
 from django_keyspace.backend.twins import twins
 from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, PAUSE, Waiting, pauses_s, seconds
-from django_keyspace.exceptions import KeyspaceError, LockLost, LockNotAcquired
+from django_keyspace.exceptions import KeyspaceError, LockLost, LockNotAcquired, UnknownOutcome
 from django_keyspace.operations import DEADLINE_MS_MAX, MODELS_BASE, Call, Value, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.status_codes import Status
 from django_keyspace.store.record import Flag, Tag, payload_of, revision_of
+from django_keyspace.store.tag_records import UNCOUNTED_KEY
 
 if TYPE_CHECKING:
     from django_keyspace.backend.interface import CacheCore
@@ -61,12 +63,17 @@ class Lease(Waiting):
         """Take the key if it is free. Returns the new record's revision or, with ``fencing``, its token; otherwise 0."""
         database, full = self._cache._database, self._full
         value: Value = (int(Tag.TEXT), self._cache._runtime.codec.flags | _LEASE, owner)
-        calls: list[Call] = [("set", database, full, value, self._timeout_ms, "always"), ("get", database, full)]
+        calls: list[Call] = [
+            ("set", database, full, value, self._timeout_ms, "always"),
+            ("get_many", database, [full, UNCOUNTED_KEY]),
+        ]
         if fencing:
             calls.append(("batch", [("incr", *TOKEN_COUNTER, 1, None, None, 0)]))  # a batch tolerates a missing counter
         try:
             done, results = yield from ops.atomic([(database, ("absent", full))], calls)
-        except KeyspaceError:
+        except KeyspaceError as error:
+            if isinstance(error, UnknownOutcome):
+                self._drop_later(owner)
             raise
         except BaseException:  # cancelled or interrupted while the operation was under way: it may have been done
             yield from self._drop_quietly(owner)
@@ -74,7 +81,7 @@ class Lease(Waiting):
         if not done:
             return 0
         status, counted = results[2][0] if fencing else ("", 0)
-        return max(int(revision_of(results[1])[0]), counted if status == "ok" else 0)
+        return max(int(revision_of(results[1][0])[0]), counted if status == "ok" else 0)
 
     def _drop(self, owner: bytes) -> Steps[bool]:
         """Delete the key if the owner still has it."""
@@ -82,11 +89,17 @@ class Lease(Waiting):
         return dropped
 
     def _drop_quietly(self, owner: bytes) -> Steps[None]:
-        """Release the lock while another error is raised. If the store is out of reach, the lease ends at its timeout."""
+        """Release the lock while another error is raised. If the store is out of reach, a thread keeps trying."""
         try:
             yield from self._drop(owner)
         except KeyspaceError as error:
             self._cache._runtime.outages.note(self._cache._runtime.config.location, error)
+            self._drop_later(owner)
+
+    def _drop_later(self, owner: bytes) -> None:
+        self._cache._runtime.pending.release_later(
+            ("cas", self._cache._database, owned_by(self._full, owner), None, None)
+        )
 
 
 class _Held:
@@ -158,7 +171,8 @@ class BaseLock(Lease):
             wait_s -= pause_s  # ends the wait even if a test has frozen the clock
             yield PAUSE, pause_s
             # A read needs neither the writer lock nor the log, so waiters do not slow the holder down.
-            is_free = not (yield from ops.exists(self._cache._database, self._full))
+            level = self._cache._runtime.config.consistency
+            is_free = (yield from latest_records(self._cache._database, [self._full], level)) == [None]
 
     def _forget(self, owner: bytes) -> None:
         if self._held.owner == owner:  # otherwise a thread that shares this object has acquired the lock since
@@ -245,8 +259,8 @@ class Lock(BaseLock):
         Returns:
             True if the lock was acquired, False if the wait ran out.
         Raises:
-            KeyspaceError: the store is unreachable, even with ``on_error="miss"``. After :class:`UnknownOutcome` the lock may
-                stay taken until it expires.
+            KeyspaceError: the store is unreachable, even with ``on_error="miss"``. After :class:`UnknownOutcome`, a thread
+                releases the lock in case it was taken.
         """
         if blocking_timeout is not None:
             wait = blocking_timeout

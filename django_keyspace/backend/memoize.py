@@ -9,6 +9,7 @@ Texts longer than 150 characters, or with spaces or unprintable characters, are 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 from collections import OrderedDict
@@ -27,6 +28,7 @@ from django.conf import settings
 from django.core.cache import caches
 from django.core.cache.backends.base import BaseCache
 from django.core.cache.backends.dummy import DummyCache
+from django.core.exceptions import ValidationError
 from django.utils.datastructures import MultiValueDict
 from django.utils.functional import LazyObject, Promise
 from django.utils.safestring import SafeString
@@ -95,7 +97,9 @@ class Memoize:
         lock: Any,
         stale_timeout: Any,
         key: Callable[..., Any] | None,
+        tags: object = None,
     ) -> None:
+        self._tags = tags
         self._original = cache
         self._alias = _alias_of(cache)
         self._prefix = prefix
@@ -117,19 +121,19 @@ class Memoize:
         Raises:
             InvalidArgument: its results cannot be cached, or its name is not unique.
         """
-        cache, options, version = self._cache, self._options, self._version
+        cache, options, version = self._cache, self._options_for, self._version
         stem = self._stem(function)
         make_key = self._key_maker(function, stem)
         prefixes = (f"{stem}(", f"{stem}#")
 
         def call(*args: Any, **kwargs: Any) -> Any:
             return cache().get_or_set(
-                make_key(*args, **kwargs), functools.partial(function, *args, **kwargs), **options
+                make_key(*args, **kwargs), functools.partial(function, *args, **kwargs), **options(args, kwargs)
             )
 
         async def acall(*args: Any, **kwargs: Any) -> Any:
             compute = functools.partial(function, *args, **kwargs)
-            return await cache().aget_or_set(make_key(*args, **kwargs), compute, **options)
+            return await cache().aget_or_set(make_key(*args, **kwargs), compute, **options(args, kwargs))
 
         def invalidate(*args: Any, **kwargs: Any) -> bool:
             return cache().delete(make_key(*args, **kwargs), version)
@@ -153,6 +157,11 @@ class Memoize:
             uncached=function,
         )
         return cast("Memoized[P, R_co]", wrapper)
+
+    def _options_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        if self._tags is None:  # a subclass's get_or_set may not take tags
+            return self._options
+        return {**self._options, "tags": self._tags(*args, **kwargs) if callable(self._tags) else self._tags}
 
     def _stem(self, function: Callable[..., Any]) -> str:
         """Check a function, and return what its keys begin with."""
@@ -186,7 +195,9 @@ class Memoize:
             bound = signature.bind(*args, **kwargs)
             bound.apply_defaults()
             texts = [f"{word}={argument_text(value, stem)}" for word, value in bound.arguments.items()]
-            return legible_key(stem, f"({','.join(texts)})")
+            receiver = bound.arguments.get(first)
+            subclass = _subclass_text(receiver, owner) if _is_proxy_instance(receiver) else ""
+            return legible_key(stem, f"({','.join(texts)}){subclass}")
 
         return cache_key
 
@@ -263,7 +274,13 @@ def argument_text(value: Any, name: str) -> str:
         return f"{{{','.join(sorted(pairs))}}}"
     if isinstance(value, LazyObject | Promise):
         return argument_text(_evaluated(value), name)
+    if _is_proxy_instance(value):
+        kind = value._meta.concrete_model
     return f"{_full_name(kind)}({argument_text(_identity(value, name), name)})"
+
+
+def _is_proxy_instance(value: Any) -> bool:
+    return getattr(getattr(value.__class__, "_meta", None), "proxy", False) is True
 
 
 def _evaluated(lazy: Any) -> object:
@@ -291,16 +308,39 @@ def _identity(value: Any, name: str) -> object:
     if _full_name(kind) == "django.contrib.auth.models.AnonymousUser":  # importing it needs the app
         return None
     if hasattr(kind, "_meta") and hasattr(kind, "pk"):  # a Django model or a key-value model
-        if value.pk in (None, "") or (isinstance(value.pk, tuple) and None in value.pk):
-            raise InvalidArgument(
-                f"{name} was called with a {kind.__name__} without a primary key. Save it first, or pass key=."
-            )
-        database = getattr(getattr(value, "_state", None), "db", None)
-        return value.pk if database in (None, "default") else {database: value.pk}
+        return _model_identity(value, name)
     raise InvalidArgument(
         f"{name} was called with a {_full_name(kind)}, which has no stable text for a cache key. Pass key=, a function "
         "of the same arguments that returns plain values, such as key=lambda request, year: (request.path, year)."
     )
+
+
+def _model_identity(instance: Any, name: str) -> object:
+    """Return an object's primary key as it is when loaded, with its database unless that is the default one."""
+    pk = instance.pk
+    if pk in (None, "") or (isinstance(pk, tuple) and None in pk):
+        raise InvalidArgument(
+            f"{name} was called with a {type(instance).__name__} without a primary key. Save it first, or pass key=."
+        )
+    pk = loaded_pk(instance)
+    database = getattr(getattr(instance, "_state", None), "db", None)
+    if database in settings.DATABASES:
+        from django.db import router
+
+        # A replica has its primary's rows. Independent databases have different rows with the same primary key.
+        database = router.db_for_write(type(instance), instance=instance)
+        entry: dict[str, Any] = settings.DATABASES.get(database, {})
+        database = entry.get("TEST", {}).get("MIRROR") or database
+    return pk if database in (None, "default") else {database: pk}
+
+
+def loaded_pk(instance: Any) -> object:
+    """Return an object's primary key with the type that a query gives it: ``Model(pk="7")`` has the key 7."""
+    pk, field = instance.pk, getattr(instance._meta, "pk", None)
+    if isinstance(pk, str | int) and hasattr(field, "to_python"):
+        with contextlib.suppress(ValidationError):
+            pk = field.to_python(pk.value if isinstance(pk, Enum) else pk)  # type: ignore[union-attr]
+    return pk
 
 
 def legible_key(stem: str, text: str) -> str:

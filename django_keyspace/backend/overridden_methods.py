@@ -3,6 +3,8 @@
 Packages derive from cache backends: to put a tenant into each key (``make_key``), to limit timeouts (``get_backend_timeout``)
 or to count calls (``get``). The fast paths of ``KeyspaceCache`` skip these methods. :func:`adapt` runs once when a subclass is
 created and gives it paths that call its overrides. The plain class keeps the fast paths.
+
+Monitoring tools wrap the sync methods of a cache object instead: see :func:`show_async_calls`.
 """
 
 from __future__ import annotations
@@ -10,16 +12,23 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any, Final
+from types import MethodType
+from typing import Any, Final, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import BaseCache
+
+Cache = TypeVar("Cache", bound=type)
 
 _KEY_MAKERS: Final = ("make_key", "validate_key", "make_and_validate_key")
 _BACKWARDS: Final = {"decr": "incr", "decr_version": "incr_version"}
 """Methods that call another method with the opposite sign."""
 _ON_THEIR_OWN: Final = ("get_or_set",)
 """Methods whose async version accepts coroutine functions and so cannot run the sync version in a thread."""
+_WRAPPED_BY_TOOLS: Final = (
+    *("get", "set", "add", "touch", "delete", "has_key", "clear", "get_many", "set_many", "delete_many"),
+    *("incr", "decr", "incr_version", "decr_version"),
+)
 
 
 def adapt(cls: Any) -> None:
@@ -37,6 +46,36 @@ def adapt(cls: Any) -> None:
         twin = getattr(cls, f"a{name}", None)
         if inspect.iscoroutinefunction(twin) and _is_overridden(cls, name, f"a{name}"):
             setattr(cls, f"a{name}", _in_a_thread(twin, name))
+    for name in ("get", "aget"):  # get_or_set ends with a read, whose result an override may change
+        if _is_overridden(cls, name, reread := f"_{name.removesuffix('get')}reread"):
+            setattr(cls, reread, getattr(cls, name))
+
+
+def show_async_calls(cls: Cache) -> Cache:
+    """Let a class's async methods call the sync ones on objects where a tool has wrapped these.
+
+    django-debug-toolbar and Sentry rely on it, since ``BaseCache`` runs each async call as a sync call in a thread.
+    """
+    for name in _WRAPPED_BY_TOOLS:
+        twin = getattr(cls, f"a{name}")
+        visible = _visible(getattr(cls, name), twin, name)
+        for other in {f"a{name}", *(alias for alias, method in vars(cls).items() if method is twin)}:
+            setattr(cls, other, visible)
+    return cls
+
+
+def _visible(method: Callable[..., Any], twin: Callable[..., Any], name: str) -> Callable[..., Any]:
+    @functools.wraps(twin)
+    async def visible(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        found = getattr(self, name)
+        # A subclass that overrides both methods, or a tool that wraps both, has seen the call already.
+        if type(found) is MethodType or getattr(type(self), name) is not method or f"a{name}" in vars(self):
+            return await twin(self, *args, **kwargs)
+        if name == "get" and self._reads_inline:
+            return found(*args, **kwargs)
+        return await sync_to_async(found)(*args, **kwargs)
+
+    return visible
 
 
 def _is_overridden(cls: type, name: str, dependent: str) -> bool:

@@ -1,7 +1,9 @@
-"""Invalidates the keys of failed writes once the store is back.
+"""Repeats the deletes that an outage has prevented, and invalidates the keys of failed writes.
 
 With ``on_error="miss"``, callers carry on after a failed ``set`` or ``delete``, while the store keeps the old value. The process
 deletes it before its next call. A thread retries as well, because the visitor's next request may reach another process.
+
+With any ``on_error``, that thread also finishes invalidations of tags, and releases leases that have no holder.
 """
 
 from __future__ import annotations
@@ -17,13 +19,16 @@ from weakref import ref
 
 from django_keyspace._utils.process_id import process_id
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
+from django_keyspace.backend.late_deletes import Failure, LateDeletes
 from django_keyspace.backend.waiting_steps import PAUSE, apause, pauses_s
 from django_keyspace.client.embedded import Engine
 from django_keyspace.conf import Config
-from django_keyspace.exceptions import KeyspaceError, LocalError, NoConnection
-from django_keyspace.operations import BLOCKS, Call, ops, presence_of
-from django_keyspace.operations.range_scans import SLICE_KEYS, delete_range
+from django_keyspace.exceptions import KeyspaceError, LocalError, NoConnection, UnknownOutcome
+from django_keyspace.operations import BLOCKS, Call, ops, presence_of, unwrap
+from django_keyspace.operations.range_scans import SLICE_KEYS
 from django_keyspace.operations.steps import Steppable, Steps
+from django_keyspace.store.clock import boot_ms
+from django_keyspace.store.tag_records import LOG_KEY, RESERVED_PREFIX
 
 if TYPE_CHECKING:
     from django_keyspace.client.remote import RemoteEngine
@@ -34,8 +39,17 @@ DELETES_MAX: Final = 100_000
 """How many keys, prefixes and patterns a process remembers for each alias."""
 RETRY_S: Final = 0.5
 _PATIENCE_S: Final = 0.25
-"""Other calls wait for the deletes until these have taken this long. Then the store counts as unreachable."""
-_WRITES_OF_ONE_KEY: Final = frozenset({"set", "touch", "incr", "incr_float", "append", "set_expiry"})
+"""Calls with affected keys wait for the deletes until these have taken this long. Then the store counts as unreachable."""
+_FOREGROUND_OPERATIONS_MAX: Final = 24
+"""A call leaves a longer backlog to the thread."""
+_RELEASE_ATTEMPTS: Final = 10
+"""A claim may still reach the store after its release, so a release that finds nothing is sent this many times."""
+_IN_TRANSIT_MS: Final = 50
+"""A write with an unknown outcome counts as done this long after its start, although its caller waits longer."""
+_READS: Final = frozenset({"get", "get_many", "exists", "ttl"})
+_OF_ONE_KEY: Final = frozenset(
+    {"get", "exists", "ttl", "set", "touch", "delete", "remove", "incr", "incr_float", "append", "set_expiry"}
+)
 
 
 class _Claim:
@@ -46,7 +60,7 @@ class _Claim:
 
 
 class InvalidatingEngine(Steppable):
-    """Wraps an engine, and sends the pending deletes before other calls.
+    """Wraps an engine, and sends the pending deletes before the calls that they affect.
 
     It has no lock, because a signal handler or the garbage collector may use the cache at any line.
     """
@@ -60,105 +74,204 @@ class InvalidatingEngine(Steppable):
         self.close = engine.close
         self._config = config
         self._remote = remote
-        # Each entry has a mark of its own, which shows whether it was added again while it was being sent.
-        self._keys: dict[bytes, object] = {}
-        self._ranges: dict[Call, object] = {}
+        # An entry with another failure was added again while it was being sent.
+        self._tags: dict[bytes, Failure] = {}
+        self._keys: dict[bytes, Failure] = {}
+        self._ranges: dict[Call, Failure] = {}
+        self._releases: dict[Call, int] = {}
         self._clear: Call = ("clear", config.database, False)
         self._claims: dict[int, ref[_Claim]] = {}
+        self._is_backlog_long = False
         self._pid = process_id()
         self._retrying: threading.Thread | None = None
         self._log = RateLimitedLog(logger)
 
     def read(self, name: str, *arguments: Any) -> Any:
         """Do a read. Raises KeyspaceError."""
-        if self._keys or self._ranges:
+        if self._keys or self._ranges or self._tags:
             return self.execute(name, *arguments)
         return self.engine.read(name, *arguments)
 
     def execute(self, name: str, *arguments: Any) -> Any:
         """Do an operation. Raises KeyspaceError."""
-        if (self._keys or self._ranges) and not self._may_pass((name, *arguments)):
-            self._run(self._flush())
-        return self.engine.execute(name, *arguments)
+        if self._keys or self._ranges or self._tags:
+            self._run(self._catch_up((name, *arguments)))
+        began_ms = boot_ms()
+        try:
+            return self.engine.execute(name, *arguments)
+        except UnknownOutcome as error:
+            vars(error)["_began_ms"] = began_ms
+            raise
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
         """Async version of :meth:`execute`."""
-        if (self._keys or self._ranges) and not self._may_pass((name, *arguments)):
-            await self._arun(self._flush())
-        return await self.engine.aexecute(name, *arguments)
+        if self._keys or self._ranges or self._tags:
+            await self._arun(self._catch_up((name, *arguments)))
+        began_ms = boot_ms()
+        try:
+            return await self.engine.aexecute(name, *arguments)
+        except UnknownOutcome as error:
+            vars(error)["_began_ms"] = began_ms
+            raise
 
-    def _may_pass(self, call: Call) -> bool:
-        """Return whether a call reads only unaffected keys, and in a way that can work while writes fail."""
-        level, call = (call[1], call[4]) if call[0] == "at" else (self._config.consistency, call)
-        if self._ranges or call[0] not in ("get", "get_many", "ttl") or (self._config.is_remote and level == "safe"):
-            return False
-        return self._keys.keys().isdisjoint(call[2] if call[0] == "get_many" else [call[2]])
+    # ------------------------------------------------------------------------------------------- remembering
 
-    def remember(self, call: Call) -> None:
+    def remember(self, call: Call, error: KeyspaceError | None = None) -> None:
         """Schedule the invalidation of what a failed call would have changed."""
         self._check_fork()
+        failure = None
         for target in _outdated_by(call, self._config.evictable):
-            if len(self._keys) + len(self._ranges) >= DELETES_MAX:
-                self._overflow()
-                break
+            failure = failure or self._failure(error)
+            pending: dict[Any, Failure] = self._ranges
             if isinstance(target, bytes):
-                self._keys[target] = object()
-            else:
-                self._ranges[target] = object()
-        if (self._keys or self._ranges) and (self._retrying is None or not self._retrying.is_alive()):
-            self._retrying = threading.Thread(target=_retry, args=(ref(self),), name="keyspace-deletes", daemon=True)
-            with contextlib.suppress(RuntimeError):  # no more threads, or the process is ending
-                self._retrying.start()
+                pending = self._tags if target.startswith(RESERVED_PREFIX) else self._keys
+            if target not in pending and len(self._keys) + len(self._ranges) + len(self._tags) >= DELETES_MAX:
+                self._overflow(failure)
+                break
+            pending[target] = failure
+        self._start_thread()
 
-    def _overflow(self) -> None:
+    def release_later(self, release: Call) -> None:
+        """Schedule the ``cas`` that deletes a lease if it has a certain owner."""
+        self._check_fork()
+        if len(self._releases) < DELETES_MAX:
+            self._releases[release] = _RELEASE_ATTEMPTS
+        self._start_thread()
+
+    def _failure(self, error: KeyspaceError | None) -> Failure:
+        now_ms = boot_ms()
+        failure = Failure(min(now_ms, getattr(error, "_began_ms", now_ms) + _IN_TRANSIT_MS))
+        if self._remote is None:  # a folder can be read while writes fail
+            with contextlib.suppress(KeyspaceError):
+                failure.revision = self.engine.read("at", "safe", 0, None, ("get_many", self._config.database, []))[1]
+        return failure
+
+    def _overflow(self, failure: Failure) -> None:
         consequence = "Further deletes are lost: repeat them when the store is reachable again."
         if self._config.evictable:
-            self._ranges[self._clear] = object()
+            self._ranges[self._clear] = failure
             consequence = "The cache will be cleared when the store is reachable again."
         message = f"More than {DELETES_MAX:,} invalidations are waiting for {self._config.location}. {consequence}"
         self._log.say(logging.ERROR, (), message)
 
+    def _has_work(self) -> bool:
+        return bool(self._keys or self._ranges or self._tags or self._releases)
+
+    def _start_thread(self) -> None:
+        if self._has_work() and (self._retrying is None or not self._retrying.is_alive()):
+            self._retrying = threading.Thread(target=_retry, args=(ref(self),), name="keyspace-deletes", daemon=True)
+            with contextlib.suppress(RuntimeError):  # no more threads, or the process is ending
+                self._retrying.start()
+
     def _check_fork(self) -> None:
         if self._pid != process_id():  # the parent sends its own deletes
-            self._pid, self._keys, self._ranges = process_id(), {}, {}
+            self._pid, self._keys, self._ranges, self._tags, self._releases = process_id(), {}, {}, {}, {}
+            self._is_backlog_long = False
 
-    def _flush(self) -> Steps[None]:
+    # ------------------------------------------------------------------------------------------- sending
+
+    def _catch_up(self, call: Call) -> Steps[None]:
+        """Send pending deletes before a call. Raises KeyspaceError if some that affect the call are left."""
         self._check_fork()
-        for pause_s in pauses_s(_PATIENCE_S):
+        level, call = call[1] if call[0] == "at" else self._config.consistency, unwrap(call)
+        is_read = call[0] in _READS
+        if self._affects(call):
+            if not (is_read and self._is_backlog_long):
+                yield from self._flush(_PATIENCE_S, is_limited=is_read)
+            if self._affects(call):
+                raise NoConnection(
+                    "The keys of failed writes are still being invalidated. Nothing was read or changed."
+                )
+        # Some reads work while writes fail.
+        elif not self._is_backlog_long and (not is_read or (self._config.is_remote and level == "safe")):
+            yield from self._flush(0, is_limited=True)
+
+    def _affects(self, call: Call) -> bool:
+        """Return whether a pending delete may concern a record that a call uses."""
+        if call[0] in ("status", "members"):
+            return False
+        keys = _keys_of(call)
+        if keys is None or self._tags or self._clear in self._ranges:
+            return bool(self._keys or self._ranges or self._tags)
+        return not self._keys.keys().isdisjoint(keys) or any(
+            key.startswith(prefix) and (matches is None or matches(key))
+            for _, _, prefix, matches, _ in [row for row in list(self._ranges) if row[0] == "delete_range"]
+            for key in keys
+        )
+
+    def _flush(self, patience_s: float, *, is_limited: bool = False) -> Steps[None]:
+        """Send the deletes, or wait for the thread or task that is sending them."""
+        pauses = pauses_s(patience_s)
+        while True:
             claim = _Claim()
             holder = self._claims.setdefault(self._pid, ref(claim))()
             if holder is claim:
                 try:
-                    return (yield from self._send())
+                    return (yield from self._limited(self._send()) if is_limited else self._send())
                 finally:
                     self._claims.pop(self._pid, None)
             if holder is None:  # its call was interrupted
                 self._claims.pop(self._pid, None)
-            elif monotonic() > holder.patient_until_s:
-                break
+            elif monotonic() > holder.patient_until_s or (pause_s := next(pauses, None)) is None:
+                return None
             else:
                 yield PAUSE, pause_s
-        raise NoConnection("The keys of failed writes are still being invalidated. Nothing was read or changed.")
+
+    def _limited(self, steps: Steps[None]) -> Steps[None]:
+        with contextlib.suppress(StopIteration):
+            call = next(steps)
+            for _ in range(_FOREGROUND_OPERATIONS_MAX):
+                try:
+                    answer = yield call
+                except KeyspaceError as error:
+                    call = steps.throw(error)
+                else:
+                    call = steps.send(answer)
+            self._is_backlog_long = True
+            self._start_thread()
 
     def _send(self) -> Steps[None]:
+        deletes = LateDeletes(self._config)
         size = 8  # small at first, since every call tries this during an outage
-        while self._keys:
-            marks = {key: self._keys.get(key) for key in list(islice(self._keys, size))}
+        ranges: list[Call] = []
+        while self._tags or self._keys or self._ranges:
+            done: dict[Any, Failure]
+            pending: dict[Any, Failure]
             with contextlib.suppress(LocalError):  # a retry would be refused again
-                yield from ops.delete_many(self._config.database, list(marks))
-            for key, mark in marks.items():
-                if self._keys.get(key) is mark:
-                    self._keys.pop(key, None)
-            size = SLICE_KEYS
-        while calls := list(islice(self._ranges, 1)):
-            call, mark = calls[0], self._ranges.get(calls[0])
-            with contextlib.suppress(LocalError):
-                if call[0] == "delete_range":
-                    yield from delete_range(*call[1:])
+                if self._tags:
+                    # Without the log, no computation that is under way stores its result.
+                    pending, done = self._tags, _first(self._tags, size)
+                    yield from ops.delete_many(self._config.database, [LOG_KEY, *done])
+                elif self._clear in self._ranges:
+                    pending, done = self._ranges, _entries(self._ranges, [self._clear])
+                    yield self._clear
+                elif self._keys:
+                    pending, done = self._keys, _first(self._keys, size)
+                    for key in (yield from deletes.delete_keys(done)):
+                        del done[key]
                 else:
-                    yield call
-            if self._ranges.get(call) is mark:
-                self._ranges.pop(call, None)
+                    ranges = ranges or list(self._ranges)
+                    pending, done = self._ranges, _entries(self._ranges, ranges[-1:])
+                    del ranges[-1:]
+                    for call, failure in done.items():
+                        if call != self._clear:
+                            yield from deletes.delete_range(call, failure)
+            for target, failure in done.items():
+                if pending.get(target) is failure:
+                    pending.pop(target, None)
+            size = SLICE_KEYS
+        self._is_backlog_long = False
+
+    def _release_leases(self) -> Steps[None]:
+        for release, attempts in list(self._releases.items()):
+            try:
+                is_done = (yield release)[0]
+            except LocalError:
+                is_done = True
+            if is_done or attempts == 1:
+                self._releases.pop(release, None)
+            else:
+                self._releases[release] = attempts - 1
 
     def _execute(self, call: Call) -> Any:
         return sleep(call[1]) if call[0] == PAUSE else self.engine.execute(*call)
@@ -172,19 +285,48 @@ def _retry(reference: ref[InvalidatingEngine]) -> None:
     while True:
         sleep(RETRY_S)
         engine = reference()
-        if engine is None or not (engine._keys or engine._ranges):
+        if engine is None or not engine._has_work():
             return
         if engine._remote is not None:  # other processes may reconnect long before the breaker would let this one try
             engine._remote.allow_probe()
         with contextlib.suppress(KeyspaceError):
-            engine._run(engine._flush())
+            engine._run(engine._flush(_PATIENCE_S))
+            engine._run(engine._release_leases())
         del engine
+
+
+def _first(pending: dict[bytes, Failure], count: int) -> dict[bytes, Failure]:
+    return _entries(pending, list(islice(pending, count)))
+
+
+def _entries(pending: dict[Any, Failure], targets: list[Any]) -> dict[Any, Failure]:
+    return {target: failure for target in targets if (failure := pending.get(target)) is not None}
+
+
+def _keys_of(call: Call) -> list[bytes] | None:
+    """Return the keys that a call uses; None if it does not name them all."""
+    name = call[0]
+    if name in BLOCKS:
+        keys = [condition[1] for _, condition in call[1]] if name == "atomic" else []
+        for inner in map(_keys_of, call[-1]):
+            if inner is None:
+                return None
+            keys += inner
+        return keys
+    if name in ("get_many", "delete_many", "cull", "invalidate"):
+        return list(call[2])
+    if name == "set_many":
+        return [key for key, _ in call[2]]
+    if name == "rename":
+        return list(call[2:])
+    return [call[2][1]] if name == "cas" else [call[2]] if name in _OF_ONE_KEY else None
 
 
 def _outdated_by(call: Call, evictable: bool) -> Iterator[bytes | Call]:
     """Yield the keys that a failed call leaves outdated, and its deletes of whole ranges.
 
-    A non-evictable record may be the only copy, so it goes only if the call deletes its key unconditionally.
+    A non-evictable record may be the only copy, so it goes only if the call deletes its key unconditionally. A failed ``touch``
+    or ``incr`` outdates nothing: deleting the key would free a lock or reset a rate limit.
     """
     name = call[0]
     if name in BLOCKS:
@@ -194,19 +336,20 @@ def _outdated_by(call: Call, evictable: bool) -> Iterator[bytes | Call]:
         return  # it would not have changed an existing value, which may be another process's lock
     elif name in ("delete", "remove") or (name == "set" and call[4] == 0) or (name == "touch" and call[3] == 0):
         yield call[2]
-    elif name == "delete_many":
-        yield from call[2]
-    elif name == "set_many" and (evictable or call[3] == 0):
-        yield from (key for key, _ in call[2])
-    elif not evictable:
+    elif name in ("delete_many", "invalidate") or (name == "set_many" and call[3] == 0):
+        yield from _keys_of(call) or ()
+    elif not evictable or _renews(call):
         return
-    elif name in _WRITES_OF_ONE_KEY:
-        yield call[2]
-    elif name == "cas":
-        yield call[2][1]
-    elif name == "rename":
-        yield from call[2:]
+    elif name in ("set", "set_many", "append", "cas", "rename") or (name == "set_expiry" and call[3] == 0):
+        yield from _keys_of(call) or ()
     elif name in ("prune", "delete_range"):
-        yield call
+        yield "delete_range", call[1], call[2], call[3] if name == "delete_range" else None, None
     elif name == "clear":
         yield "clear", call[1], False
+
+
+def _renews(call: Call) -> bool:
+    """Return whether a call is a ``cas`` that only gives a value another timeout, as the holder of a lock does."""
+    if call[0] != "cas" or call[2][0] != "value" or call[3] is None or call[4] == 0:
+        return False
+    return bool(call[2][2:] == (call[3][0], call[3][2]))

@@ -5,6 +5,7 @@ them. The planner accounts for all three, the same way in direct calls, batches 
 
 Besides the store's operations it accepts ``("delete_range", ...)`` with the arguments of
 :func:`~django_keyspace.operations.range_scans.delete_range`, and a ``cas`` whose condition is ``("equal", key, python_object)``.
+For tags it accepts ``("invalidate", database, tag_keys)``, and ``Dependencies`` as a last argument of ``set`` or ``set_many``.
 """
 
 from __future__ import annotations
@@ -14,16 +15,22 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Final
 
+from django_keyspace.backend.tagging import tag_store
+from django_keyspace.backend.tagging.checking import checked
+from django_keyspace.backend.tagging.computations import Dependencies
 from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.exceptions import NotANumber, WrongType, error_from_code
 from django_keyspace.operations import BLOCKS, Call, Value, created_keys, ops, presence_of
 from django_keyspace.operations.range_scans import delete_range
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import OK
-from django_keyspace.store.record import HEADER_BYTES, unchanged
+from django_keyspace.store.record import HEADER_BYTES, pack_header, unchanged
+from django_keyspace.store.tag_records import PLACEHOLDER, UNCOUNTED_KEY, Current, inner_record, is_tagged
 
 _UPDATES: Final = frozenset({"incr", "incr_float", "append"})
-PLANNED: Final = _UPDATES | BLOCKS | {"set", "set_many", "cas", "touch", "rename", "ttl", "script", "delete_range"}
+PLANNED: Final = (
+    _UPDATES | BLOCKS | {"set", "set_many", "cas", "touch", "rename", "ttl", "script", "delete_range", "invalidate"}
+)
 """All other operations go to the store as they are."""
 _CAS_ATTEMPTS_MAX: Final = 100
 _UNUSED_KEY: Final = b"\xff"
@@ -31,12 +38,16 @@ _UNUSED_KEY: Final = b"\xff"
 
 _Expansion = tuple[list[Call], Callable[[list[Any]], Any]]
 """The operations for one call of a block, and the function that makes the call's answer from theirs."""
+_Forms = dict[object, set[tuple[int, bytes]]]
 _LAST: Final = itemgetter(-1)
 
 
-def latest_records(database: int, keys: list[bytes]) -> Steps[list[bytes | None]]:
-    """Read records that decide about a write: safely, whatever the alias's ``consistency`` is."""
-    records: list[bytes | None] = (yield from ops.at("safe", 0, None, ("get_many", database, keys)))[0] if keys else []
+def latest_records(database: int, keys: list[bytes], level: str = "safe") -> Steps[list[bytes | None]]:
+    """Read records that decide about a write: safely, whatever the alias's ``consistency`` is, and outside the hit ratio."""
+    if not keys:
+        return []
+    call = ("at", level, 0, None, ("get_many", database, [*keys, UNCOUNTED_KEY]))
+    records: list[bytes | None] = (yield from checked(database, call, (yield call)))[0][:-1]
     return records
 
 
@@ -46,9 +57,11 @@ class Planner:
     Arguments:
         codec, database: those of the alias.
         entry_limit: ``(MAX_ENTRIES, CULL_FREQUENCY)``, or None for no limit.
+        level: the alias's ``consistency``.
     """
 
-    def __init__(self, codec: Codec, database: int, entry_limit: tuple[int, int] | None) -> None:
+    def __init__(self, codec: Codec, database: int, entry_limit: tuple[int, int] | None, level: str = "safe") -> None:
+        self._level = level
         self._codec = codec
         self._database = database
         self._entry_limit = entry_limit
@@ -56,6 +69,10 @@ class Planner:
     def steps(self, call: Call) -> Steps[Any]:
         """Return the steps that carry out a call and return its answer."""
         name = call[0]
+        if type(call[-1]) is Dependencies:
+            return self._tagged_write(call)
+        if name == "invalidate":
+            return tag_store.invalidate(*call[1:])
         if name in BLOCKS:
             return self._block(call)
         if name == "delete_range":
@@ -81,6 +98,20 @@ class Planner:
         if cull is None:
             return (yield call)
         return _last_result((yield from ops.batch([cull, call])))
+
+    def _tagged_write(self, call: Call) -> Steps[Any]:
+        return (yield from self.steps((yield from self._with_tags(call))))
+
+    def _with_tags(self, call: Call) -> Steps[Call]:
+        """Return a write whose values carry its ``Dependencies``."""
+        if type(call[-1]) is not Dependencies:
+            return call
+        pairs = call[2] if call[0] == "set_many" else [call[2:4]]
+        keys, values = zip(*pairs, strict=True)
+        tagged = yield from tag_store.with_tags(self._database, values, call[-1], self._codec.limit_bytes)
+        if call[0] == "set_many":
+            return (*call[:2], list(zip(keys, tagged, strict=True)), *call[3:-1])
+        return (*call[:3], tagged[0], *call[4:-1])
 
     def _script(self, call: Call) -> Steps[Any]:
         if cull := self._cull([_UNUSED_KEY]):  # the script's keys are not known beforehand
@@ -116,7 +147,8 @@ class Planner:
         return answer
 
     def _ttl(self, call: Call) -> Steps[int | None]:
-        return None if self._codec.counts_as_missing((yield from ops.get(*call[1:]))) else (yield call)
+        (record,) = yield from latest_records(self._database, [call[2]], self._level)
+        return None if record is not None and self._codec.counts_as_missing(record) else (yield call)
 
     def _cas(self, call: Call) -> Steps[tuple[bool, bytes | None]]:
         """Compare in the store if it can. Otherwise compare here, and swap if the record is still the same."""
@@ -126,6 +158,8 @@ class Planner:
             (record,) = yield from latest_records(database, [key])
         else:
             swapped, record = yield from self._write(call)
+            if not swapped:
+                record = yield from checked(database, ("get",), record)
         for _ in range(_CAS_ATTEMPTS_MAX):
             if swapped or not self._holds(condition, record):
                 break
@@ -138,7 +172,10 @@ class Planner:
         if record is None or condition[0] == "revision":
             return False
         if condition[0] == "value":
-            return self._codec.content(_value_of(record)) == condition[2:]
+            return (
+                self._codec.content(_value_of(inner_record(record) if type(record) is Current else record))
+                == condition[2:]
+            )
         try:
             return bool(self._codec.decode(record) == condition[2])
         except Unreadable:
@@ -148,41 +185,51 @@ class Planner:
 
     def _block(self, block: Call) -> Steps[Any]:
         """A block cannot react to an answer, so the records on which it depends are read first."""
-        calls = block[-1]
+        calls = []
+        for call in block[-1]:
+            calls.append((yield from self._with_tags(call)))
         conditions = [condition for _, condition in block[1]] if block[0] == "atomic" else []
         swaps = [call[2] for call in calls if call[0] == "cas"]
         keys = {condition[1] for condition in conditions + swaps if condition[0] != "revision"}
         keys.update(call[2] for call in calls if _depends_on_record(call))
         records = yield from self._discard_unreadable(list(keys))
-        # The payloads that each compared value has now, or may get within the block.
-        forms: dict[object, set[bytes]] = {swap[2:]: {swap[3]} for swap in swaps if swap[0] == "value"}
+        # The tags and payloads that each compared value has now, or may get within the block.
+        forms: _Forms = {swap[2:]: {swap[2:]} for swap in swaps if swap[0] == "value"}
         if forms:
             for value in (*map(_value_of, records.values()), *_written_values(calls)):
-                forms.get(self._codec.content(value), set()).add(value[2])
+                forms.get(self._content(value), set()).add((value[0], value[2]))
         expansions = [self._expand(call, forms) for call in calls]
         operations = [operation for parts, _ in expansions for operation in parts]
         if block[0] == "batch":
-            answers = iter((yield from ops.batch(operations)))
+            answers = iter((yield from self._checked(("batch", operations))))
             return [_merged(merge, list(islice(answers, len(parts)))) for parts, merge in expansions]
         stored = [(self._database, self._as_stored(condition, records.get(condition[1]))) for condition in conditions]
-        done, results = yield from ops.atomic(stored, operations)
+        done, results = yield from self._checked(("atomic", stored, operations))
         if not done:
             return done, results
         answers = iter(results)
         return done, [merge(list(islice(answers, len(parts)))) for parts, merge in expansions]
 
+    def _checked(self, block: Call) -> Steps[Any]:
+        return (yield from checked(self._database, block, (yield block), self._level))
+
+    def _content(self, value: Value) -> tuple[int, bytes] | None:
+        """Return what a native value is compared by, also if it has tags."""
+        record = pack_header(value[0], value[1], 0, 0, 0, 0) + value[2] if value[0] == PLACEHOLDER else None
+        return self._codec.content(_value_of(inner_record(record)) if record and is_tagged(record) else value)
+
     def _as_stored(self, condition: Sequence[Any], record: bytes | None) -> Sequence[Any]:
         if condition[0] == "value" and record is not None and self._holds(condition, record):
-            return (*condition[:3], record[HEADER_BYTES:])
+            return (*condition[:2], record[0], record[HEADER_BYTES:])
         return condition
 
-    def _expand(self, call: Call, forms: dict[object, set[bytes]]) -> _Expansion:
+    def _expand(self, call: Call, forms: _Forms) -> _Expansion:
         if call[0] == "ttl":
             is_missing = self._codec.counts_as_missing
             return [("get", *call[1:]), call], lambda answers: None if is_missing(answers[0]) else answers[1]
         if call[0] == "cas" and call[2][0] == "value":
             # A second swap can only succeed if the new value equals the old one.
-            swaps = [(*call[:2], (*call[2][:3], payload), *call[3:]) for payload in forms[call[2][2:]]]
+            swaps = [(*call[:2], (*call[2][:2], *form), *call[3:]) for form in forms[call[2][2:]]]
             return swaps, lambda answers: max(answers, key=itemgetter(0))
         cull = self._cull(created_keys(call)) if self._entry_limit else None
         if cull is None:

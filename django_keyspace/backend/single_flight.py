@@ -1,7 +1,7 @@
 """Single flight: one caller computes a missing value, and the others wait or get the stale one.
 
 The caller that gets the key's lease computes. The others poll until they find the value, or a free lease because its holder
-failed or died.
+failed or died. If two holders in a row store nothing, the waiters stop queueing and compute side by side.
 
 The result is stored only if the key still has the record that it had before the computation. A missing key gets a placeholder
 for this purpose, which counts as missing like any unreadable record. So a write or delete by any client cancels the result.
@@ -23,6 +23,8 @@ from django_keyspace.backend.former_bases import FlightMethods as FlightMethods
 from django_keyspace.backend.locks import Lease, lease_ms, owned_by
 from django_keyspace.backend.memoize import legible_key
 from django_keyspace.backend.planner import latest_records
+from django_keyspace.backend.tagging import tag_store
+from django_keyspace.backend.tagging.computations import Computation
 from django_keyspace.backend.values.codec import Unreadable
 from django_keyspace.backend.waiting_steps import ENCODE, MAKE, PAUSE, pauses_s
 from django_keyspace.exceptions import KeyspaceError
@@ -37,6 +39,8 @@ FLIGHT_STEM: Final = "flight:"
 """The lease of a key is under the key after this, or under its digest if it is long or hard to read."""
 _LEASES_WAITED_MAX: Final = 2
 """A caller waits for this many lease times, then computes the value itself."""
+_HOLDERS_WAITED_MAX: Final = 2
+"""A caller waits for this many computations of other callers, then computes the value itself."""
 _PLACEHOLDER_GRACE_S: Final = 600
 """A placeholder outlives the lease by this time, so that a late result can still be stored."""
 _PLACEHOLDER: Final = int(Tag.PLACEHOLDER)
@@ -79,20 +83,18 @@ class Flight(Lease):
     def _full(self) -> bytes:  # most calls find a value and never need this
         return self._cache._key(legible_key(FLIGHT_STEM, str(self._key)), self._version)
 
-    def steps(self, is_looked_up: bool = False) -> Steps[Any]:
+    def steps(self, computation: Computation, is_looked_up: bool = False) -> Steps[Any]:
         """Return the stored value, or a new one.
 
         Arguments:
+            computation: collects the value's tags.
             is_looked_up: the caller has already found the key missing.
         """
+        self._computation = computation
         value: Any = _MISSING
+        stale_record = None
         if not is_looked_up:
-            value, is_fresh, _ = yield from self._look()
-            counters = self._cache._runtime.counters
-            if value is _MISSING:
-                counters.misses += 1
-            else:
-                counters.hits += 1
+            value, stale_record, is_fresh = yield from self._first_read()
             if is_fresh:
                 return value
         owner = secrets.token_hex(16).encode()
@@ -102,56 +104,77 @@ class Flight(Lease):
             self._swallow(error)
             is_ours = False
         if is_ours:
-            return (yield from self._compute(owner))
-        # There is a value, perhaps a stale one, or the wait has run out.
-        return (yield MAKE, self._default) if value is _MISSING else value
+            return (yield from self._compute(owner, stale_record))
+        if value is not _MISSING:  # perhaps a stale one
+            return value
+        computation.begin()
+        return (yield MAKE, self._default)
 
-    def _look(self, *, safely: bool = False) -> Steps[tuple[Any, bool, bytes | None]]:
-        """Return the current value, whether it is fresh, and its record."""
-        cache, record = self._cache, None
+    def _first_read(self) -> Steps[tuple[Any, bytes | None, bool]]:
+        """Return the value, its record, and whether it is fresh. Only this read counts in the hit ratio."""
+        cache, record, left_ms = self._cache, None, None
         try:
-            if safely:
-                (record,) = yield from latest_records(cache._database, [self._value_key])
-            else:
-                record = yield from ops.get(cache._database, self._value_key)
-            if record is not None:
-                value = cache._decode(record, self._value_key)
-                left_ms = (yield from ops.ttl(cache._database, self._value_key)) if self._stale_ms else -1
-                return value, left_ms is not None and not 0 <= left_ms <= self._stale_ms, record
-        except Unreadable:
-            return _MISSING, False, record
+            (record,) = yield from latest_records(cache._database, [self._value_key], cache._runtime.config.consistency)
+            left_ms = yield from ops.ttl(cache._database, self._value_key)
         except OUTAGES as error:
             self._swallow(error)
-        return _MISSING, False, None
+            record = None
+        value = self._value_of(record)
+        if value is _MISSING:
+            cache._runtime.counters.misses += 1
+            return value, None, False
+        cache._runtime.counters.hits += 1
+        return value, record, left_ms is not None and not (self._stale_ms and 0 <= left_ms <= self._stale_ms)
+
+    def _value_of(self, record: bytes | None) -> Any:
+        self._computation.names.clear()
+        try:
+            value = _MISSING if record is None else self._cache._decode(record, self._value_key)
+        except Unreadable:
+            return _MISSING
+        return value if self._computation.has_required_tags() else _MISSING
 
     def _await_turn(self, owner: bytes, value: Any) -> Steps[tuple[bool, Any]]:
         """Wait for the lease or a value, until patience runs out. Returns whether the lease is ours, and the value."""
-        pauses = pauses_s(self._patience_s)
+        cache, pauses, holders = self._cache, pauses_s(self._patience_s), set[bytes]()
         while not (yield from self._claim(owner)):
-            is_taken = True
-            while is_taken:
-                if value is not _MISSING or (pause_s := next(pauses, None)) is None:
+            while True:
+                if (
+                    value is not _MISSING
+                    or len(holders) > _HOLDERS_WAITED_MAX
+                    or (pause_s := next(pauses, None)) is None
+                ):
                     return False, value
                 yield PAUSE, pause_s
-                value, _, _ = yield from self._look()
-                is_taken = yield from ops.exists(self._cache._database, self._full)
+                keys, level = [self._value_key, self._full], cache._runtime.config.consistency
+                record, lease = yield from latest_records(cache._database, keys, level)
+                value = self._value_of(record)
+                if lease is not None:
+                    holders.add(lease[HEADER_BYTES:])
+                elif value is _MISSING:
+                    break
         return True, value
 
-    def _compute(self, owner: bytes) -> Steps[Any]:
+    def _compute(self, owner: bytes, stale_record: bytes | None) -> Steps[Any]:
         """Compute the value and store it. The lease is released in any case."""
         database, key = self._cache._database, self._value_key
-        placeholder = None
+        placeholder = record = None
         try:
-            # Another caller may have finished since the first look.
-            value, is_fresh, record = yield from self._look(safely=True)
-            if not is_fresh:
+            try:  # another caller may have finished since the first read
+                (record,) = yield from latest_records(database, [key])
+            except OUTAGES as error:
+                self._swallow(error)
+            value = self._value_of(record)
+            if value is _MISSING or record == stale_record:
                 guard = None if value is _MISSING else unchanged(key, record)
                 if guard is None and (record is None or record[1] & Flag.EVICTABLE):
                     # Share the placeholder of a caller that has outlived its lease: the first result is stored.
-                    token = record[HEADER_BYTES:] if record and record[0] == _PLACEHOLDER else owner
+                    token = record[HEADER_BYTES:] if record and _is_placeholder(record) else owner
                     guard = placeholder = ("value", key, _PLACEHOLDER, token)
                     marker = (_PLACEHOLDER, _PLACEHOLDER_FLAGS, token)
                     yield from self._try(("cas", database, unchanged(key, record), marker, self._placeholder_ms))
+                yield from self._cache._read_start(self._computation)
+                self._computation.begin()
                 value = yield MAKE, self._default
                 if guard is not None and (yield from self._store(owner, guard, (yield ENCODE, value))):
                     return value
@@ -169,17 +192,18 @@ class Flight(Lease):
 
     def _store(self, owner: bytes, guard: Sequence[object], encoded: Value) -> Steps[bool]:
         """Store the value if the guard holds, and release the lease, in one operation. Returns False in an outage."""
-        database = self._cache._database
+        cache, database = self._cache, self._cache._database
         release = ("cas", database, owned_by(self._full, owner), None, None)
-        call: Call = ("atomic", [], [("cas", database, guard, encoded, self._expire), release])
+        with self._computation.storing():
+            tags = cache._dependencies(self._key)
         try:
-            yield call
+            if tags is not None:
+                (encoded,) = yield from tag_store.with_tags(database, [encoded], tags, cache._runtime.codec.limit_bytes)
+            yield from ops.atomic([], [("cas", database, guard, encoded, self._expire), release])
         except OUTAGES as error:
             self._swallow(error)
-            if (
-                invalidations := self._cache._runtime.invalidations
-            ):  # the stale value must not return, nor the lease stay
-                invalidations.remember(call)
+            if cache._runtime.config.evictable:  # the stale value must not return
+                cache._runtime.pending.remember(("delete", database, self._value_key), error)
             return False
         return True
 
@@ -195,3 +219,7 @@ class Flight(Lease):
         if config.on_error == "raise":
             raise error
         self._cache._runtime.outages.note(config.location, error)
+
+
+def _is_placeholder(record: bytes) -> bool:
+    return record[0] == _PLACEHOLDER and bool(record[1] & Flag.LEASE)

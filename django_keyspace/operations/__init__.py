@@ -233,6 +233,11 @@ _OPERATIONS: Sequence[Operation] = (
         "One slice of the keys that are, after the prefix, within an edit distance of the origin: a list of "
         "(key, distance), and the last key looked at or None at the end.",
     ),
+    _read(
+        "revisions_at",
+        [("times_ms", arguments.check_counts)],
+        "For each log time, a revision that the store had reached by then: the highest one that it remembers, or 0.",
+    ),
     _read("status", [], "The store's statistics, as a dict."),
     _read(
         "at",
@@ -471,8 +476,8 @@ _INTERNAL: Final = frozenset({"sweep", "evict", "expire_sessions"})
 
 _ALONE: Final = frozenset({"once", "at", "members"})
 """Operations that are never part of another one."""
-_NOT_INSIDE: Final = _ALONE | {"status"}
-"""Operations that no batch may contain. ``status`` differs between nodes, so keeping its result would make stores diverge."""
+_NOT_INSIDE: Final = _ALONE | {"status", "revisions_at"}
+"""Operations that no batch may contain. The results of the last two differ between nodes, and would make stores diverge."""
 
 
 def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = False) -> None:

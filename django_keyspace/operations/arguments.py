@@ -245,6 +245,13 @@ def check_count(name: str, number: Any, limits: Limits) -> None:
     check_integer(name, number, 0, INT64_MAX)
 
 
+def check_counts(name: str, numbers: Any, limits: Limits) -> None:
+    """Check a list of non-negative integers."""
+    check_sequence(name, numbers)
+    for number in numbers:
+        check_count(name, number, limits)
+
+
 def check_level(name: str, level: Any, limits: Limits) -> None:
     """Check the consistency level of a read."""
     if type(level) is not str or level not in LEVELS:

@@ -83,6 +83,11 @@ def status() -> Steps[StoreStatus]:
     return answer
 
 
+def revisions_at(times_ms: Sequence[int]) -> Steps[Sequence[int]]:
+    answer: Sequence[int] = yield "revisions_at", times_ms
+    return answer
+
+
 def at(level: str, min_index: int, max_staleness_ms: int | None, call: Call) -> Steps[tuple[Any, int, int | None, str]]:
     answer: tuple[Any, int, int | None, str] = yield "at", level, min_index, max_staleness_ms, call
     return answer

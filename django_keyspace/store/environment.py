@@ -34,6 +34,7 @@ from django_keyspace.store.files.recovery import MaskedTransaction, Recovery
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
 from django_keyspace.store.record import META_KEY as META_KEY
 from django_keyspace.store.retention.access_frequency import Usage
+from django_keyspace.store.revision_history import RevisionHistory
 
 logger = logging.getLogger("django_keyspace.store")
 
@@ -126,6 +127,7 @@ class Environment:
         readers: LMDB's table of readers.
         checkpoints: protects the last synced state.
         opening_meta: the meta record when the environment was opened.
+        history: the revisions of the past; only nodes add to it.
         usage: how often records are used.
         file_bytes: pages of the file, used or free, when :meth:`used_bytes` looked last.
         opened_ms: when it was opened, by the wall clock.
@@ -173,6 +175,7 @@ class Environment:
             self._close_files()
             raise
         self.begin_unchecked: Any = self.begin_read if self.recovery.is_pending else self.begin
+        self.history = RevisionHistory(self.opening_meta.log_ms, self.opening_meta.revision)
         self.page_bytes = int(self.lmdb.stat()["psize"])
         self.usage = Usage(folder.path, options.max_bytes, makes_file=not read_only)
         self.file_bytes = 0

@@ -18,9 +18,18 @@ from django_keyspace.exceptions import KeyspaceError, TooStale, ValueTooLarge
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES, UNCHANGED
 from django_keyspace.operations.results import Members, StoreStatus
 from django_keyspace.store import search
-from django_keyspace.store.record import HEADER_BYTES, deadline_of, revision_of, same_signature
+from django_keyspace.store.record import HEADER_BYTES, deadline_of, revision_of, same_signature, tag_and_deadline
 from django_keyspace.store.replies import NO_LIMIT, ReplyBudget, reply_too_large
 from django_keyspace.store.retention.expiry import may_have_expired
+from django_keyspace.store.tag_records import (
+    CHECK_TAGS,
+    PLACEHOLDER,
+    RESERVED_PREFIX,
+    Current,
+    is_current,
+    is_tagged,
+    tag_keys,
+)
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
@@ -34,8 +43,14 @@ def get(txn: Any, store: Environment, now_ms: int, database: int, key: bytes, he
     record: bytes | None = txn.get(key, None, store.databases[database])
     usage = store.usage
     if record is not None:
-        (deadline_ms,) = deadline_of(record)
+        tag, deadline_ms = tag_and_deadline(record)
         if not deadline_ms or deadline_ms > now_ms:
+            if tag == PLACEHOLDER:
+                record = _with_checked_tags(txn, store, database, record)
+                if type(record) is not Current:
+                    usage.misses += 1
+                    return record
+                held = held[1:] if held[:1] == CHECK_TAGS else b""
             usage.hits += 1
             if usage.scores is not None:
                 usage.note_read(database, key)
@@ -44,22 +59,40 @@ def get(txn: Any, store: Environment, now_ms: int, database: int, key: bytes, he
     return None
 
 
+def _with_checked_tags(txn: Any, store: Environment, database: int, record: bytes) -> bytes:
+    """Return a tagged value as ``Current`` if it is. The bytes stay the same, so all releases give the same answers."""
+    if not is_tagged(record):
+        return record
+    keys = tag_keys(record)
+    if not is_current(record, list(map(txn.get, keys, repeat(None), repeat(store.databases[database])))):
+        return record
+    if store.usage.scores is not None:
+        for key in keys:
+            store.usage.note_read(database, key)
+    return Current(record)
+
+
 def get_many(txn: Any, store: Environment, now_ms: int, database: int, keys: Sequence[bytes]) -> list[bytes | None]:
     """The records under many keys, in their order. Raises :class:`ValueTooLarge` at a node's reply limit."""
     records: list[bytes | None] = []
     found, room_bytes = 0, store.options.reply_bytes_max
     for record in map(txn.get, keys, repeat(None), repeat(store.databases[database])):
-        if record is None or 0 < deadline_of(record)[0] <= now_ms:
+        tag, deadline_ms = (0, 0) if record is None else tag_and_deadline(record)
+        if record is None or 0 < deadline_ms <= now_ms:
             records.append(None)
             continue
+        if tag == PLACEHOLDER:
+            record = _with_checked_tags(txn, store, database, record)
+            found -= type(record) is not Current
         records.append(record)
         found += 1
         room_bytes -= len(record)
         if room_bytes < 0:
             raise reply_too_large(store.options.reply_bytes_max)
     usage = store.usage
-    usage.hits += found
-    usage.misses += len(records) - found
+    if keys and not keys[-1].startswith(RESERVED_PREFIX):
+        usage.hits += found
+        usage.misses += len(records) - found
     if usage.scores is not None:
         for key, record in zip(keys, records, strict=True):
             if record is not None:
@@ -291,6 +324,12 @@ def _status_and_result(read: Callable[..., Any], call: Sequence[Any]) -> tuple[s
         return error.code, str(error)
 
 
+def revisions_at(txn: Any, store: Environment, now_ms: int, times_ms: Sequence[int]) -> list[int]:
+    """Return, for each log time, a revision that the store had reached by then."""
+    meta = store.read_meta(txn)
+    return [meta.revision if meta.log_ms <= time_ms else store.history.revision_at(time_ms) for time_ms in times_ms]
+
+
 def members(txn: Any, store: Environment, now_ms: int) -> Members:
     """No cluster, no leader, no nodes: a store by itself."""
     return {"cluster": None, "leader": None, "nodes": []}
@@ -307,6 +346,7 @@ READS: Final[dict[str, Callable[..., Any]]] = {
     "match_regex": search.match_regex,
     "match_similar": search.match_similar,
     "status": status,
+    "revisions_at": revisions_at,
     "at": at,
     "members": members,
 }

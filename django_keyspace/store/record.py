@@ -47,7 +47,7 @@ class Tag(IntEnum):
     MSGPACK = 18
     RAW = 19
     PLACEHOLDER = 32
-    """Reserves a missing key while single flight computes its value. No codec reads it."""
+    """With ``LEASE``, reserves a missing key while single flight computes its value. Without, see ``tag_records.py``."""
 
 
 NATIVE_TAGS: Final = frozenset({Tag.BYTES, Tag.TEXT, Tag.INTEGER, Tag.FLOAT, Tag.BOOLEAN})
@@ -90,6 +90,8 @@ content_of = struct.Struct("<BBI").unpack_from
 """``content_of(record) -> (tag, flags, checksum)``: what decoding needs."""
 deadline_of = struct.Struct("<14xQ").unpack_from
 """``deadline_of(record) -> (deadline_ms,)``: the one field that every read needs."""
+tag_and_deadline = struct.Struct("<B13xQ").unpack_from
+"""``tag_and_deadline(record) -> (tag, deadline_ms)``."""
 flags_and_bucket = struct.Struct("<xB20xI").unpack_from
 """``flags_and_bucket(record) -> (flags, bucket)``: what an overwrite needs of the record that it replaces."""
 flags_and_deadline = struct.Struct("<xB12x12s").unpack_from

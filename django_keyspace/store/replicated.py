@@ -205,6 +205,7 @@ class ReplicatedStore(Store):
             )
         context.revision = entry.index
         context.log_time_ms = max(context.log_time_ms, entry.log_ms)
+        context.store.history.note(context.log_time_ms, entry.index)
         results = drop_excess((_outcome(context, call) for call in entry.calls), self.options.reply_bytes_max)
         if context.used_sessions:
             # With each entry, so that what an entry finds does not depend on the others of its transaction.

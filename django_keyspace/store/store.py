@@ -147,6 +147,8 @@ class Store:
 
     boot: str | None = None
     """This boot of the machine, where the host is not to be asked."""
+    keeps_history = False
+    """Whether commits are noted in the environment's ``history``."""
 
     def __init__(self, path: str, options: StoreOptions) -> None:
         self.path = path
@@ -865,6 +867,8 @@ class Store:
         self._floor_ms = log_ms
         self._admission.room_bytes -= context.written_bytes
         self.counters.commits += 1
+        if self.keeps_history:
+            context.store.history.note(log_ms, context.revision)
 
     def _note_kept_records(self, context: WriteContext, flags: int) -> None:
         """Before a commit: the state file must know that the store holds records which must not be dropped."""

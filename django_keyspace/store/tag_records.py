@@ -25,9 +25,11 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from django_keyspace._utils.checksum import crc32
-from django_keyspace.operations import Value
+from django_keyspace.operations import KEY_BYTES_MAX, Value, key_too_long
 from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, pack_header
 
+TAGS_MAX: Final = 10_000
+"""The most tags that one value may have."""
 RESERVED_PREFIX: Final = b"\xfftags:"
 """Not UTF-8, so no cache has such a key. Records under it are evictable, and must not be copied to another store."""
 LOG_KEY: Final = RESERVED_PREFIX + b"log"
@@ -55,7 +57,10 @@ class Current(bytes):
 
 def tag_key(key_prefix: str, name: str) -> bytes:
     """Return the key of a tag's record. Tags belong to a ``KEY_PREFIX``, whatever the version."""
-    return b"%b%b%b%b" % (TAG_PREFIX, key_prefix.encode(), _NAME_SEPARATOR, name.encode())
+    key = b"%b%b%b%b" % (TAG_PREFIX, key_prefix.encode(), _NAME_SEPARATOR, name.encode())
+    if len(key) > KEY_BYTES_MAX:
+        raise key_too_long(len(key))
+    return key
 
 
 def is_tagged(record: bytes) -> bool:
@@ -69,9 +74,11 @@ def is_tagged(record: bytes) -> bool:
 
 
 def tag_keys(record: bytes) -> list[bytes]:
-    """Return the keys of a tagged value's tag records. A value that was outdated when it was stored has none."""
+    """Return the keys of a tagged value's tag records. An ``OUTDATED`` or malformed value has none."""
     length = _HEAD.unpack_from(record, HEADER_BYTES)[2]
-    return record[_KEYS_FROM : _KEYS_FROM + length].split(_KEY_SEPARATOR) if length else []
+    keys = record[_KEYS_FROM : _KEYS_FROM + length].split(_KEY_SEPARATOR, TAGS_MAX)
+    # Any client can write such a record, and LMDB raises for an illegal key.
+    return [] if b"" in keys or (length > KEY_BYTES_MAX and max(map(len, keys)) > KEY_BYTES_MAX) else keys
 
 
 def tag_names(record: bytes) -> list[str]:

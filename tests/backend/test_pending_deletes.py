@@ -59,7 +59,7 @@ DELETES: dict[str, Callable[[KeyspaceCache], object]] = {
     "cas": lambda cache: cache.cas("cas", ["an object"], "new"),
     "rename": lambda cache: cache.rename("source", "rename"),
     "batch": lambda cache: in_block(cache.batch(), "append", "batch", "new"),
-    "atomic": lambda cache: in_block(cache.atomic(), "incr", "atomic"),
+    "atomic": lambda cache: in_block(cache.atomic(), "set", "atomic", "new"),
 }
 """Ways to outdate the key of the same name."""
 
@@ -215,11 +215,12 @@ def test_no_call_overtakes_deletes_that_are_under_way(store_folder: Path, monkey
     with ThreadPoolExecutor(1) as pool:
         sending = pool.submit(cache.get, "a")
         assert started.wait(60)
-        assert cache.get("a") is None and not cache.set("b", "new")
+        assert cache.get("a") is None and not cache.set("a", "new")
+        assert cache.get("b") == "old"
         finish.set()
         assert sending.result() is None
     ask_until_answered(cache)
-    assert cache.keys() == ["answered"]
+    await_condition(lambda: cache.keys() == ["answered", "b"])
 
 
 @pytest.mark.usefixtures("_no_retries")

@@ -112,18 +112,18 @@ def test_while_one_makes_the_new_value_the_others_get_the_stale_one_at_once(cach
 def test_when_a_maker_fails_it_is_the_next_ones_turn(cache: KeyspaceCache) -> None:
     turns = iter(range(100))
 
-    def fail_twice() -> str:
+    def fail_once() -> str:
         sleep(0.05)
         turn = next(turns)
-        if turn < 2:
+        if turn < 1:
             raise ZeroDivisionError
         return f"turn {turn}"
 
     with ThreadPoolExecutor(6) as pool:
-        futures = [pool.submit(cache.get_or_set, "k", fail_twice, lock=30) for _ in range(6)]
+        futures = [pool.submit(cache.get_or_set, "k", fail_once, lock=30) for _ in range(6)]
         failed = [future for future in futures if future.exception(60)]
         values = {future.result() for future in futures if future not in failed}
-    assert len(failed) == 2 and values == {"turn 2"} and next(turns) == 3
+    assert len(failed) == 1 and values == {"turn 1"} and next(turns) == 2
 
 
 def test_a_cancelled_waiter_goes_and_a_cancelled_maker_is_replaced(cache: KeyspaceCache) -> None:

@@ -82,6 +82,8 @@ ANSWERS: dict[str, tuple[tuple[Any, ...], Any]] = {
     "match_prefix": (("k",), []),
     "match_regex": (("k",), []),
     "match_similar": (("k",), []),
+    "invalidate_tags": (("t",), False),
+    "tags_of": (("k",), []),
     "script": (("f",), RAISES),
     "load_script": (("x = 1",), RAISES),
     "status": ((), RAISES),
@@ -140,8 +142,8 @@ def broken(request: pytest.FixtureRequest, store_folder: Path) -> Iterator[Calla
 def test_every_public_method_and_every_operation_is_in_the_tables() -> None:
     methods = {name for name in public_names(KeyspaceCache) - NOT_OPERATIONS if f"a{name}" in dir(KeyspaceCache)}
     assert methods - NOT_CALLS == set(ANSWERS)
-    assert set(fallbacks.MISS_ANSWERS) == {*OPERATIONS, "delete_range"} - {
-        "status", "members", "atomic", "script", "sweep", "evict", "once", "expire_sessions",
+    assert set(fallbacks.MISS_ANSWERS) == {*OPERATIONS, "delete_range", "invalidate"} - {
+        "status", "members", "atomic", "script", "sweep", "evict", "once", "expire_sessions", "revisions_at",
     }  # fmt: skip
 
 

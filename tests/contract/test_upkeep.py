@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from django_keyspace.exceptions import UnknownOperation
+from django_keyspace.store.record import revision_of
 from tests.contract.engines import Place
 from tests.contract.records import DB, OTHER, Do, put, put_expired, val
 from tests.waiting import await_condition
@@ -71,3 +72,14 @@ def test_evict_deletes_evictable_records_of_a_list(do: Do, place: Place) -> None
     assert do("evict", addresses) == 2
     assert do("list", DB, b"", b"", False, True, 10, False)[0] == [b"b", b"kept"]
     assert do("exists", OTHER, b"b") is False
+
+
+@covers("revisions_at")
+def test_revisions_at_never_includes_a_later_write(do: Do) -> None:
+    put(do, b"earlier")
+    status = do("status")
+    assert do("revisions_at", [0])[0] == 0
+    assert do("revisions_at", [status["log_time_ms"] + 60_000])[0] >= status["revision"]
+    await_condition(lambda: do("status")["log_time_ms"] > status["log_time_ms"])
+    put(do, b"later")
+    assert do("revisions_at", [status["log_time_ms"]])[0] < revision_of(do("get", DB, b"later"))[0]

@@ -15,12 +15,14 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
 
 from django_keyspace._utils.quoting import shown
+from django_keyspace.backend.arguments import KeyMatcher
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.django_redis.errors import as_redis_error, redis_errors
 from django_keyspace.backend.django_redis.lock import DjangoRedisLock
 from django_keyspace.backend.django_redis.options import translate_options
 from django_keyspace.backend.keys import _encoded
 from django_keyspace.backend.locks import Seconds
+from django_keyspace.backend.overridden_methods import show_async_calls
 from django_keyspace.backend.settings import runs_checks
 from django_keyspace.backend.timeouts import Timeout, duration_ms
 from django_keyspace.backend.twins import twins
@@ -39,6 +41,7 @@ from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.redis_patterns import Pattern, escape
 from django_keyspace.status_codes import Status
 from django_keyspace.store.record import unchanged
+from django_keyspace.store.tag_records import Current
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -78,6 +81,7 @@ class _NoClient:
         )
 
 
+@show_async_calls
 class DjangoRedisCache(KeyspaceCache):
     """A replacement for ``django_redis.cache.RedisCache`` that shares its records with ``KeyspaceCache``.
 
@@ -85,6 +89,7 @@ class DjangoRedisCache(KeyspaceCache):
     """
 
     client = _NoClient()
+    _reread, _areread = KeyspaceCache._reread, KeyspaceCache._areread
     _translate_options = staticmethod(translate_options)
 
     def __init__(self, server: Any, params: dict[str, Any]) -> None:
@@ -140,12 +145,14 @@ class DjangoRedisCache(KeyspaceCache):
         client: None = None,
         nx: bool = False,
         xx: bool = False,
+        *,
+        tags: object = None,
     ) -> Steps[bool]:
         """Store a value, and return whether it was stored. A timeout of 0 deletes the key, and returns whether it existed."""
         _refuse_client(client)
         if not nx and self._expire(timeout) == 0:
             return (yield from self._delete(key, version))
-        return (yield from self._set(key, value, timeout, version, nx, xx))
+        return (yield from self._set(key, value, timeout, version, nx, xx, tags=tags))
 
     set, aset = _methods(_redis_set)
 
@@ -156,9 +163,11 @@ class DjangoRedisCache(KeyspaceCache):
         timeout: Timeout = DEFAULT_TIMEOUT,
         version: Version = None,
         client: None = None,
+        *,
+        tags: object = None,
     ) -> Steps[bool]:
         """Store a value if the key is missing, and return whether it was."""
-        return (yield from self._redis_set(key, value, timeout, version, client, nx=True))
+        return (yield from self._redis_set(key, value, timeout, version, client, nx=True, tags=tags))
 
     add, aadd = _methods(_redis_add)
 
@@ -168,10 +177,12 @@ class DjangoRedisCache(KeyspaceCache):
         timeout: Timeout = DEFAULT_TIMEOUT,
         version: Version = None,
         client: None = None,
+        *,
+        tags: object = None,
     ) -> Steps[None]:
         """Store several values atomically."""
         _refuse_client(client)
-        yield from self._set_many(data, timeout, version)
+        yield from self._set_many(data, timeout, version, tags=tags)
 
     set_many, aset_many = _methods(_redis_set_many)
 
@@ -240,13 +251,12 @@ class DjangoRedisCache(KeyspaceCache):
         if type(delta) is int and INT64_MIN <= delta <= INT64_MAX:
             with contextlib.suppress(NotANumber, NumberOverflow):
                 return (yield from self._incr(key, delta, version, default=default, timeout=timeout))
-        else:
-            with contextlib.suppress(NotANumber, MissingKey):
-                yield from self._incr(key, 0, version)  # a write, so that an ignored outage invalidates the key
         # The store counts only 64-bit integers. Other sums are computed here and swapped in.
         full = self._key(key, version)
         record = (yield from ops.at("safe", 0, None, ("get", self._database, full)))[0]
         while True:
+            if type(record) is Current:
+                raise NotANumber(f"The value of {key!r} has tags, so it cannot be a counter. Nothing was changed.")
             value = self._value(record, _MISSING)
             if value is _MISSING and not self._runtime.codec.counts_as_missing(record):
                 raise NotANumber(f"The value of {key!r} cannot be loaded and is not evictable. Nothing was changed.")
@@ -408,7 +418,11 @@ class DjangoRedisCache(KeyspaceCache):
         """Delete the keys that match a Redis pattern, and return their number. ``prefix`` replaces ``KEY_PREFIX``."""
         _refuse_client(client)
         stored = self._with_prefix(prefix)._pattern(pattern, version)
-        return (yield from self._delete_matching(stored.prefix, None if stored.is_prefix else stored.matches))
+        return (
+            yield from self._delete_matching(
+                stored.prefix, None if stored.is_prefix else KeyMatcher(pattern, stored.matches)
+            )
+        )
 
     delete_pattern, adelete_pattern = _methods(_redis_delete_pattern)
 

@@ -33,6 +33,7 @@ from django.core.signals import setting_changed
 from django_keyspace._utils.checksum import crc32
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
+from django_keyspace.backend.tagging.computations import accept_hit
 from django_keyspace.backend.values.codec_errors import CannotPickle
 from django_keyspace.backend.values.codec_errors import Unreadable as Unreadable
 from django_keyspace.backend.values.read_cache import Payload, clear_read_caches, shared_read_cache
@@ -41,6 +42,7 @@ from django_keyspace.exceptions import CannotSerialize, DamagedStore
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
 from django_keyspace.store.record import HEADER_BYTES, NATIVE_TAGS, Flag, Tag, content_of, deadline_of, inflate
 from django_keyspace.store.record import SIGNATURE_BYTES as SIGNATURE_BYTES
+from django_keyspace.store.tag_records import PLACEHOLDER, Current, inner_record
 
 try:
     from isal.isal_zlib import compress as igzip
@@ -53,6 +55,8 @@ security_logger = logging.getLogger("django.security.django_keyspace")
 _SIGNED_FROM: Final = HEADER_BYTES + SIGNATURE_BYTES
 _HELD_BYTES_MIN: Final = 8192
 """A shorter record is sent again faster than it is asked about."""
+_INNER: Final = b"\xff"
+"""Appended to a key, it addresses the record inside a tagged value in the read cache."""
 _COMPRESSED: Final = int(Flag.COMPRESSED)
 _AUTOMATIC: Final = int(Flag.AUTOMATIC)
 _SIGNED: Final = int(Flag.SIGNED)
@@ -195,6 +199,7 @@ class Codec:
 
     Attributes:
         flags: the flags that every record of this alias carries.
+        limit_bytes: the size of the largest value.
     """
 
     def __init__(
@@ -212,9 +217,9 @@ class Codec:
         self._config = config
         self._tag, self._dump, self._load = _SERIALIZERS[config.serializer]
         self._signed = config.signed and config.serializer == "pickle"
-        self._limit_bytes = config.store.value_bytes_max
+        self.limit_bytes = config.store.value_bytes_max
         # No payload may be larger than the limit, so this turns compression off.
-        self._compress_from = config.compress_min_bytes if config.compressor else self._limit_bytes + 1
+        self._compress_from = config.compress_min_bytes if config.compressor else self.limit_bytes + 1
         if config.compressor == "auto" and config.compress_min_bytes == COMPRESS_MIN_BYTES_DEFAULT:
             self._compress_from = _AUTO_FROM
 
@@ -243,7 +248,7 @@ class Codec:
             tag, payload = _BOOLEAN, b"1" if value else b"0"
         else:
             return self._serialize(value)
-        if len(payload) >= self._compress_from or len(payload) > self._limit_bytes:
+        if len(payload) >= self._compress_from or len(payload) > self.limit_bytes:
             if tag in (_TEXT, _BYTES):  # the store counts numbers as they are
                 return self._finish(tag, payload, 0)
         return tag, self.flags, payload
@@ -251,7 +256,7 @@ class Codec:
     def encode_many(self, values: Collection[Any]) -> list[Value]:
         """Encode several values as :meth:`encode` does. Fast path: many short texts need no call for each."""
         if set(map(type, values)) == {str}:
-            short = min(self._compress_from - 1, self._limit_bytes)
+            short = min(self._compress_from - 1, self.limit_bytes)
             if max(map(len, values)) <= short and "".join(values).isascii():
                 flags = self.flags
                 return [(_TEXT, flags, value.encode()) for value in values]
@@ -268,8 +273,8 @@ class Codec:
             tag, payload = (_TEXT, value.encode()) if isinstance(value, str) else (_BYTES, value)
         except UnicodeEncodeError as error:
             raise CannotSerialize(f"The text cannot be encoded as UTF-8: {error}. Nothing was changed.") from error
-        if len(payload) > self._limit_bytes:
-            raise value_too_large(len(payload), self._limit_bytes)
+        if len(payload) > self.limit_bytes:
+            raise value_too_large(len(payload), self.limit_bytes)
         return tag, self.flags, payload
 
     def _serialize(self, value: Any) -> Value:
@@ -289,8 +294,8 @@ class Codec:
 
     def _finish(self, tag: int, payload: bytes, flags: int) -> Value:
         """Compress and sign, in this order."""
-        if len(payload) > self._limit_bytes:
-            raise value_too_large(len(payload), self._limit_bytes)
+        if len(payload) > self.limit_bytes:
+            raise value_too_large(len(payload), self.limit_bytes)
         if len(payload) >= self._compress_from:
             compressed = self._compressed(payload)
             if compressed is not None:
@@ -327,6 +332,8 @@ class Codec:
             Unreadable: this alias cannot or must not read it.
         """
         tag, flags, checksum = content_of(record)
+        if tag == PLACEHOLDER:
+            return self._decode_tagged(record, key)
         try:
             if key and (flags & _ENCLOSED or (len(record) >= _HELD_BYTES_MIN and self._config.is_remote)):
                 address = (self._identity, key)
@@ -350,16 +357,31 @@ class Codec:
             reraise_interrupt(error, lambda: self._load_again(record))
             raise Unreadable(f"it cannot be loaded: {error!r}") from error
 
+    def _decode_tagged(self, record: bytes, key: bytes) -> Any:
+        if type(record) is not Current or not accept_hit(record):
+            raise Unreadable("it is being computed, or one of its tags was invalidated")
+        if not (key and self._config.is_remote):
+            return self.decode(inner_record(record), key)
+        # The whole record is held, so that the next read needs only a fingerprint and one round trip.
+        address = (self._identity, key)
+        inner = self._read_cache.payload(address, record)
+        if inner is None:
+            inner = inner_record(record)
+            self._read_cache.offer(address, record, inner)
+        return self.decode(bytes(inner), key + _INNER)
+
     def _load_again(self, record: bytes) -> Any:
         tag, flags, checksum = content_of(record)
         return _NATIVE_LOADERS.get(tag, self._load)(bytes(self._unpack(record, tag, flags, checksum)))
 
     def held_record(self, key: bytes) -> bytes | None:
-        """Return a large record that this process holds for a key, if its first bytes identify it.
+        """Return a large or tagged record that this process holds for a key, if its first bytes identify it.
 
         A signature does. A revision can repeat after a restore, so it needs both the checksum and a deadline beside it.
         """
         record = self._read_cache.record((self._identity, key))
+        if type(record) is Current:  # its digest identifies it
+            return record
         if record is None or len(record) < _HELD_BYTES_MIN:
             return None
         return record if record[1] & _SIGNED or deadline_of(record)[0] else None
@@ -381,16 +403,18 @@ class Codec:
         if tag not in NATIVE_TAGS:
             return None
         try:
-            return tag, inflate(payload, self._limit_bytes) if flags & _COMPRESSED else payload
+            return tag, inflate(payload, self.limit_bytes) if flags & _COMPRESSED else payload
         except DamagedStore:
             return None
 
     def length(self, record: bytes) -> int:
         """Return the size of a record's payload. Compression counts only if the writer asked for it."""
+        if type(record) is Current:
+            record = inner_record(record)
         if not record[1] & _COMPRESSED or not record[1] & _AUTOMATIC:
             return len(record) - HEADER_BYTES
         start = _SIGNED_FROM if record[1] & _SIGNED else HEADER_BYTES
-        return start - HEADER_BYTES + len(inflate(record[start:], self._limit_bytes))
+        return start - HEADER_BYTES + len(inflate(record[start:], self.limit_bytes))
 
     def decode_many(
         self, keys: Iterable[Any], records: Iterable[bytes | None], stored_keys: Iterable[bytes] | None = None
@@ -434,7 +458,7 @@ class Codec:
             payload = record[HEADER_BYTES:]
             if crc32(payload) != checksum:
                 raise DamagedStore("a record's checksum does not match its payload. Check the disk.")
-        return inflate(bytes(payload), self._limit_bytes) if flags & _COMPRESSED else payload
+        return inflate(bytes(payload), self.limit_bytes) if flags & _COMPRESSED else payload
 
     def _log_unknown_signature(self, flags: int) -> None:
         if flags & _EVICTABLE:

@@ -62,9 +62,11 @@ def open_environment(folder: Folder, options: StoreOptions, counters: Counters) 
         try:
             meta = _current_meta(environment, has_rebooted=boot_before != folder.state.boot_id)
             if meta != environment.opening_meta and not options.replicated:
+                history = environment.history  # it knows when the last write before the restart was
                 environment.close()
                 _write_meta(folder, options, meta)
                 environment = Environment(folder, environment.options, is_new=False)
+                environment.history = history
             if not folder.state.made:
                 folder.mark_made(keeps_records=options.replicated)
         except BaseException:

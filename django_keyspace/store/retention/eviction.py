@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from django_keyspace.store.record import Flag, deadline_of, flags_and_revision, unpack_header
 from django_keyspace.store.retention.access_frequency import HALF_LIFE, UNKNOWN
 from django_keyspace.store.retention.expiry import bucket_of, due_entries
+from django_keyspace.store.tag_records import TAG_PREFIX
 
 if TYPE_CHECKING:
     from django_keyspace.store.write_transaction import WriteContext
@@ -52,6 +53,8 @@ _SCALE: Final = 256
 """Makes whole numbers of logarithms."""
 _READ_BONUS: Final = 2 * _SCALE
 """A read mark makes a record worth four times as much."""
+_IDLE_TAG_SPAN: Final = 12 * _SCALE
+"""An idle tag record is worth as little as an idle record of 4 kB."""
 _FEW: Final = 8
 """Victims are few if they are at most one in this many idle records."""
 _NARROWINGS_MAX: Final = 12
@@ -290,6 +293,8 @@ class Evictor:
                 rarity -= _READ_BONUS
                 if score >= -_RECENT_TICKS:
                     tier = _READ
+            if tier == _IDLE and key.startswith(TAG_PREFIX):  # most belong to values that are long gone
+                return tier, -rarity - _IDLE_TAG_SPAN, revision - latest, size_bytes
             if size_bytes > large:  # LMDB gives it pages of its own
                 size_bytes = footprint(size_bytes)
                 return tier, -rarity - int(_SCALE * log2(size_bytes)), revision - latest, size_bytes

@@ -20,6 +20,7 @@ from itertools import count
 from secrets import token_hex
 from typing import Any, Final
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import Overloaded, StorageError
 from django_keyspace.operations import CHANGES, Call, unwrap
 from django_keyspace.store.clock import wall_ms
@@ -196,7 +197,8 @@ def _end_of_watch(path: str) -> int:
     """Return when the watch of a subfolder ends, in nanoseconds since the epoch; 0 if there is none."""
     try:
         end_ns = os.stat(os.path.join(path, _END_FILE)).st_mtime_ns
-    except OSError:
+    except OSError as error:
+        reraise_interrupt(error)
         return 0
     return end_ns if 0 < end_ns / 1e9 - wall_ms() / 1000 < _LONGEST_S else 0
 

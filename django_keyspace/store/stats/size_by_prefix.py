@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.operations import MODELS_BASE
+from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
@@ -37,6 +38,8 @@ def prefix_of(key: bytes) -> bytes:
     >>> prefix_of(b"shop:1:news:17"), prefix_of(b":1:visits"), prefix_of(b"user:17"), prefix_of(b"greeting")
     (b'shop:1:news:', b':1:', b'user:', b'')
     """
+    if key.startswith(RESERVED_PREFIX):
+        return RESERVED_PREFIX
     parts = key.split(_SEPARATOR, 3)
     if len(parts) > 2:
         for head in _DJANGO:

@@ -1,0 +1,1 @@
+"""Tags of cached values. The public functions are in ``django_keyspace.tags``, the stored form in ``store/tag_records.py``."""

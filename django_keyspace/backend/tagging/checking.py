@@ -1,0 +1,96 @@
+"""Checks the tags of the tagged values in an operation's answer, and marks the current ones.
+
+A store in this process does that itself for ``get`` and ``get_many``. The mark does not survive the wire.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from django_keyspace.backend.fallbacks import OUTAGES
+from django_keyspace.backend.tagging import computations
+from django_keyspace.operations import WRITES, Call, ops
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.tag_records import PLACEHOLDER, Current, is_current, is_tagged, tag_keys
+
+UNCHECKED_IN_FOLDER: Final = frozenset({"remove", "list", "at"})
+UNCHECKED_ON_NODE: Final = UNCHECKED_IN_FOLDER | {"get", "get_many"}
+"""The operations whose answers need :func:`checked`. The planner sees to those that it carries out."""
+_KEYS_PER_READ: Final = 20_000
+
+_Replace = Callable[[bytes], bytes]
+
+
+def has_tagged_values(call: Call, answer: Any) -> bool:
+    """Return whether an answer may need :func:`checked`."""
+    if call[0] == "get":
+        return bool(answer) and answer[0] == PLACEHOLDER
+    found: list[bytes] = []
+    _replaced(call, answer, lambda record: found.append(record) or record)  # type: ignore[func-returns-value]
+    return bool(found)
+
+
+def checked(database: int, call: Call, answer: Any, level: str = "safe") -> Steps[Any]:
+    """Return an answer in which exactly the current tagged values are ``Current``.
+
+    Arguments:
+        level: at which the answer was read. A computation gets a safe check, or it could cache a lagging node's value.
+    """
+    level = call[1] if call[0] == "at" else level
+    trusts_marks = level == "safe" or computations.current() is None
+    keys: dict[bytes, bytes | None] = {}
+
+    def is_doubtful(record: bytes) -> bool:
+        return is_tagged(record) and not (trusts_marks and type(record) is Current)
+
+    def collect(record: bytes) -> bytes:
+        if is_doubtful(record):
+            keys.update(dict.fromkeys(tag_keys(record)))
+        return record
+
+    def mark(record: bytes) -> bytes:
+        if not is_doubtful(record):
+            return record
+        return Current(record) if is_current(record, [keys[key] for key in tag_keys(record)]) else bytes(record)
+
+    _replaced(call, answer, collect)
+    if not keys:
+        return answer
+    try:
+        for part in _parts(list(keys)):
+            read = yield from ops.at(level if trusts_marks else "safe", 0, None, ("get_many", database, part))
+            keys.update(zip(part, read[0], strict=True))
+    except OUTAGES:
+        if call[0] not in WRITES:  # a write has happened, and must not be reported as failed
+            raise
+    return _replaced(call, answer, mark)
+
+
+def _parts(keys: list[bytes]) -> Iterator[list[bytes]]:
+    return (keys[at : at + _KEYS_PER_READ] for at in range(0, len(keys), _KEYS_PER_READ))
+
+
+def _replaced(call: Call, answer: Any, replace: _Replace) -> Any:
+    """Return an answer with each record of the type ``PLACEHOLDER`` replaced."""
+    name = call[0]
+    if name in ("get", "remove"):
+        return replace(answer) if answer and answer[0] == PLACEHOLDER else answer
+    if name == "get_many":
+        return [replace(record) if record and record[0] == PLACEHOLDER else record for record in answer]
+    if name == "cas":
+        return answer[0], _replaced(("get",), answer[1], replace)
+    if name == "list" and call[-1]:
+        return [(key, _replaced(("get",), record, replace)) for key, record in answer[0]], answer[1]
+    if name == "at":
+        return _replaced(call[4], answer[0], replace), *answer[1:]
+    if name == "batch":
+        rows = zip(call[1], answer, strict=True)
+        return [(word, _in_block(inner, result, replace) if word == "ok" else result) for inner, (word, result) in rows]
+    if name == "atomic" and answer[0]:
+        return True, [_in_block(inner, result, replace) for inner, result in zip(call[2], answer[1], strict=True)]
+    return answer
+
+
+def _in_block(call: Call, answer: Any, replace: _Replace) -> Any:
+    return _replaced(call, answer, replace) if call[0] in ("get", "get_many", "remove") else answer

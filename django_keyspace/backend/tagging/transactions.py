@@ -1,0 +1,90 @@
+"""Defers invalidations until the database transaction that caused them commits."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Collection, Sequence
+from contextvars import ContextVar
+from typing import Any, Final
+
+from django.conf import settings
+
+Invalidate = Callable[[Collection[str]], object]
+
+_deferred: Final[ContextVar[tuple[DeferredInvalidation, ...]]] = ContextVar("django_keyspace_deferred", default=())
+
+
+class DeferredInvalidation:
+    """The ``on_commit`` callback that invalidates the tags which one transaction has changed.
+
+    Django drops the callback at a rollback, which is how this object learns of it.
+    """
+
+    def __init__(self, connection: Any, invalidate: Invalidate) -> None:
+        self.names: set[str] = set()
+        self.connection = connection
+        self.invalidate = invalidate
+        self._has_run = False
+
+    def run(self) -> None:
+        """Invalidate the tags."""
+        self._has_run = True
+        self.invalidate(self.names)
+
+    def is_open(self) -> bool:
+        """Return whether the transaction has neither committed nor rolled back."""
+        return not self._has_run and in_transaction(self.connection) and self._is_registered()
+
+    def is_committed(self) -> bool:
+        """Return whether the transaction has committed, or would have outside a ``TestCase``."""
+        return self._has_run or (not in_transaction(self.connection) and self._is_registered())
+
+    def _is_registered(self) -> bool:
+        return any(entry[1] == self.run for entry in self.connection.run_on_commit)
+
+
+def in_transaction(connection: Any) -> bool:
+    """Return whether a connection is in an ``atomic`` block other than those of a ``TestCase``, which never commit."""
+    return not all(map(_is_of_test_case, connection.atomic_blocks))
+
+
+def in_test_case(connection: Any) -> bool:
+    """Return whether a ``TestCase`` keeps the connection from committing."""
+    return any(map(_is_of_test_case, connection.atomic_blocks))
+
+
+def _is_of_test_case(block: object) -> bool:
+    return getattr(block, "_from_testcase", False)
+
+
+def open_transactions() -> list[Any]:
+    """Return this thread's database connections that are in a transaction."""
+    if "django.db" not in sys.modules or not settings.configured:
+        return []
+    from django.db import connections
+
+    return list(filter(in_transaction, connections.all(initialized_only=True)))
+
+
+def open_invalidations() -> Sequence[DeferredInvalidation]:
+    """Return the invalidations that wait for a commit in this context."""
+    deferred = _deferred.get()
+    if deferred:
+        deferred = tuple(invalidation for invalidation in deferred if invalidation.is_open())
+        _deferred.set(deferred)
+    return deferred
+
+
+def defer(connection: Any, names: Collection[str], invalidate: Invalidate) -> DeferredInvalidation:
+    """Invalidate tags when a connection's transaction commits, together with the others of that transaction."""
+    waiting = open_invalidations()
+    found = next((each for each in waiting if each.connection is connection and each.invalidate == invalidate), None)
+    if found is None:
+        found = DeferredInvalidation(connection, invalidate)
+        connection.on_commit(found.run, robust=True)
+        if not in_test_case(connection):
+            # First in line: a callback that raises would cancel the later ones, and one that reads must find no old values.
+            connection.run_on_commit.insert(0, connection.run_on_commit.pop())
+        _deferred.set((*waiting, found))
+    found.names.update(names)
+    return found

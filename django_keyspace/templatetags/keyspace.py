@@ -1,0 +1,26 @@
+"""``{% load keyspace %}``"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from django import template
+
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
+from django_keyspace.backend.tagging import computations
+
+register = template.Library()
+
+
+_log = RateLimitedLog(logging.getLogger("django_keyspace.backend"))
+
+
+@register.simple_tag(takes_context=True)
+def depends_on(context: template.Context, *tags: Any) -> str:
+    """``{% depends_on product "prices" %}`` tags the enclosing cached fragments and page."""
+    computations.depends_on(*tags)
+    if hasattr(context, "request") and all(each.fragment is not None for each in computations.enclosing()):
+        message = "{% depends_on %} cannot tag pages: put 'django_keyspace.tags.TagMiddleware' first in MIDDLEWARE."
+        _log.say(logging.WARNING, (), message)
+    return ""
