@@ -91,7 +91,8 @@ class Maintenance(BackgroundThread):
             if self._progress is None or seen not in (None, self._progress):
                 return
             self._progress = store.recover_slice()
-            self.sleep(max((monotonic() - began_s) / 2, _SLICE_PAUSE_S))
+            if self.sleep(max((monotonic() - began_s) / 2, _SLICE_PAUSE_S)):
+                break  # a checkpoint is due, which the tick takes without the writer lock
         self._is_recovering = True
 
     def is_needed(self) -> bool:

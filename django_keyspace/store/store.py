@@ -519,6 +519,7 @@ class Store:
             )
         elif environment is not None:
             environment.close()
+        exit_guard.forget(self)
         self._reset()  # last: until then other threads wait where they see that the store is not open in this process
         if self._refusal is not None:
             raise UnsafeFork(self._refusal)
@@ -1101,7 +1102,7 @@ class Store:
             return
         with self._inside("checkpoint") as environment:
             checkpoints = environment and environment.checkpoints
-            if checkpoints and (checkpoints.is_abandoned() if only_abandoned else checkpoints.is_behind()):
+            if checkpoints and (checkpoints.is_abandoned() if only_abandoned else not checkpoints.is_current()):
                 checkpoints.take()
 
     def repair_checkpoint(self) -> None:

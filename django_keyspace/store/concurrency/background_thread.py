@@ -74,9 +74,9 @@ class BackgroundThread:
             thread.join()
             _await_exit(thread.native_id)
 
-    def sleep(self, wait_s: float) -> None:
-        """Let the thread wait for some time, or until :meth:`wake`."""
-        self._asleep.acquire(timeout=wait_s)
+    def sleep(self, wait_s: float) -> bool:
+        """Let the thread wait for some time, or until :meth:`wake`. Return True if it was woken."""
+        return self._asleep.acquire(timeout=wait_s)
 
     def wake(self) -> None:
         """End the thread's :meth:`sleep`, or its next one."""

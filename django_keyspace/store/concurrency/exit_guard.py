@@ -58,20 +58,26 @@ class ExitGuard(BackgroundThread):
     def __init__(self) -> None:
         super().__init__("keyspace-exit-guard")
         self.stores: set[Store] = set()
+        self._pid = os.getpid()
         self._pipe: dict[int, Identity | None] = {}  # the reading end, then the writing end
         self._handler = 0  # faulthandler's, while it is installed
 
     def watch(self, store: Store) -> None:
         """Take a checkpoint of a store when the process ends, unless :meth:`forget` comes first."""
-        _wrap_exits()
-        # Process 1 ignores SIGTERM, and a green thread cannot run while another one computes.
-        if not _get_handler(signal.SIGTERM) and os.getpid() != 1 and inspect.isbuiltin(select.select) and self.start():
-            while not _get_handler(signal.SIGTERM) and (self.is_running or self.is_starting):
-                time.sleep(0.0001)
-        self.stores.add(store)
+        try:
+            self.stores.add(store)
+            _wrap_exits()
+            if _can_catch_sigterm() and self.start():
+                while not _get_handler(signal.SIGTERM) and (self.is_running or self.is_starting):
+                    time.sleep(0.0001)
+        except BaseException:
+            self.stores.discard(store)  # an interrupt: the next write tries again
+            raise
 
     def forget(self, store: Store) -> None:
         """Stop watching a store."""
+        if self._pid != os.getpid():  # forked without Python's hooks
+            self.after_fork_in_child()
         if store in self.stores:
             self.stores.discard(store)
             if not self.stores:
@@ -103,7 +109,7 @@ class ExitGuard(BackgroundThread):
 
     def is_needed(self) -> bool:
         """Return True if a store was written while the thread was being stopped."""
-        return self.is_stopping and bool(self.stores) and not _get_handler(signal.SIGTERM)
+        return self.is_stopping and bool(self.stores) and _can_catch_sigterm()
 
     def wake(self) -> None:
         """End the thread's wait."""
@@ -168,6 +174,11 @@ class ExitGuard(BackgroundThread):
         pipe, self._pipe = self._pipe, {}
         for end, identity in pipe.items():
             close_unless_reused(end, identity)
+
+
+def _can_catch_sigterm() -> bool:
+    # Process 1 ignores SIGTERM, and under gevent or eventlet the thread could not run while another one computes.
+    return not _get_handler(signal.SIGTERM) and os.getpid() != 1 and inspect.isbuiltin(select.select)
 
 
 def _run_briefly(work: Callable[[], None]) -> None:

@@ -83,7 +83,7 @@ class Checkpoints:
         self._budget_bytes = min(max(limit_bytes >> 4, _BUDGET_BYTES_MIN), BUDGET_BYTES_MAX)
         self._pinned = self._try_to_pin(txn, txn_id) if self._has_started else None
         if self._pinned is None and self._is_covered():
-            if (self._has_started and self._latest[0] + 1 == txn_id) or self._start():
+            if (self._has_started and self.is_current()) or self._start():
                 self._pinned = self._latest[1], *self._latest
             else:
                 self._folder.mark_dirty()
@@ -157,7 +157,7 @@ class Checkpoints:
         """
         self.is_urgent = self.is_due = False
         before = self._latest
-        if self._is_covered() and before[0] != self._last_commit() and not self._try_to_take():
+        if self._is_covered() and not self.is_current() and not self._try_to_take():
             self._folder.mark_dirty()
         return self._latest != before
 
@@ -208,6 +208,10 @@ class Checkpoints:
 
     def _last_commit(self) -> int:
         return int(self._environment.lmdb.info()["last_txnid"])
+
+    def is_current(self) -> bool:
+        """Return whether this process has taken a checkpoint of the last commit. Another one may not have synced its own yet."""
+        return self._latest[0] == self._last_commit()
 
     def is_behind(self) -> bool:
         """Return whether there are commits after the saved checkpoint."""

@@ -4,6 +4,9 @@ Three processes write to one store. Each stops after every commit and around eve
 leaves it frozen or kills it. At each stop the simulator notes which sectors have changed. A cut is a copy of the folder in which
 every sector has its last synced content or any later one. The copy is opened as after a reboot, sometimes cut again during that
 recovery, and compared with the history of commits.
+
+Calls are also interrupted at a random line, and processes end with ``os._exit`` or SIGTERM. Every third store is on a small
+volume that other programs fill now and then; a limit on the size of files stands in for it.
 """
 
 from __future__ import annotations
@@ -14,9 +17,12 @@ import json
 import logging
 import os
 import random
+import resource
 import shutil
 import signal
+import sys
 import tempfile
+import time
 import traceback
 from collections import Counter
 from collections.abc import Callable
@@ -24,9 +30,10 @@ from multiprocessing import Pipe
 from pathlib import Path
 from typing import Any
 
-from django_keyspace.exceptions import LockTimeout, UncleanStore
+from django_keyspace.exceptions import LockTimeout, NoSpace, StorageError, UncleanStore
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store
+from django_keyspace.store.concurrency import exit_guard
 from django_keyspace.store.concurrency.reader_table import ReaderTable
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.files import checkpoint_file, startup
@@ -40,6 +47,8 @@ SECTOR, PAGE = 512, 4096
 FILES = (DATA_FILE, CHECKPOINT_FILE, STATE_FILE)
 SEQUENCES = [b"sshop.order\0", b"sshop.item\0"]
 CUTS_PER_RUN = 50
+SMALL_VOLUME_BYTES = MIB
+ENDINGS = ("exit", "terminate")
 listeners: list[Callable[..., None]] = []
 boots = itertools.count()
 
@@ -55,10 +64,13 @@ def instrument() -> None:
         path = Path(os.readlink(f"/proc/self/fd/{descriptor}"))
         sync(STATE_FILE if path.is_dir() else path.name)  # the state file changes by a rename
 
-    def commit(store: Store, context: Any, *rest: Any, original: Any = Store._commit) -> None:
+    def commit(store: Store, context: Any, txn_id: int, *rest: Any, original: Any = Store._commit) -> None:
         log = context.txn.get(b"log", b"", context.databases[0])[HEADER_BYTES:]
-        original(store, context, *rest)
-        listeners[-1]("committed", (log.split(), context.revision))
+        try:
+            original(store, context, txn_id, *rest)
+        finally:  # an interrupt may follow the commit
+            if context.store.lmdb.info()["last_txnid"] == txn_id:
+                listeners[-1]("committed", (log.split(), context.revision))
 
     def write_meta(*arguments: Any, original: Any = startup._write_meta) -> None:
         original(*arguments)
@@ -69,6 +81,7 @@ def instrument() -> None:
     Environment.sync = lambda self: sync(DATA_FILE)
     Store._commit = commit
     Maintenance.start = lambda self: None
+    exit_guard._EXIT_WAIT_S = 3600  # the simulator may leave a process frozen
 
 
 class Disk:
@@ -120,13 +133,32 @@ def make_store(path: Path, boot: str, durability: str = "interval") -> Store:
     return store
 
 
+def limit_files(size_bytes: int, pid: int = 0) -> None:
+    resource.prlimit(pid, resource.RLIMIT_FSIZE, (size_bytes, resource.RLIM_INFINITY))
+
+
+def interrupt_at(line: int) -> None:
+    """Raise KeyboardInterrupt at the n-th line of the store from now on. Waiting loops do not count, so that seeds repeat."""
+    lines = itertools.count(1)
+
+    def trace(frame: Any, event: str, argument: Any) -> Any:
+        module = frame.f_globals["__name__"]
+        if not module.startswith("django_keyspace.store") or module.endswith(("_thread", "exit_guard")):
+            return None
+        if event == "line" and next(lines) == line:
+            raise KeyboardInterrupt
+        return trace
+
+    sys.settrace(trace if line else None)
+
+
 class Worker:
     """A process that calls methods of a store, and stops at each event."""
 
     def __init__(self, path: Path, durability: str) -> None:
         self.durability = durability
         self.task: tuple[Any, ...] | None = None
-        self.commits_before = self.frozen_steps = 0
+        self.commits_before = self.own_commits = self.frozen_steps = 0
         self.pipe, other = Pipe()
         self.pid = os.fork()
         if not self.pid:
@@ -142,12 +174,26 @@ class Worker:
     def _serve(self, pipe: Any, store: Store) -> None:
         listeners.append(lambda *event: (pipe.send(event), pipe.recv()))
         while True:
-            name, *arguments = pipe.recv()
+            line, name, *arguments = pipe.recv()
+            if name == "exit":
+                os._exit(0)
+            elif name == "terminate":
+                os.kill(os.getpid(), signal.SIGTERM)
+                time.sleep(3600)
             try:
                 store._opened()
-                pipe.send(("returned", getattr(store, name)(*arguments)))
+                interrupt_at(line)
+                answer = "returned", getattr(store, name)(*arguments)
             except LockTimeout:
-                pipe.send(("refused", None))
+                answer = "refused", None
+            except StorageError as error:
+                if not isinstance(error, NoSpace) and "file size limit" not in str(error):
+                    raise
+                answer = "full disks", None
+            except KeyboardInterrupt:
+                answer = "interrupts", None
+            sys.settrace(None)
+            pipe.send(answer)
 
     def kill(self) -> None:
         os.kill(self.pid, signal.SIGKILL)
@@ -161,6 +207,8 @@ class Run:
     def __init__(self, path: Path, seed: int, counts: Counter[str]) -> None:
         self.path, self.counts, self.choose = path, counts, random.Random(seed)
         self.durabilities = ["interval", "interval", ["interval", "commit", "interval", "none"][seed % 4]]
+        self.volume_bytes = SMALL_VOLUME_BYTES if seed % 3 == 2 else resource.RLIM_INFINITY
+        self.is_full = False
         self.changes: dict[bytes, dict[bytes, bytes | None]] = {}
         self.log: list[bytes] = []
         self.durable = self.revision = 0
@@ -191,17 +239,26 @@ class Run:
                 elif fate < 0.03:
                     worker.frozen_steps = choose.randrange(60)
                     self.counts["freezes"] += 1
-                elif self.step(worker) and choose.random() < 0.1:
-                    self.counts["cuts"] += 1
-                    self.reboot(self.disk.cut(choose))
+                elif fate < 0.05 and self.volume_bytes == SMALL_VOLUME_BYTES:
+                    self.is_full = not self.is_full
+                elif event := self.step(worker):
+                    if event == "ended":
+                        worker.kill()
+                        workers[number] = Worker(self.disk.path, worker.durability)
+                    if choose.random() < (0.5 if event == "ended" else 0.1):
+                        self.counts["cuts"] += 1
+                        self.reboot(self.disk.cut(choose))
         finally:
             for worker in workers:
                 worker.kill()
 
     def some_task(self) -> tuple[Any, ...]:
         choose = self.choose
+        if choose.random() < 0.025:
+            return 0, choose.choice(ENDINGS)
+        line = choose.randrange(1, 400) if choose.random() < 0.3 else 0
         if choose.random() < 0.05:
-            return (choose.choice(["sync"] * 4 + ["repair_checkpoint"] * 2 + ["mark_clean", "shutdown"]),)
+            return line // 4, choose.choice(["sync"] * 4 + ["repair_checkpoint"] * 2 + ["mark_clean", "shutdown"])
         name = b"%d" % len(self.changes)
         changes = self.changes[name] = {
             b"k%d" % choose.randrange(80): choose.randbytes(choose.choice([0, 20, 300, 900, 9000])) or None
@@ -214,31 +271,52 @@ class Run:
         ]
         for key, value in changes.items():
             calls.append(("set", 0, key, val(value, kept=True), None, "always") if value else ("delete", 0, key))
-        return "write_many", calls
+        if self.volume_bytes == SMALL_VOLUME_BYTES:
+            calls = [("atomic", [], calls)]  # a full store would refuse only some of them
+        return line, "write_many", calls
 
-    def step(self, worker: Worker) -> bool:
-        """Let a worker run to its next stop. Return False if it only found the store locked."""
+    def step(self, worker: Worker) -> str | None:
+        """Let a worker run to its next stop, and return the event. Return None if it only found the store locked."""
         if worker.task is None:
             worker.task, worker.commits_before = self.some_task(), len(self.log)
-        task = worker.task
-        worker.pipe.send(task)
-        event, detail = worker.pipe.recv()
-        if event in ("returned", "refused"):
+        _, name, *arguments = worker.task
+        limit_files((self.disk.path / DATA_FILE).stat().st_size if self.is_full else self.volume_bytes, worker.pid)
+        worker.pipe.send(worker.task)
+        try:
+            event, detail = worker.pipe.recv()
+        except EOFError:
+            assert name in ENDINGS, "a worker has died"
+            event, detail = "ended", None
+        if event in ("returned", "refused", "interrupts", "full disks"):
             worker.task = None
         if event == "refused":
-            return False
+            return None
         self.disk.note(worker, event, detail)
         if event == "committed":
             self.log, self.revision = detail
             if worker.durability == "commit":  # LMDB has synced
                 self.disk.note(worker, "synced commit", DATA_FILE)
-        elif event == "returned" and task[0] == "sync":
+        elif event in ("interrupts", "full disks"):
+            self.counts[event] += 1
+        elif event == "ended":
+            self.counts["endings"] += 1
+            if worker.durability == "interval" and "none" not in self.durabilities:
+                self.durable = max(self.durable, worker.own_commits)
+        elif event == "returned" and name == "sync":
             self.durable = max(self.durable, worker.commits_before)
-        elif event == "returned" and task[0] == "write_many":
-            self.ids[task[1][0][2]] = detail[0]
-            if worker.durability == "commit":
-                self.durable = len(self.log)
-        return True
+        elif event == "returned" and name == "write_many":
+            self.note_write(worker, arguments[0], detail)
+        return str(event)
+
+    def note_write(self, worker: Worker, calls: list[Any], results: list[Any]) -> None:
+        if isinstance(results[0], NoSpace):
+            self.counts["full disks"] += 1
+            return
+        if calls[0][0] == "atomic":
+            calls, results = calls[0][2], results[0][1]
+        self.ids[calls[0][2]], worker.own_commits = results[0], len(self.log)
+        if worker.durability == "commit":
+            self.durable = len(self.log)
 
     def reboot(self, files: dict[str, bytes]) -> None:
         path = self.path / "cut"
@@ -257,8 +335,11 @@ class Run:
         store = make_store(path, f"boot {next(boots)}")
         state = json.loads(files[STATE_FILE])
         listeners.append(cut_again)
+        startup._FIRST_SLICE_RECORDS = self.choose.choice([0, 3, 5000])
         try:
             store._opened()
+            for _ in range(self.choose.randrange(3)):
+                self.counts["slices of recovery"] += bool(store.recovery_progress() and store.recover_slice(2))
         except UncleanStore:
             assert "none" in self.durabilities and state["clean"] is False, "refused"
             self.counts["refused after writes with durability none"] += 1
@@ -272,7 +353,13 @@ class Run:
             self.reboot(cut)
 
     def check(self, store: Store, was_clean: bool) -> None:
-        found = records(store)
+        found = {}
+        for database in range(2):
+            rows, _ = store.read("list", database, b"", b"", False, True, 1000, True)
+            found |= {key: record[HEADER_BYTES:] for key, record in rows}
+        while store.recovery_progress():
+            store.recover_slice()
+        assert records(store) == found, "the slices have deleted other records than the hidden ones"
         log = found.get(b"log", b"").split()
         assert log == self.log[: len(log)], "a history that never was"
         assert len(log) >= self.durable, "synced writes are lost"

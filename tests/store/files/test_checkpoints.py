@@ -44,12 +44,13 @@ def simulate(*flags: str) -> subprocess.CompletedProcess[str]:
 @on_linux
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("seed", [20, 24])
+@pytest.mark.parametrize("seed", [8, 20])
 def test_simulated_power_cuts(seed: int) -> None:
     done = simulate("--cuts", "200", "--seed", str(seed))
     assert done.returncode == 0, done.stderr
     counts = json.loads(done.stdout)
-    assert min(counts[name] for name in ("rolled back", "cuts during recovery", "kills", "freezes")) > 10
+    faults = ("kills", "freezes", "interrupts", "endings", "full disks")
+    assert min(counts[name] for name in ("rolled back", "cuts during recovery", "slices of recovery", *faults)) > 5
 
 
 @pytest.mark.slow
