@@ -178,6 +178,10 @@ def signature_text(method: Any) -> str:
         if parameter.kind is parameter.VAR_KEYWORD:
             parts.append(f"**{name}")
             continue
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            parts.append(f"*{name}")
+            starred = True
+            continue
         if parameter.kind is parameter.KEYWORD_ONLY and not starred:
             parts.append("*")
             starred = True

@@ -33,6 +33,7 @@ ALLOWED_HOSTS = ["127.0.0.1", "localhost", "[::1]"]
 
 INSTALLED_APPS = ["django.contrib.humanize", "django_keyspace", "reader"]
 MIDDLEWARE = [
+    "django_keyspace.tags.TagMiddleware",
     "django.middleware.security.SecurityMiddleware",
     "reader.middleware.content_security_policy",
     "django.contrib.sessions.middleware.SessionMiddleware",

@@ -26,6 +26,8 @@ from reader.topics import OTHER_TOPIC, TOPIC_OF, TOPICS
 
 CATALOGUE_KEY = "catalogue"
 CATALOGUE_TIMEOUT_S = 600
+MODULES_TAG = "modules"
+"""Of all that depends on the installed modules. Fragments and pages that use the catalogue inherit it."""
 NAME_LENGTH_MAX = 150
 # No leading underscore in any part: this also keeps out __main__ modules, which run programs.
 NAME_PATTERN = re.compile(r"[A-Za-z][A-Za-z0-9_]*(?:\.[A-Za-z][A-Za-z0-9_]*){0,7}\Z")
@@ -80,7 +82,7 @@ def submodules(name: str, spec: ModuleSpec) -> list[str]:
 
 def all_modules() -> list[Module]:
     """Return every top-level module that the site shows, from the cache when it is there."""
-    return cache.get_or_set(CATALOGUE_KEY, _scan, CATALOGUE_TIMEOUT_S) or []
+    return cache.get_or_set(CATALOGUE_KEY, _scan, CATALOGUE_TIMEOUT_S, tags=MODULES_TAG) or []
 
 
 def search(modules: list[Module], text: str) -> list[Module]:

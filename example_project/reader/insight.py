@@ -10,7 +10,7 @@ from typing import Any
 from django.core.cache import cache
 
 from reader import readers
-from reader.catalogue import Module
+from reader.catalogue import MODULES_TAG, Module
 from reader.place import node_count, shown_location
 
 KEYS_SHOWN_MAX = 100
@@ -131,9 +131,9 @@ def slowest_renders() -> list[Render]:
     return [Render(name, cold[f"cold:{name}"], warm.get(f"warm:{name}")) for name in names]
 
 
-def forget_rendered_pages() -> int:
-    """Delete every rendered page in one step; return how many there were."""
-    return int(cache.prune("page:"))
+def forget_rendered_pages() -> None:
+    """Invalidate the rendered pages, even those that are being rendered, and everything that shows the module list."""
+    cache.invalidate_tags(MODULES_TAG)
 
 
 def count_by_origin(modules: list[Module]) -> list[tuple[str, int]]:

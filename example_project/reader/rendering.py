@@ -22,7 +22,7 @@ from django.conf import settings
 from django.core.cache import cache
 from django.template.loader import render_to_string
 
-from reader.catalogue import find_module, submodules
+from reader.catalogue import MODULES_TAG, find_module, submodules
 
 WORKER = Path(__file__).with_name("pydoc_worker.py")
 FAILURE_TIMEOUT_S = 60
@@ -98,7 +98,7 @@ def _render(name: str, spec: ModuleSpec) -> Page:
     html = render_to_string("reader/_module_body.html", {"doc": parts}) + ""
     cost_ms = (time.perf_counter() - started) * 1000
     timeout_s = settings.READER["page_timeout_s"]
-    cache.set_many({f"page:{name}": html, f"cold:{name}": cost_ms}, timeout_s)
+    cache.set_many({f"page:{name}": html, f"cold:{name}": cost_ms}, timeout_s, tags=MODULES_TAG)
     return Page(html=html, is_hit=False, cost_ms=cost_ms, cold_ms=cost_ms)
 
 

@@ -104,9 +104,9 @@ def cache_report(request: HttpRequest) -> HttpResponse:
 @require_POST
 def forget_pages(request: HttpRequest) -> HttpResponse:
     """Drop all rendered pages, so that the next visit of each is a cold one again. Counters and sessions stay."""
-    count = insight.forget_rendered_pages()
+    insight.forget_rendered_pages()
     response = redirect("cache")
-    response["Location"] += f"?forgot={count}"
+    response["Location"] += "?forgot=1"
     return response
 
 

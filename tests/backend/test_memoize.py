@@ -113,3 +113,37 @@ def test_all_results_of_one_function_can_be_forgotten() -> None:
     assert [function(1), function("with spaces"), neighbour(1)] == [1, 2, 1]
     assert function.invalidate_all() == 2
     assert [function(1), function("with spaces"), neighbour(1)] == [3, 4, 1]
+
+
+@isolate_apps("django_keyspace")
+def test_equal_model_instances_share_a_key(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Member(Model):
+        class Meta:
+            app_label = "django_keyspace"
+
+        @cache.memoize(prefix="kind")
+        def kind(self) -> str:
+            return type(self).__name__
+
+    class Editor(Member):
+        class Meta:
+            proxy = True
+            app_label = "django_keyspace"
+
+    class Router:
+        def db_for_write(self, model: Any, instance: Any) -> str | None:
+            return "default" if instance._state.db == "replica" else None
+
+    def loaded_from(database: str) -> Member:
+        member = Member(pk=1)
+        member._state.db = database
+        return member
+
+    settings.DATABASE_ROUTERS = [Router()]
+    for name, entry in {"replica": {}, "mirror": {"TEST": {"MIRROR": "default"}}, "shard": {}}.items():
+        monkeypatch.setitem(settings.DATABASES, name, entry)
+    function = counter()
+    equal = [Member(pk=1), Member(pk="1"), Editor(pk=1), *map(loaded_from, ["default", "replica", "mirror"])]
+    assert set(map(function, equal)) == {1}
+    assert function(loaded_from("shard")) == 2, "another database has other rows"
+    assert [Member(pk=1).kind(), Editor(pk=1).kind()] == ["Member", "Editor"]

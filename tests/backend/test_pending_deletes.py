@@ -16,8 +16,8 @@ from django.core.cache import caches
 
 from django_keyspace.backend import KeyspaceCache, pending_deletes
 from django_keyspace.client.circuit_breaker import FAILURES_MAX
-from django_keyspace.exceptions import KeyspaceError, LockTimeout
-from django_keyspace.testing import RunningNode, running_node
+from django_keyspace.exceptions import KeyspaceError, LockTimeout, MissingKey
+from django_keyspace.testing import RunningNode, running_cluster, running_node
 from tests.backend.lines import Interrupted, at_line, interrupt
 from tests.waiting import await_condition
 
@@ -238,3 +238,70 @@ def test_an_interrupt_at_any_line_loses_no_delete(node: RunningNode) -> None:
             except Interrupted:
                 pass
         assert cache.get("k") is None
+
+
+@pytest.mark.usefixtures("_no_retries")
+@pytest.mark.parametrize("evictable", [False, True])
+def test_a_repeated_delete_spares_a_newer_record_in_a_folder(
+    store_folder: Path, evictable: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    cache = folder_cache(store_folder, evictable=evictable)
+    other = KeyspaceCache(str(store_folder), {"OPTIONS": {"evictable": False}})
+    other.set_many({"a:older": 1, "a:newer": 1})
+    with failing_writes(cache):
+        assert not (cache.prune("a:") if evictable else cache.remove_bulk(["a:older", "a:newer"]))
+    other.set("a:newer", 2)
+    assert cache.list_key_values() == {"a:newer": 2}
+    assert "a:newer" in caplog.text and "a:older" not in caplog.text
+
+
+@pytest.mark.usefixtures("_no_retries")
+@pytest.mark.parametrize("kind", ["node", "cluster"])
+def test_a_repeated_delete_spares_a_newer_record_after_a_restart(kind: str) -> None:
+    with running_node() if kind == "node" else running_cluster() as servers:
+        cache = cache_of(servers, evictable=False)
+        other = KeyspaceCache(servers.location, {"OPTIONS": {"evictable": False, "timeout_ms": 60_000}})
+        other.set_many({"older": 1, "newer": 1})
+        nodes = [servers] if kind == "node" else list(servers.nodes.values())
+        for node in nodes:
+            node.stop()
+        assert not cache.remove_bulk(["older", "newer"])
+        for node in nodes:
+            node.start()
+        await_condition(lambda: is_stored(other, "newer", 2))
+        await_condition(lambda: cache.list_key_values() == {"newer": 2})
+
+
+def is_stored(cache: KeyspaceCache, key: str, value: object) -> bool:
+    with contextlib.suppress(KeyspaceError):
+        return cache.set(key, value)
+    return False
+
+
+@pytest.mark.usefixtures("_no_retries")
+def test_failed_renewals_and_increments_keep_locks_and_counters(store_folder: Path) -> None:
+    cache, records = folder_cache(store_folder), {"lock": "mine", "calls": 99}
+    cache.set_many(records)
+    with failing_writes(cache):
+        assert not any([cache.touch("lock"), cache.set_expiry("lock", 60), cache.cas("lock", "mine", "mine", 60)])
+        for count in (cache.incr, cache.decr, cache.incr_float):
+            with pytest.raises(MissingKey):
+                count("calls")
+    assert cache.get_many(records) == records
+
+
+@pytest.mark.usefixtures("_no_retries")
+def test_a_backlog_holds_distinct_work_and_does_not_hold_up_other_keys(store_folder: Path) -> None:
+    cache = folder_cache(store_folder)
+    cache.set_many({f"p{number}:k": "old" for number in range(100)} | {"a:gone": 1})
+    engine = cache._runtime.invalidations
+    with failing_writes(cache):
+        for _ in range(100):
+            cache.delete_pattern("*:gone")
+    assert len(engine._ranges) == 1
+    for number in range(100):
+        engine.remember(("prune", 0, b":1:p%d:" % number))
+    assert cache.set("other", 1) and cache.get("other") == 1
+    assert len(engine._ranges) > 50, "the rest is left to the thread"
+    assert [cache.get(f"p{number}:k") for number in range(100)] == [None] * 100
+    assert cache.keys() == ["other"]

@@ -21,7 +21,7 @@ from django.utils.asyncio import async_unsafe
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.memoize import argument_text, legible_key
-from django_keyspace.exceptions import InvalidArgument, NoConnection, NoSpace
+from django_keyspace.exceptions import InvalidArgument, NoConnection, NoSpace, UnknownOutcome
 from tests.multiprocess.fleet import Fleet
 from tests.waiting import await_condition
 
@@ -229,6 +229,56 @@ def test_a_refresh_that_is_not_stored_invalidates_the_stale_value_and_its_lease(
     cache.set("k", "stale", 300)
     assert cache.get_or_set("k", make, stale_timeout=600) == "new"
     await_condition(lambda: cache.status() and cache.keys() == [])
+
+
+def test_a_waiter_computes_after_two_computations_that_stored_nothing(
+    local: KeyspaceCache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    holders = iter(range(100))
+    local.set("flight:k", "first")
+    monkeypatch.setattr(time, "sleep", lambda pause_s: local.set("flight:k", next(holders)))
+    assert local.get_or_set("k", "made", lock=600) == "made"
+    assert next(holders) == 3 and not local.has_key("k")
+
+
+@pytest.mark.parametrize("is_late", [False, True], ids=["applied", "applied after the first release"])
+def test_a_claim_with_an_unknown_outcome_leaves_no_lease(store_folder: Path, is_late: bool) -> None:
+    cache = KeyspaceCache(str(store_folder), {"OPTIONS": {"on_error": "miss"}})
+    do, lost, releases = cache._do, [], cache._runtime.pending._releases
+
+    def lose_the_answer(name: str, *arguments: Any) -> Any:
+        if name != "atomic":
+            return do(name, *arguments)
+        lost.append(arguments) if is_late else do(name, *arguments)
+        raise UnknownOutcome("The connection broke.")
+
+    cache._do = lose_the_answer
+    assert cache.get_or_set("k", "made", lock=600) == "made"
+    with pytest.raises(UnknownOutcome):
+        cache.lock("job", timeout=600).acquire()
+    attempts = max(releases.values(), default=0)
+    await_condition(lambda: all(left < attempts for left in list(releases.values())))
+    for arguments in lost:
+        do("atomic", *arguments)
+    await_condition(lambda: cache.keys() == [])
+
+
+@pytest.mark.parametrize("options", [{}, {"lock": True}, {"stale_timeout": 60}], ids=str)
+def test_a_call_counts_once_in_the_stores_hit_ratio(cache: KeyspaceCache, options: dict[str, Any]) -> None:
+    def slow() -> str:
+        sleep(0.1)
+        return "value"
+
+    def counts() -> tuple[int, int]:
+        status = cache.status()
+        return status["hits"], status["misses"]
+
+    hits, misses = counts()
+    with ThreadPoolExecutor(5) as pool:
+        assert set(pool.map(lambda _: cache.get_or_set("k", slow, **options), range(5))) == {"value"}
+    cache.get_or_set("k", slow, **options)
+    after = counts()
+    assert after[0] > hits and after[1] > misses and sum(after) == hits + misses + 6
 
 
 def test_hits_and_misses_are_counted_once_per_call(local: KeyspaceCache) -> None:

@@ -37,6 +37,11 @@ def test_checkpoints(tmp_path: Path) -> None:
     assert all(us > 0 for row in found.values() for us, _ in row.values())
 
 
+def test_tags(tmp_path: Path) -> None:
+    found = run("tags.py", tmp_path, "--quick", "--only=folder")
+    assert all(figure > 0 for row in found.values() for figure in row.values())
+
+
 def test_a_whole_site(tmp_path: Path) -> None:
     found = run("whole_site.py", tmp_path, "--only=folder", "--servers=gunicorn", "--workers=1", "--seconds=0.1")
     assert min(found["gunicorn"]["folder"].values()) > 0

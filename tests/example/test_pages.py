@@ -8,6 +8,7 @@ from datetime import timedelta
 import pytest
 from django.conf import settings
 from django.core.cache import cache
+from django.core.cache.utils import make_template_fragment_key
 from django.test import Client
 from django.utils import timezone
 
@@ -123,9 +124,12 @@ def test_keys_that_are_secret_are_not_listed(browser, family):
 
 def test_forgetting_drops_rendered_pages_only(browser):
     browser.get("/module/colorsys/")
+    browser.get("/")
+    fragment = make_template_fragment_key("module-groups")
+    assert cache.tags_of(fragment) == ["modules"]
     assert browser.get("/cache/forget/").status_code == 405
     assert browser.post("/cache/forget/")["Location"] == "/cache/?forgot=1"
-    assert cache.get("page:colorsys") is None
+    assert cache.get_many(["page:colorsys", fragment]) == {}
     assert cache.get("views:colorsys") == 1
     assert 'id="recent"' in text_of(browser.get("/"))
 

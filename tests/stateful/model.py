@@ -12,6 +12,7 @@ from django_keyspace.exceptions import MissingKey, NotANumber, WrongType
 
 NATIVE = (str, bytes, int, float, bool)
 HOUR = 3600
+Tags = list[str] | None
 
 
 @dataclass
@@ -21,15 +22,26 @@ class Model:
     Attributes:
         values: what a read must return.
         timeouts: of these values, in seconds.
+        tags: of these values.
         unreadable: keys that may hold an unreadable record. Key listings and delete counts may include them.
     """
 
     values: dict[str, Any] = field(default_factory=dict)
     timeouts: dict[str, int | None] = field(default_factory=dict)
     unreadable: frozenset[str] = frozenset()
+    tags: dict[str, list[str]] = field(default_factory=dict)
 
     def copy(self) -> Model:
-        return Model(dict(self.values), dict(self.timeouts), self.unreadable)
+        return Model(dict(self.values), dict(self.timeouts), self.unreadable, dict(self.tags))
+
+    def tags_of(self, key: str) -> list[str]:
+        return self.tags[key] if key in self.values else []
+
+    def invalidate_tags(self, tag: str) -> bool:
+        keys = [key for key in self.values if tag in self.tags[key]]
+        self.delete_many(keys)
+        self.unreadable |= set(keys)
+        return True
 
     def get(self, key: str) -> Any:
         return self.values.get(key)
@@ -50,37 +62,38 @@ class Model:
     def ttl(self, key: str) -> int | None:
         return self.timeouts[key] if key in self.values else 0
 
-    def set(self, key: str, value: Any, timeout: int | None = HOUR) -> bool:
-        self.values[key], self.timeouts[key] = value, timeout
+    def set(self, key: str, value: Any, timeout: int | None = HOUR, tags: Tags = None) -> bool:
+        self.values[key], self.timeouts[key], self.tags[key] = value, timeout, sorted(tags or ())
         if timeout == 0:
             del self.values[key]
         return True
 
-    def set_many(self, data: dict[str, Any]) -> list[str]:
-        return [key for key, value in data.items() if not self.set(key, value)]
+    def set_many(self, data: dict[str, Any], tags: Tags = None) -> list[str]:
+        return [key for key, value in data.items() if not self.set(key, value, tags=tags)]
 
     def set_bulk(self, data: dict[str, Any]) -> int:
         return len(data) - len(self.set_many(data))
 
-    def add(self, key: str, value: Any) -> bool:
-        return key not in self.values and self.set(key, value)
+    def add(self, key: str, value: Any, tags: Tags = None) -> bool:
+        return key not in self.values and self.set(key, value, tags=tags)
 
     def replace(self, key: str, value: Any) -> bool:
         return key in self.values and self.set(key, value)
 
-    def get_or_set(self, key: str, value: Any) -> Any:
-        self.add(key, value)
+    def get_or_set(self, key: str, value: Any, tags: Tags = None) -> Any:
+        if key not in self.values or any(tag not in self.tags[key] for tag in tags or ()):
+            self.set(key, value, tags=tags)
         return self.values[key]
 
     def touch(self, key: str, timeout: int | None = None) -> bool:
-        return key in self.values and self.set(key, self.values[key], timeout)
+        return key in self.values and self.set(key, self.values[key], timeout, self.tags[key])
 
     def incr(self, key: str, delta: float, default: int | None = None) -> Any:
         if key not in self.values:
             if default is None:
                 raise MissingKey
             self.set(key, default)
-        if type(self.values[key]) not in (int, type(delta)):
+        if type(self.values[key]) not in (int, type(delta)) or self.tags[key]:
             raise NotANumber
         self.values[key] += delta
         return self.values[key]
@@ -90,7 +103,7 @@ class Model:
 
     def append(self, key: str, text: str) -> int:
         self.add(key, "")
-        if type(self.values[key]) is not str:
+        if type(self.values[key]) is not str or self.tags[key]:
             raise WrongType
         self.values[key] += text
         return len(self.values[key])
@@ -105,7 +118,7 @@ class Model:
         return new if self.cas(key, old, new) else None
 
     def rename(self, key: str, new_key: str) -> bool:
-        return key in self.values and self.set(new_key, self.values.pop(key), self.timeouts[key])
+        return key in self.values and self.set(new_key, self.values.pop(key), self.timeouts[key], self.tags[key])
 
     def remove(self, key: str) -> Any:
         return self.values.pop(key, None)
@@ -165,11 +178,11 @@ class DjangoRedisModel:
     def __getattr__(self, name: str) -> Any:
         return getattr(self.model, name)
 
-    def set(self, key: str, value: Any, timeout: int | None = HOUR) -> Any:
-        return self.model.delete(key) if timeout == 0 else self.model.set(key, value, timeout)
+    def set(self, key: str, value: Any, timeout: int | None = HOUR, tags: Tags = None) -> Any:
+        return self.model.delete(key) if timeout == 0 else self.model.set(key, value, timeout, tags)
 
-    def set_many(self, data: dict[str, Any]) -> None:
-        self.model.set_many(data)
+    def set_many(self, data: dict[str, Any], tags: Tags = None) -> None:
+        self.model.set_many(data, tags)
 
     def delete_many(self, keys: list[str]) -> Any:
         return self.model.remove_bulk(keys)

@@ -8,6 +8,7 @@ import inspect
 import math
 import tempfile
 from collections.abc import Collection
+from contextvars import Context
 from dataclasses import make_dataclass
 from functools import partial
 from random import Random
@@ -18,22 +19,26 @@ from django.test import override_settings
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.backend.alias import forget_runtimes
 from django_keyspace.backend.batch import METHODS as BLOCK_METHODS
+from django_keyspace.backend.tagging import computations
 from django_keyspace.exceptions import ConditionFailed, KeyspaceError, LocalError
 from django_keyspace.store import forget_store, open_store
+from django_keyspace.tags import depends_on
 from django_keyspace.testing import RunningNode, running_node
 from tests.stateful.model import HOUR, NATIVE, DjangoRedisModel, Model
 from tests.waiting import await_condition
 
 KEYS = ["a:1", "a:2", "a:3", "b:1", "b:2"]
+TAGS = ["x", "y", "z"]
 MAX_BYTES = 2**21
 MAX_ENTRIES = 20
 METHODS = sorted(
     {name for name, _ in inspect.getmembers(Model, inspect.isfunction) if name[0] != "_"} - {"copy", "holds"}
 )
 """The methods that are called with random arguments."""
-_FREQUENT = ["set", "set", "set_many", "add", "cas", "get", "get_or_set"] * 4
+_FREQUENT = ["set", "set", "set_many", "add", "cas", "get", "get_or_set", "invalidate_tags"] * 4
+_OUTDATE_NOTHING = {"incr", "decr", "incr_float", "incr_double", "get_or_set"}
 ACTIONS = {
-    "call": 50, "block": 25, "compute": 6, "memoize": 3, "move_version": 2,
+    "call": 50, "block": 25, "compute": 6, "compute_with_tags": 6, "memoize": 3, "move_version": 2,
     "fill": 1, "outage": 2, "change_secret": 1, "rename_class": 1, "change_compressor": 2,
 }  # fmt: skip
 """Methods of :class:`Run`, with their weights."""
@@ -119,12 +124,15 @@ class Run:
             "timeout": choice([HOUR, HOUR, 2 * HOUR, None, 0]),
             "delta": 0.5 if name in ("incr_float", "incr_double") else 3,
             "text": "more",
+            "tag": choice(TAGS),
             "prefix": choice(["a:", "b:", key]),
             "pattern": "^.:[12]" if name == "match_regex" else choice(["a:*", "?:1"]),
         }
         parameters = ["key"] if name == "persist" else inspect.signature(getattr(model, name)).parameters
         kwargs = {"default": choice([None, 0])} if "default" in parameters else {}
-        return Call(name, [arguments[word] for word in parameters if word != "default"], kwargs)
+        if "tags" in parameters and self.random.random() < 0.4:
+            kwargs["tags"] = self.random.sample(TAGS, choice([1, 2]))
+        return Call(name, [arguments[word] for word in parameters if word not in ("default", "tags")], kwargs)
 
     # Calling and comparing
 
@@ -158,6 +166,7 @@ class Run:
 
     def check(self, may_miss: Collection[str] = ()) -> None:
         found = self.cache.get_many(KEYS)
+        self.model.unreadable |= {key for key in may_miss if key not in found and self.model.tags_of(key)}
         self.model.delete_many([key for key in may_miss if key not in found])
         for key in KEYS:
             assert self.model.holds(key, found.get(key)), (
@@ -181,6 +190,8 @@ class Run:
         for _ in range(self.random.randint(1, 4)):
             calls.append(self.draw(after, BLOCK_METHODS, in_block=True))
             expected.append(outcome(calls[-1].on, after))
+        if any(call.name == "clear" for call in calls) and (any(after.tags.values()) or any(self.model.tags.values())):
+            return  # tags are prepared before a block and checked after it, so a clear in between causes extra misses
         if kind == "atomic":
             key = self.random.choice(KEYS)
             value = self.compared(self.model, key, in_block=True)
@@ -238,6 +249,30 @@ class Run:
         self.compare(call, self.send(call), self.model.get(key) if is_fresh else value)
         if not is_fresh:
             (write or Call("set", [key, value, HOUR + stale_s], {})).on(self.model)
+
+    def compute_with_tags(self) -> None:
+        """Compute a value from a tag and another cached value, while a tag may be invalidated."""
+        (key, source), value, tag = self.random.sample(KEYS, 2), self.value(), self.random.choice(TAGS)
+        invalidated = self.random.choice([None, None, *TAGS])
+        tags = {tag, *self.model.tags_of(source)}
+
+        def compute() -> Any:
+            self.history.append(f"  from {source} and {tag}, meanwhile {invalidated} is invalidated")
+            self.cache.get(source)
+            if invalidated:
+                self.cache.invalidate_tags(invalidated)
+                Context().run(self.cache.set, "bystander", 1, tags=invalidated)  # brings the tag's record back
+                self.cache.delete("bystander")
+            depends_on(tag)
+            return value
+
+        self.cache.delete(key)
+        computations.note_use()
+        call = Call("get_or_set", [key, compute], self.random.choice([{}, {"lock": 600}]))
+        self.compare(call, self.send(call), value)
+        self.model.set(key, value, tags=list(tags))
+        if invalidated:
+            self.model.invalidate_tags(invalidated)
 
     def memoize(self) -> None:
         results = [self.value()]
@@ -312,10 +347,13 @@ class Run:
             call = self.draw(self.model, in_block=True)
             with contextlib.suppress(KeyspaceError):
                 self.send_somehow([call])
-            if self.options["on_error"] == "miss":
+            if call.name == "invalidate_tags":
+                call.on(self.model)
+            elif self.options["on_error"] == "miss":
                 after = self.model.copy()
                 outcome(call.on, after)
-                self.model.delete_many([key for key in KEYS if not after.holds(key, self.model.get(key))])
+                if call.name not in _OUTDATE_NOTHING:
+                    self.model.delete_many([key for key in KEYS if not after.holds(key, self.model.get(key))])
                 named |= {key for key in KEYS if repr(key) in repr(call.args)}
         self.node.start()
         await_condition(self.is_answered)
@@ -323,7 +361,8 @@ class Run:
 
     def is_answered(self) -> bool:
         with contextlib.suppress(KeyspaceError):
-            return bool(self.cache.status() and self.wait(self.cache.astatus()))
+            is_up = self.cache.status() and self.wait(self.cache.astatus())
+            return bool(is_up) and not self.cache._runtime.pending._has_work()
         return False
 
     def change_secret(self) -> None:

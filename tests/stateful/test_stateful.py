@@ -9,6 +9,7 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache, pending_deletes
 from django_keyspace.backend.planner import Planner
+from django_keyspace.backend.tagging import tag_store
 from tests.contract.public_api import public_names
 from tests.stateful.run import METHODS, run
 
@@ -56,9 +57,10 @@ def compare_stored_bytes(planner: Planner, call: Any, forms: Any) -> Any:
     ("owner", "name", "fault", "on_node"),
     [
         pytest.param(Planner, "_write_or_discard", keep_unreadable_records, False, id="unreadable records stay"),
+        pytest.param(tag_store, "_may_be_invalidated", lambda *logs: False, False, id="the start is not checked"),
         pytest.param(Planner, "_expand", compare_stored_bytes, False, id="blocks compare compressed bytes"),
         pytest.param(
-            pending_deletes, "_WRITES_OF_ONE_KEY", (), True, id="failed writes leave old values", marks=pytest.mark.node
+            pending_deletes, "_renews", bool, True, id="failed writes leave old values", marks=pytest.mark.node
         ),
     ],
 )
