@@ -13,6 +13,7 @@ _ROUTES: Final = {
     "store": "<str:alias>/",
     "key": "<str:alias>/key/",
     "delete_key": "<str:alias>/key/delete/",
+    "invalidate_tag": "<str:alias>/invalidate/",
 }
 
 

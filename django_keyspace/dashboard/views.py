@@ -1,4 +1,4 @@
-"""The views of the page: a list of stores, one store, one key, and its deletion."""
+"""The views of the page: a list of stores, one store, one key, its deletion, and the invalidation of a tag."""
 
 from __future__ import annotations
 
@@ -10,18 +10,19 @@ from django.contrib.admin.models import DELETION, LogEntry
 from django.contrib.contenttypes.models import ContentType
 from django.core.exceptions import PermissionDenied
 from django.core.management.base import CommandError
-from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import reverse
 from django.utils.http import urlencode
 from django.utils.translation import gettext
 
-from django_keyspace.aliases import keyspace_cache
+from django_keyspace.aliases import alias_config, keyspace_cache
+from django_keyspace.backend.tagging.names import names_of
 from django_keyspace.dashboard import sources
 from django_keyspace.dashboard.browsing import find_page, reference, resolve
 from django_keyspace.dashboard.masking import display
 from django_keyspace.exceptions import KeyspaceError, NotSupported
-from django_keyspace.management.keys import Keys
+from django_keyspace.management.keys import Keys, invalidation_sentence
 from django_keyspace.management.output.tables import plain, size
 from django_keyspace.management.output.value_display import DisplayedValue
 
@@ -50,6 +51,8 @@ class StoreViews:
             return self.store(request, alias)
         try:
             keys = _keys_of(alias)
+            if page == "invalidate_tag":
+                return self.invalidate(request, alias, keys)
             stored = resolve(keys, request.GET.get("key", ""))
             if stored is not None:
                 return (self.key if page == "key" else self.delete)(request, alias, keys, stored)
@@ -98,6 +101,8 @@ class StoreViews:
                     context["contents"], context["contents_error"] = sources.attempt(
                         lambda: sources.contents_of(target, counts_calls=is_asked)
                     )
+        if target is not None and alias_config(alias).evictable:
+            context["invalidate_url"] = self._invalidate_url(request, alias)
         if "prefix" in request.GET:
             context["prefix"] = plain(request.GET["prefix"])
             context["search"], context["search_error"] = sources.attempt(lambda: self._search(request, alias))
@@ -135,6 +140,8 @@ class StoreViews:
             "alias": alias,
             "name": display(keys.named(stored)),
             "shown": shown,
+            "tags": [{"name": display(tag), "is_masked": display(tag) != tag} for tag in (shown.tags if shown else ())],
+            "invalidate_url": self._invalidate_url(request, alias),
             "value": "" if shown is None else _value(shown, VALUE_CHARACTERS),
             "delete_url": self._url("delete_key", alias, stored) if self._admin.has_delete_permission(request) else "",
         }
@@ -149,18 +156,35 @@ class StoreViews:
             context = {"alias": alias, "name": name, "key_url": self._url("key", alias, stored)}
             return self._page(request, "delete", "Are you sure?", context)
         if keys.target.engine.execute("delete", keys.database, stored):
-            self._log(request, alias, name)
+            self._log(request, alias, name, f"Deleted the key {name}.")
             self._admin.message_user(request, f"The key {name} was deleted.")
         else:
             self._admin.message_user(request, f"The key {name} no longer exists.", messages.WARNING)
         return HttpResponseRedirect(self._url("store", alias))
+
+    def invalidate(self, request: HttpRequest, alias: str, keys: Keys) -> HttpResponse:
+        """Invalidate the tag that a form names."""
+        if not self._admin.has_delete_permission(request):
+            raise PermissionDenied
+        if request.method != "POST":
+            return HttpResponseNotAllowed(["POST"])
+        (typed,) = names_of(request.POST.get("tag", ""))
+        in_use = keys.invalidate(list(filter(None, {typed, typed.strip()})))  # pasted text may have stray spaces
+        name = display(typed.strip())
+        self._log(request, alias, f"tag {name}", f"Invalidated the tag {name}.")
+        level = messages.SUCCESS if in_use else messages.WARNING
+        self._admin.message_user(request, invalidation_sentence(name, was_used=bool(in_use)), level)
+        return HttpResponseRedirect(self._url("store", alias))
+
+    def _invalidate_url(self, request: HttpRequest, alias: str) -> str:
+        return self._url("invalidate_tag", alias) if self._admin.has_delete_permission(request) else ""
 
     def _url(self, name: str, alias: str, stored: bytes = b"") -> str:
         """The address of a page of this admin site."""
         address = reverse(f"admin:django_keyspace_store_{name}", args=[alias], current_app=self._site.name)
         return f"{address}?{urlencode({'key': reference(stored)})}" if stored else address
 
-    def _log(self, request: HttpRequest, alias: str, name: str) -> None:
+    def _log(self, request: HttpRequest, alias: str, name: str, message: str) -> None:
         """Add an entry to the log of Django's admin."""
         LogEntry.objects.create(
             user_id=request.user.pk,
@@ -168,7 +192,7 @@ class StoreViews:
             object_id=alias,
             object_repr=f"{alias}: {name}"[:200],
             action_flag=DELETION,
-            change_message=f"Deleted the key {name}.",
+            change_message=message,
         )
 
 

@@ -29,6 +29,7 @@ COMMANDS: Final = (
     "keyspace_set",
     "keyspace_delete",
     "keyspace_ttl",
+    "keyspace_tags",
     "keyspace_keys",
     "keyspace_count",
     "keyspace_clear",

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 from argparse import ArgumentParser
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from django_keyspace.aliases import keyspace_cache
 from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.backend.tagging import tag_store
 from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.conf import Config, make_config
 from django_keyspace.exceptions import InvalidArgument, InvalidKey, NotSupported
@@ -18,12 +19,14 @@ from django_keyspace.management.targets import Target, target_from
 from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.operations import Value, check_key
 from django_keyspace.operations.range_scans import RangeCount
+from django_keyspace.operations.steps import run_steps
 from django_keyspace.store.tag_records import (
     RESERVED_PREFIX,
     UNCOUNTED_KEY,
     inner_record,
     is_current,
     is_tagged,
+    tag_key,
     tag_keys,
     tag_names,
 )
@@ -121,6 +124,16 @@ class Keys:
         except Unreadable:
             return NOT_READ
 
+    def invalidate(self, tags: Sequence[str], key_prefix: str = "") -> set[str]:
+        """Invalidate tags, and return those that were in use. An alias brings its own ``key_prefix``.
+
+        Unlike the cache's method, this raises during an outage, since a command cannot retry later.
+        """
+        keys = [tag_key(key_prefix if self._cache is None else self._cache.key_prefix, tag) for tag in tags]
+        records = self._tag_records(keys)
+        run_steps(tag_store.invalidate(self.database, keys), lambda call: self._do(*call))
+        return {tag for tag, record in zip(tags, records, strict=True) if record is not None}
+
     # --- Reading ------------------------------------------------------------------------------------------------------
 
     def now_ms(self) -> int:
@@ -166,6 +179,11 @@ def _encoded(text: str) -> bytes:
         return text.encode("utf-8", "surrogateescape")
     except UnicodeEncodeError as error:
         raise InvalidKey(f"The key {text!r:.80} has no UTF-8 form: {error}. Nothing was changed.") from error
+
+
+def invalidation_sentence(tag: str, *, was_used: bool) -> str:
+    """Return the result of an invalidation, in words that expose a misspelled tag."""
+    return f"The tag {tag} was invalidated{'' if was_used else ', but no current value had it'}."
 
 
 def add_database_argument(parser: ArgumentParser) -> None:

@@ -141,6 +141,27 @@ def test_a_deletion_is_asked_for_and_noted(place: Place) -> None:
     assert "There is no such key" in client.get(key_page("cart")).content.decode()
 
 
+def test_tags_are_shown_and_invalidated(place: Place) -> None:
+    cache, url, session = caches["default"], f"{STORE}invalidate/", "k3x9w7q2m5z8r1t4v6y0b2n4p6s8u1j3"
+    cache.set("top", "a list", tags=["prices", HOSTILE, f"cart:{session}"])
+    client = client_of("view_store")
+    page = client.get(key_page("top")).content.decode()
+    assert "a list" in page and ">prices<" in page and "<script>alert" not in page and "Invalidate" not in page
+    assert url not in client.get(STORE).content.decode() and client.post(url, {"tag": "prices"}).status_code == 403
+    User.objects.update(is_superuser=True)
+    page = client.get(key_page("top")).content.decode()
+    assert re.findall('name="tag" value="(.*?)"', page) == ["prices"] and session not in page
+    assert client.get(url, {"tag": "prices"}).status_code == 405
+    assert "no current value had it" in client.post(url, {"tag": "price"}, follow=True).content.decode()
+    assert "A tag must have" in client.post(url, {"tag": ""}, follow=True).content.decode()
+    assert cache.get("top") == "a list"
+    page = client.post(url, {"tag": " prices "}, follow=True).content.decode()
+    assert "The tag prices was invalidated." in page and "(tags)" in page and cache.get("top") is None
+    assert LogEntry.objects.filter(change_message="Invalidated the tag prices.").count() == 1
+    for page in (client.get(key_page("top")).content.decode(), client.get(STORE, {"prefix": ""}).content.decode()):
+        assert "(invalidated)" in page and "a list" not in page
+
+
 def links_to_keys(page: str) -> list[str]:
     return re.findall(r'<th scope="row"><a href="([^"]*key=[^"]*)"', page)
 

@@ -30,10 +30,12 @@ from django_keyspace.node.journal import Batch, Journal
 from django_keyspace.node.raft import COMMANDS, Entry, HardState
 from django_keyspace.node.state.entries import ENTRY_VERSION_OLDEST, pack_calls
 from django_keyspace.node.suggested_commands import adding_command
+from django_keyspace.operations import Call
 from django_keyspace.protocol.security import Security, make_security
 from django_keyspace.protocol.shared_secret import find_secret
 from django_keyspace.store.clock import revision_floor
 from django_keyspace.store.record import Tag
+from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 
 class Command(KeyspaceCommand):
@@ -99,7 +101,7 @@ class Command(KeyspaceCommand):
         if not options["yes"] and not options["copy"]:
             self._confirm(findings)
         identity = recovery.make(options["to"], address, options["id"] or "")
-        _raise_tokens(options["to"], findings)
+        _cover_lost_entries(options["to"], recovery)
         if options["json"]:
             made = {
                 "cluster": identity.cluster,
@@ -178,10 +180,13 @@ def _require_lost(findings: Findings, answers: Sequence[Answer]) -> None:
         )
 
 
-def _raise_tokens(path: str, findings: Findings) -> None:
-    """Append a write to the new log, so that fencing tokens continue above those of the lost entries."""
+def _cover_lost_entries(path: str, recovery: Recovery) -> None:
+    """Append an entry that raises the fencing tokens and invalidates all tags, as the lost entries may have done."""
+    findings = recovery.findings
     counter = (int(Tag.INTEGER), TOKEN_COUNTER_FLAGS, b"%d" % revision_floor(findings.log_ms))
-    data = pack_calls(findings.log_ms, [("set", *TOKEN_COUNTER, counter, None, "always")], ENTRY_VERSION_OLDEST)
+    calls: list[Call] = [("set", *TOKEN_COUNTER, counter, None, "always")]
+    calls += [("prune", database, RESERVED_PREFIX) for database in sorted(recovery.tagged_databases())]
+    data = pack_calls(findings.log_ms, calls, ENTRY_VERSION_OLDEST)
     with closing(Journal.open(HostDisk(os.path.abspath(path)))) as journal:
         term, index = journal.hard_state().term, journal.last_index() + 1
         journal.append([Batch(HardState(term, "", index), [Entry(index, term, COMMANDS, data)])])

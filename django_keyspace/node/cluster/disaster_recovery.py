@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -47,8 +47,11 @@ from django_keyspace.node.state.entries import logged_calls
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
-from django_keyspace.store import StoreOptions
+from django_keyspace.operations import BLOCKS, Call, created_keys, unwrap_once
+from django_keyspace.store import Store, StoreOptions
+from django_keyspace.store.environment import count_databases
 from django_keyspace.store.files.folder import boot_id
+from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 CHUNK_BYTES: Final = 4 * 1024 * 1024
 
@@ -89,6 +92,19 @@ class Findings:
             for member in self.membership.members
             if member != own
         ]
+
+
+def _has_tags(store: Store, database: int) -> bool:
+    return bool(store.read("list", database, RESERVED_PREFIX, b"", False, True, 1, False)[0])
+
+
+def _tag_writes(calls: Iterable[Call]) -> Iterator[int]:
+    """Yield the database of each write that creates a tag record."""
+    for call in map(unwrap_once, calls):
+        if call[0] in BLOCKS:
+            yield from _tag_writes(call[-1])
+        elif any(key.startswith(RESERVED_PREFIX) for key in created_keys(call)):
+            yield call[1]
 
 
 class Recovery:
@@ -159,6 +175,17 @@ class Recovery:
             journal.term(last),
             log_ms,
         )
+
+    def tagged_databases(self) -> set[int]:
+        """Return the databases that may hold tag records, in the store or in the unapplied entries."""
+        store = self._machine.store
+        count = store.look(
+            "count databases", lambda txn, _: count_databases({bytes(key): b"" for key, _ in txn.cursor()})
+        )
+        return {
+            *(number for number in range(count) if number >= store.options.databases or _has_tags(store, number)),
+            *(number for entry in self._tail() for number in _tag_writes(logged_calls(entry).calls)),
+        }
 
     def _tail(self) -> Iterator[Entry]:
         """The entries that the store has not applied yet."""

@@ -1,0 +1,89 @@
+"""``manage.py keyspace_tags``: shows the tags of a key, or invalidates tags."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+
+from django.core.management.base import CommandError
+
+from django_keyspace.aliases import alias_config, keyspace_aliases
+from django_keyspace.backend.tagging.names import names_of
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.base import KeyspaceCommand, Options
+from django_keyspace.management.keys import add_database_argument, invalidation_sentence, keys_from
+from django_keyspace.management.output.tables import plain
+from django_keyspace.management.output.value_display import INVALIDATED
+from django_keyspace.management.targets import UnusedStore, add_target_arguments
+
+
+class Command(KeyspaceCommand):
+    """Reads one key, or invalidates tags in every alias that can have them."""
+
+    help = (
+        "List the tags of a key, or invalidate tags. A model's tag is app.model, and an object's app.model:PK. Without "
+        "--alias or --location, tags are invalidated in every alias."
+    )
+    example = "keyspace_tags --invalidate prices shop.product:7"
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        """Add the command's arguments."""
+        add_target_arguments(parser)
+        flag = parser.add_argument
+        flag("key", metavar="KEY", nargs="?")
+        flag(
+            "--invalidate",
+            metavar="TAG",
+            nargs="+",
+            action="extend",
+            help="Turn the values with these tags into misses.",
+        )
+        flag("--key-prefix", metavar="PREFIX", help="With --invalidate and --location: the site's KEY_PREFIX.")
+        add_database_argument(parser)
+
+    def run(self, options: Options) -> None:
+        """Show or invalidate."""
+        if (options["key"] is None) == (not options["invalidate"]):
+            raise CommandError("Give either a key, or --invalidate with tags.")
+        if options["key_prefix"] is not None and not (options["location"] and options["invalidate"]):
+            raise CommandError("--key-prefix requires --invalidate and --location.")
+        if options["invalidate"]:
+            self._invalidate(options)
+        else:
+            self._show(options["key"], options)
+
+    def _show(self, key: str, options: Options) -> None:
+        keys = keys_from(options)
+        found = keys.read(keys.stored(key), keys.now_ms())
+        if found is None:
+            raise CommandError(f"There is no key {key!r}. {keys.spelling_hint(key)}".rstrip())
+        if options["json"]:
+            self.write_json({"key": key, "tags": found.tags, "invalidated": found.kind == INVALIDATED})
+            return
+        self.write_lines(map(plain, found.tags))
+        if found.kind == INVALIDATED:
+            self.stderr.write("The value is invalidated, so the site reads it as a miss.", str)
+        elif not found.tags:
+            self.stderr.write("The value has no tags.", str)
+
+    def _invalidate(self, options: Options) -> None:
+        """Invalidate in each store, even if another one is unreachable."""
+        tags = sorted(names_of(options["invalidate"]))
+        named = options["location"] or options["using"]
+        names = [named] if named else [alias for alias in keyspace_aliases() if alias_config(alias).evictable]
+        if not names:
+            raise CommandError("No evictable alias uses django-keyspace. Name the store with --location.")
+        in_use, failures = set[str](), []
+        for name in names:
+            try:
+                keys = keys_from(options if named else options | {"using": name})
+                in_use |= keys.invalidate(tags, options["key_prefix"] or "")
+            except UnusedStore:
+                continue
+            except (KeyspaceError, CommandError) as error:
+                failures.append(f"The tags were not invalidated in {str(name)!r}: {error}")
+        if failures:
+            raise CommandError("\n".join(failures))
+        if options["json"]:
+            self.write_json({"invalidated": tags, "unused": [tag for tag in tags if tag not in in_use]})
+        elif options["verbosity"]:
+            self.write_lines(plain(invalidation_sentence(tag, was_used=tag in in_use)) for tag in tags)
