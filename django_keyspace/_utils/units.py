@@ -91,16 +91,6 @@ def duration_s(length: Any) -> float | int | None:
     return length
 
 
-def meant_size(value: object) -> str:
-    """Return a hint for a size that was given as text, such as ``: write 1073741824``; empty if it is not a size."""
-    if not isinstance(value, str):
-        return ""
-    try:
-        return f": write {parse_size(value)}"
-    except ConfigurationError:
-        return ""
-
-
 def meant_duration(value: object) -> str:
     """Return a hint for a duration that was given as text, such as ``: write 3600``; empty if it is not a duration."""
     if not isinstance(value, str):

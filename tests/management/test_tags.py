@@ -9,7 +9,6 @@ import pytest
 from django.core.cache import cache, caches
 
 from django_keyspace.management.transfer import restore
-from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store.tag_records import RESERVED_PREFIX
 from django_keyspace.testing import running_cluster, running_node
 from django_keyspace.testing.cluster import await_found
@@ -110,10 +109,9 @@ def test_a_new_store_revives_nothing(backup: Path, settings: Any, tmp_path: Path
 
 
 def test_copy_and_salvage_carry_no_tags(settings: Any, tmp_path: Path) -> None:
-    settings.CACHES = {"default": cache_at(tmp_path / "old")}
+    settings.CACHES = {"default": cache_at(tmp_path / "old"), "copy": cache_at(tmp_path / "copy")}
     cache.set("page", 1, tags=["prices"])
-    cache._runtime.engine.execute("set", MODELS_BASE, b"kept", (1, 0, b"1"), None, "always")
-    succeed("keyspace_copy", "default", tmp_path / "copy")
+    succeed("keyspace_copy", "default", "copy")
     cache.shutdown()
     succeed("keyspace_salvage", tmp_path / "old", "--to", tmp_path / "salvaged")
     for name in ("copy", "salvaged"):
@@ -138,13 +136,14 @@ def test_resign_leaves_tagged_values_to_become_misses(settings: Any, tmp_path: P
 def test_a_recovered_cluster_invalidates_all_tags(ending: str, settings: Any, tmp_path: Path) -> None:
     with running_cluster(2, data=tmp_path / "old") as cluster:
         leader = cluster.leader()
+        address = leader.address
         settings.CACHES = {"default": cache_at(cluster.location, database=3, timeout_ms=20_000)}
         cache.set("page", 1, tags=["prices"])
         cache.set("plain", 1)
         for node in cluster.nodes.values():
             getattr(node, ending)()
         made = run("keyspace_recover", "--data", leader.data, "--to", tmp_path / "new", "--yes", "--json").json
-    with running_node(data=tmp_path / "new", node_id=made["node"]) as node:
+    with running_node(data=tmp_path / "new", node_id=made["node"], listen=address) as node:
         settings.CACHES = {"default": cache_at(node.location, database=3, timeout_ms=20_000)}
         assert await_found(lambda: cache.get("plain"))
         assert (cache.get("page"), tag_records()) == (None, 0)
