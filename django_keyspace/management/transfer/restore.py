@@ -165,9 +165,7 @@ def require_empty(data: str) -> None:
             if names & {DATA_FILE, STATE_FILE}
             else ""
         )
-        merge = (
-            f"{replacement_advice(data)} If it is in use, merge the backup into it with --location, or add --replace."
-        )
+        merge = f"{replacement_advice(data)} For a working store, use --location instead, with or without --replace."
         remedy = merge if what else "Name a new or empty folder."
         raise ConfigurationError(f"{data} {what or 'is not empty'}. Nothing was restored. {remedy}")
 
