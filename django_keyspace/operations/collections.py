@@ -1,0 +1,173 @@
+"""The table of commands on hashes, sets, sorted sets and lists, and their limits.
+
+Two operations carry them all: ``collection_read`` and ``collection_write``. A command takes Redis' arguments, as a list of
+bytes called ``words``. What it does is in ``store/collections/``.
+
+Nodes apply these commands from their log. So a new command, option or limit needs a new entry version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from random import getrandbits
+from typing import Any, Final, Literal
+
+from django_keyspace.exceptions import InvalidArgument, UnknownOperation
+from django_keyspace.operations.arguments import Expire, Limits, check_key, value_too_large
+
+MEMBERS_PER_CALL_MAX: Final = 20_000
+"""The most members, fields or keys that the arguments of one command may name."""
+MEMBERS_VISITED_MAX: Final = 100_000
+"""The most members that one command may remove, draw, look up or store, besides those that it names."""
+MEMBER_BYTES_MAX: Final = 2**16
+"""The longest member of a set or sorted set, and the longest field name."""
+REPLY_BYTES_MAX: Final = 32 * 2**20
+"""The most bytes of members that one command may return or combine. A single member may be larger."""
+PAGES_READ_MAX: Final = 50_000
+PAGE_BYTES_READ_MAX: Final = 256 * 2**20
+"""How much of its collections one command may search or rewrite."""
+
+Reply = Literal["plain", "ok", "map", "set", "pairs"]
+"""How a Redis client receives a result: as it is, as ``OK``, as a map, as a set, or with pairs that RESP2 flattens."""
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """One row of the table.
+
+    Attributes:
+        name: in lowercase.
+        type: of its keys, as Redis' ``TYPE`` names it.
+        arity: the number of words, including the name. A negative number is a minimum.
+        writes: False if it only reads.
+        grows: True if it may need new space: a full store refuses it.
+        keys: the positions of the first and last key (-1: the last word), and the step between keys.
+        words_per_member: how many words name one member.
+    """
+
+    name: str
+    type: str
+    arity: int
+    writes: bool
+    grows: bool
+    reply: Reply = "plain"
+    keys: tuple[int, int, int] = (1, 1, 1)
+    words_per_member: int = 1
+
+    def keys_of(self, words: Sequence[bytes]) -> list[bytes]:
+        """Return the keys among the arguments."""
+        if self.name in _COUNTED_KEYS and words[1].isdigit() and len(words[1]) < 10:
+            return [words[0], *words[2 : 2 + int(words[1])]]
+        return list(words if self.keys[1] < 0 else words[: self.keys[1]])
+
+
+def _rows(type_name: str, kind: str, arities: dict[str, int], **columns: Any) -> dict[str, Command]:
+    writes, grows = kind != "read", kind == "add"
+    return {name: Command(name, type_name, arity, writes, grows, **columns) for name, arity in arities.items()}
+
+
+_ALL: Final = (1, -1, 1)
+_TWO: Final = (1, 2, 1)
+_COUNTED_KEYS: Final = ("zunionstore", "zinterstore")
+
+COMMANDS: Final[dict[str, Command]] = {
+    **_rows("hash", "read", {"hget": 3, "hmget": -3, "hexists": 3, "hstrlen": 3}),
+    **_rows("hash", "read", {"hlen": 2, "hkeys": 2, "hvals": 2, "hscan": -3}),
+    **_rows("hash", "read", {"hgetall": 2}, reply="map"),
+    **_rows("hash", "read", {"hrandfield": -2}, reply="pairs"),
+    **_rows("hash", "add", {"hset": -4}, words_per_member=2),
+    **_rows("hash", "add", {"hmset": -4}, words_per_member=2, reply="ok"),
+    **_rows("hash", "add", {"hsetnx": 4, "hincrby": 4, "hincrbyfloat": 4}),
+    **_rows("hash", "remove", {"hdel": -3}),
+    **_rows("set", "read", {"scard": 2, "sismember": 3, "smismember": -3, "srandmember": -2, "sscan": -3}),
+    **_rows("set", "read", {"smembers": 2}, reply="set"),
+    **_rows("set", "read", {"sinter": -2, "sunion": -2, "sdiff": -2}, reply="set", keys=_ALL),
+    **_rows("set", "add", {"sadd": -3}),
+    **_rows("set", "add", {"smove": 4}, keys=_TWO),
+    **_rows("set", "add", {"sinterstore": -3, "sunionstore": -3, "sdiffstore": -3}, keys=_ALL),
+    **_rows("set", "remove", {"srem": -3}),
+    **_rows("set", "remove", {"spop": -2}, reply="set"),
+    **_rows("zset", "read", {"zcard": 2, "zscore": 3, "zmscore": -3, "zrank": 3, "zrevrank": 3}),
+    **_rows("zset", "read", {"zcount": 4, "zlexcount": 4, "zrangebylex": -4, "zrevrangebylex": -4, "zscan": -3}),
+    **_rows("zset", "read", {"zrange": -4, "zrevrange": -4, "zrandmember": -2}, reply="pairs"),
+    **_rows("zset", "read", {"zrangebyscore": -4, "zrevrangebyscore": -4}, reply="pairs"),
+    **_rows("zset", "add", {"zadd": -4}, words_per_member=2),
+    **_rows("zset", "add", {"zincrby": 4, "zunionstore": -4, "zinterstore": -4}),
+    **_rows("zset", "remove", {"zrem": -3, "zremrangebyrank": 4, "zremrangebyscore": 4, "zremrangebylex": 4}),
+    **_rows("zset", "remove", {"zpopmin": -2, "zpopmax": -2}, reply="pairs"),
+    **_rows("list", "read", {"llen": 2, "lindex": 3, "lrange": 4, "lpos": -3}),
+    **_rows("list", "add", {"lpush": -3, "rpush": -3, "lpushx": -3, "rpushx": -3, "linsert": 5}),
+    **_rows("list", "add", {"lset": 4}, reply="ok"),
+    **_rows("list", "add", {"lmove": 5, "rpoplpush": 3}, keys=_TWO),
+    **_rows("list", "remove", {"lpop": -2, "rpop": -2, "lrem": 4}),
+    **_rows("list", "remove", {"ltrim": 4}, reply="ok"),
+}
+"""The commands that Redis has too."""
+
+OWN_COMMANDS: Final = _rows("any", "read", {"portion": 3}) | _rows("any", "remove", {"reclaim": 3})
+"""The commands that Redis lacks.
+
+``portion key cursor``
+    Reads a collection of any type in parts, from cursor 0 until that comes back. The result is None for a missing key, or
+    ``(type, revision, next cursor, words)``. :data:`ADD_COMMANDS` take these words.
+``reclaim key id``
+    Frees the pages of a collection whose record an earlier release has deleted or overwritten. Used by upkeep.
+"""
+ADD_COMMANDS: Final = {"hash": "hset", "set": "sadd", "zset": "zadd", "list": "rpush"}
+
+_ROWS: Final = COMMANDS | OWN_COMMANDS
+_RANDOM: Final = frozenset({"spop", "srandmember", "hrandfield", "zrandmember"})
+_OPTIONS_MAX: Final = 5
+
+
+def collection_call(
+    database: int, name: str, words: Sequence[bytes], flags: int = 0, expire: Expire = None
+) -> tuple[Any, ...]:
+    """Return the operation that runs a command.
+
+    Arguments:
+        words: its arguments, with whole keys.
+        flags: of the record, if the command creates one.
+        expire: as for ``incr``.
+    """
+    seed = getrandbits(63) if name in _RANDOM else 0
+    if _ROWS[name].writes:
+        return ("collection_write", database, name, words, seed, flags, expire)
+    return ("collection_read", database, name, words, seed)
+
+
+def command_of(call: Sequence[Any]) -> Command:
+    """Return the row of the command that either operation carries."""
+    return _ROWS[call[2]]
+
+
+def created_keys(call: Sequence[Any]) -> list[bytes]:
+    """Return the keys that a ``collection_write`` may create."""
+    command, words = command_of(call), call[3]
+    return list(words[1:2] if command.keys == _TWO else words[:1]) if command.grows else []
+
+
+def check_command(call: Sequence[Any], limits: Limits) -> None:
+    """Validate the command and the words of either operation, as far as that needs no stored data."""
+    operation, _, name, words = call[:4]
+    command = _ROWS.get(name) if type(name) is str else None
+    if command is None or command.writes != (operation == "collection_write"):
+        raise UnknownOperation(f"{operation} has no command {name!r:.80}. Is the other side a newer release?")
+    if not isinstance(words, list | tuple) or not _BYTES.issuperset(map(type, words)):
+        raise InvalidArgument(f"The arguments of {name} must be a list of bytes. Nothing was changed.")
+    if len(words) + 1 != command.arity and not 0 < -command.arity <= len(words) + 1:
+        raise InvalidArgument(f"Wrong number of arguments for {name}. Nothing was changed.")
+    options = _OPTIONS_MAX if name == "zadd" else 0
+    if len(words) - 1 - options > MEMBERS_PER_CALL_MAX * command.words_per_member:
+        raise InvalidArgument(
+            f"{name} takes at most {MEMBERS_PER_CALL_MAX:,} members at a time. Nothing was changed. Split the call."
+        )
+    for key in command.keys_of(words):
+        check_key("key", key)
+    longest = max(map(len, words))
+    if longest > limits.value_bytes_max:
+        raise value_too_large(longest, limits.value_bytes_max)
+
+
+_BYTES: Final = frozenset({bytes})
