@@ -1,31 +1,34 @@
-"""``manage.py dumpdata``, which refuses key-value models: it would take its database alias for an alias of ``CACHES``."""
+"""``manage.py dumpdata``, which names the key-value models that it leaves out."""
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import Any
 
 from django.apps import apps
-from django.core.management import CommandError, find_commands
+from django.core.management import CommandError
 
-from django_keyspace.kv.registry import get_models
-
-
-def _shadowed() -> Any:
-    """Return the command that the site would have without this one: that of a later app, or Django's."""
-    configs = list(apps.get_app_configs())
-    later = configs[configs.index(apps.get_app_config("django_keyspace")) + 1 :]
-    name = next((app.name for app in later if "dumpdata" in find_commands(f"{app.path}/management")), "django.core")
-    return import_module(f"{name}.management.commands.dumpdata").Command
+from django_keyspace.aliases import defined_models
+from django_keyspace.management.shadowing import shadowed
 
 
-class Command(_shadowed()):  # type: ignore[misc]
-    """Unchanged for all other labels."""
+class Command(shadowed("dumpdata")):  # type: ignore[misc]
+    """Dumps the same data as without this app."""
 
     def handle(self, *labels: str, **options: Any) -> Any:
         """Check the labels, then dump."""
-        ours = {model._meta.label_lower for model in get_models()}
-        for label in labels:
-            if label.lower() in ours and apps.get_model(label) not in apps.get_models():
-                raise CommandError(f"{label} is a key-value model. Use manage.py keyspace_dump_models {label}.")
+        excluded = {label.lower() for label in options["exclude"]}
+        left_out = []
+        for meta in (model._meta for model in defined_models()):
+            # Django's command would take its database alias for an alias of CACHES.
+            if meta.label_lower in map(str.lower, labels) and apps.get_model(meta.label) not in apps.get_models():
+                raise CommandError(
+                    f"{meta.label} is a key-value model. Use manage.py keyspace_dump_models {meta.label}."
+                )
+            if (not labels or meta.app_label in labels) and not excluded & {meta.app_label.lower(), meta.label_lower}:
+                left_out.append(meta.label)
+        if left_out and options["verbosity"]:
+            self.stderr.write(
+                f"This dump leaves out the key-value models {', '.join(left_out)}. Use manage.py keyspace_dump_models.",
+                self.style.WARNING,
+            )
         return super().handle(*labels, **options)

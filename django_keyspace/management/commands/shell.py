@@ -1,0 +1,17 @@
+"""``manage.py shell``, which also imports key-value models."""
+
+from __future__ import annotations
+
+from django_keyspace.aliases import defined_models
+from django_keyspace.management.shadowing import shadowed
+
+
+class Command(shadowed("shell")):  # type: ignore[misc]
+    """If two models have the same name, the ORM's is imported."""
+
+    def get_auto_imports(self) -> list[str] | None:
+        """Return the paths to import; None if a subclass has turned automatic imports off."""
+        paths: list[str] | None = super().get_auto_imports()
+        if paths is None:
+            return None
+        return [f"{model.__module__}.{model.__name__}" for model in reversed(defined_models())] + paths
