@@ -9,6 +9,7 @@ from django.db.models.signals import post_migrate
 from django_keyspace.kv import checks as checks
 from django_keyspace.kv.aggregates import Avg, Count, Max, Min, Sum
 from django_keyspace.kv.errors import (
+    AliasWarning,
     Conflict,
     DuplicateValue,
     InvalidValue,
@@ -26,6 +27,7 @@ from django_keyspace.kv.registry import get_model, get_models
 from django_keyspace.kv.signals import post_delete, post_save, pre_delete, pre_save
 
 __all__ = [
+    "AliasWarning",
     "Avg",
     "Conflict",
     "Count",

@@ -2,27 +2,32 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
-from django.apps import AppConfig
+from django.apps import AppConfig, apps
 from django.conf import settings
-from django.core.checks import CheckMessage, Tags, Warning, register
+from django.core.checks import WARNING, CheckMessage, Tags, Warning, register
 from django.core.exceptions import ImproperlyConfigured
 from django.db.models import signals
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.aliases import alias_config, keyspace_aliases
 from django_keyspace.conf import Config
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.kv.django_internals import has_receiver_for
+from django_keyspace.kv.django_internals import ModelHooks, check_own_fields, has_receiver_for
 from django_keyspace.kv.field_checks import field_problem
+from django_keyspace.kv.manager import Manager
 from django_keyspace.kv.registry import get_models
 
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
 
 Apps = Sequence[AppConfig] | None
+_SAVE_HOOKS: Final = ("save_base", "_save_parents", "_do_insert", "_do_update")
 
 
 def _models(app_configs: Apps) -> list[type[Model]]:
@@ -69,6 +74,70 @@ def check_receivers(app_configs: Apps = None, **kwargs: object) -> list[CheckMes
         for name in ("pre_save", "post_save", "pre_delete", "post_delete")
         if has_receiver_for(getattr(signals, name), model)
     ]
+
+
+@register(Tags.models)
+def check_hooks(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage]:
+    """Warn about code of a model that needs a table."""
+    found: list[CheckMessage] = []
+    for model in _models(app_configs):
+        label, own = model._meta.label, model.__mro__[: model.__mro__.index(ModelHooks)]
+        problems = [
+            f"{label} or one of its fields defines {name}(), which key-value models never call. Use save() instead."
+            for name in _SAVE_HOOKS
+            if any(callable(vars(cls).get(name)) for cls in own)
+        ]
+        if error := model._meta.prepare_error:
+            problems.append(f"A receiver of class_prepared failed for the key-value model {label}: {error!r}.")
+        found += [Warning(problem, obj=model, id="keyspace.W114") for problem in problems]
+    return found
+
+
+@register(Tags.models)
+def check_fields(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage]:
+    """Run the checks of fields, and overrides of ``check``. Errors become warnings, since the model may work anyway."""
+    found: list[CheckMessage] = []
+    for model in _models(app_configs):
+        managers: list[Any] = [
+            each for each in vars(model).values() if isinstance(each, Manager) and _extends_check(each)
+        ]
+        checks: list[Any] = [model.check if _extends_check(model) else partial(check_own_fields, model)]
+        for check in checks + [manager.check for manager in managers]:
+            try:
+                messages = check()
+            except Exception as error:  # it may need a table
+                reraise_interrupt(error)
+                text = f"A check failed for the key-value model {model._meta.label}: {error!r}."
+                messages = [Warning(text, obj=model, id="keyspace.W114")]
+            found += [
+                CheckMessage(min(each.level, WARNING), each.msg, each.hint, each.obj, each.id) for each in messages
+            ]
+    return found
+
+
+def _extends_check(owner: Any) -> bool:
+    """Return True if ``check`` is a method that calls the inherited one. A site may use the name for something else."""
+    return inspect.ismethod(owner.check) and {"super", "check"} <= set(inspect.unwrap(owner.check).__code__.co_names)
+
+
+@register(Tags.models)
+def check_relations(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage]:
+    """Warn about relations from a table to a key-value model, which Django reports as missing."""
+    ours = {model._meta.label_lower: model for model in get_models()}
+    found: list[CheckMessage] = []
+    for table in apps.get_models():
+        meta = table._meta
+        if app_configs is not None and meta.app_config not in app_configs:
+            continue
+        for field in (*meta.local_fields, *meta.local_many_to_many, *meta.private_fields):
+            target: Any = getattr(field.remote_field, "model", None)
+            if isinstance(target, str):
+                target = ours.get((target if "." in target else f"{meta.app_label}.{target}").lower())
+            if target in ours.values():
+                text = f"A {type(field).__name__} cannot point at the key-value model {target._meta.label}."
+                hint = "Store the object's key in an ordinary field, or use a GenericForeignKey."
+                found.append(Warning(text, hint=hint, obj=field, id="keyspace.W115"))
+    return found
 
 
 @register(Tags.models)

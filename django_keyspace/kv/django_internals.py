@@ -7,8 +7,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 import django
+from asgiref.sync import async_to_sync
 from django import forms
 from django.apps import apps
+from django.core.checks import CheckMessage
+from django.core.exceptions import ValidationError
 from django.db import models
 from django.db.models import expressions as sql
 from django.db.models import functions as db
@@ -20,6 +23,7 @@ from django.db.models.utils import AltersData
 from django.dispatch import Signal
 from django.utils.encoding import force_str
 from django.utils.hashable import make_hashable
+from django.utils.text import capfirst
 
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kv.errors import NotSupported, QueryError
@@ -129,8 +133,9 @@ def subquery_reader(queryset: Any, single: bool) -> Callable[[], Steps[list[Any]
     Arguments:
         single: the query set must be sliced to one result.
     """
-    query = queryset.query
-    if isinstance(queryset, QuerySetBase):
+    is_ours = issubclass(type(queryset), QuerySetBase)
+    query = queryset._query if is_ours else queryset.query
+    if is_ours:
         names = ["pk"] if query.columns is None else [name for name, _ in query.columns]
     else:
         names = ["pk"] if queryset._fields is None else [*query.values_select, *query.annotation_select]
@@ -153,15 +158,17 @@ def _read_values(queryset: Any) -> Steps[list[Any]]:
 
 
 class _Refused:
-    """Hides an inherited attribute that would need SQL."""
+    """Hides an inherited attribute that would need SQL, or replaces it with a substitute."""
 
-    def __init__(self, name: str, hidden: type = object) -> None:
-        self.name, self.hidden = name, hidden
+    def __init__(self, name: str, hidden: type = object, substitute: Any = None) -> None:
+        self.name, self.hidden, self.substitute = name, hidden, substitute
 
     def __get__(self, instance: object, owner: type) -> object:
         later = super(self.hidden, owner if instance is None else instance)
         if hasattr(later, self.name):  # a site's mixin may have the name
             return getattr(later, self.name)
+        if self.substitute is not None:
+            return self.substitute.__get__(instance, owner)
         if instance is None:  # tools read every name in dir(cls)
             return self
         raise NotSupported(f"Key-value models do not support {self.name}: they have no SQL, relations or transactions.")
@@ -240,6 +247,10 @@ class OptionsBase:
     pk_fields = property(lambda self: list(self.key_fields))
     is_composite_pk = property(lambda self: len(self.key_fields) > 1)
 
+    def get_parent_list(self) -> list[type]:
+        """Return the bases that have a table: none."""
+        return []
+
     def get_ancestor_link(self, ancestor: type) -> None:
         """Return None: no field leads to a parent's table."""
 
@@ -255,6 +266,27 @@ class Metaclass(_DjangoMetaclass):
         return type.__new__(mcs, *args, **kwargs)
 
 
+_TABLE_CHECKS: Final = ("fields.E100", "fields.E120")
+"""``Meta.key`` may stand for ``primary_key``, and text needs no ``max_length``."""
+
+
+def check_own_fields(model: Any, /, **kwargs: Any) -> list[CheckMessage]:
+    """Run the fields' own system checks, apart from those about a database."""
+    found = [message for field in model._meta.fields for message in field.check(**kwargs | {"databases": None})]
+    return [message for message in found if message.id not in _TABLE_CHECKS]
+
+
+def _unique_error_message(obj: Any, model_class: type, names: Sequence[str]) -> ValidationError:
+    fields = [obj._meta.get_field(name) for name in names]
+    params = {
+        "model_name": capfirst(str(obj._meta.verbose_name)),
+        "field_label": capfirst(" and ".join(str(field.verbose_name) for field in fields)),
+    }
+    if len(fields) == 1:
+        return ValidationError(fields[0].error_messages["unique"], "unique", params)
+    return ValidationError("%(model_name)s with this %(field_label)s already exists.", "unique_together", params)
+
+
 class ModelHooks(_DjangoModel, metaclass=Metaclass):
     """Passes for Django's ``Model``, and refuses all inherited names but those that Django's tools call.
 
@@ -262,6 +294,8 @@ class ModelHooks(_DjangoModel, metaclass=Metaclass):
     """
 
     __reduce__ = object.__reduce__
+    check: Any = _Refused("check", models.Model, classmethod(check_own_fields))
+    unique_error_message: Any = _Refused("unique_error_message", models.Model, _unique_error_message)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
@@ -317,6 +351,56 @@ def mark_unique(field: Any) -> None:
 def has_receiver_for(signal: Signal, sender: type) -> bool:
     """Return True if a receiver was connected for exactly this sender."""
     return any(entry[0][1] == id(sender) for entry in signal.receivers)
+
+
+_NO_SENDER: Final = type("NoSender", (), {})
+
+
+def own_receivers(signal: Any, sender: type) -> list[Callable[..., object]]:
+    """Return the receivers that were connected for exactly this sender. Those for all senders expect a table."""
+    if not signal.receivers or not signal.has_listeners(sender):
+        return []
+    (own, own_async), (general, general_async) = signal._live_receivers(sender), signal._live_receivers(_NO_SENDER)
+    return [each for each in own if each not in general] + [
+        async_to_sync(each) for each in own_async if each not in general_async
+    ]
+
+
+def send_to_own_receivers(signal: Signal, sender: type, **named: object) -> None:
+    """Send one of Django's model signals to its :func:`own_receivers`."""
+    for receiver in own_receivers(signal, sender):
+        receiver(signal=signal, sender=sender, **named)
+
+
+def open_savepoints(connection: Any) -> frozenset[str]:
+    """Return the ids of the savepoints of a connection's open atomic blocks."""
+    return frozenset(filter(None, connection.savepoint_ids))
+
+
+def first_commit_hook(connection: Any) -> object:
+    """Return the function that will run first after a commit, or None."""
+    return connection.run_on_commit[0][1] if connection.run_on_commit else None
+
+
+def on_commit_first(connection: Any, hook: Callable[[], None], savepoints: frozenset[str]) -> None:
+    """Like ``on_commit`` inside some savepoints, but ahead of the site's hooks, which may fail and so skip later ones."""
+    connection.run_on_commit.insert(0, (set(savepoints), hook, False))
+
+
+@functools.cache
+def support_generic_foreign_keys() -> None:
+    """Let a ``GenericForeignKey`` point at an object. It would take the object's alias of ``CACHES`` for a database."""
+    from django.contrib.contenttypes.fields import GenericForeignKey
+
+    original: Any = GenericForeignKey.get_content_type
+
+    @functools.wraps(original)
+    def get_content_type(self: object, obj: object = None, *args: object, **kwargs: object) -> object:
+        if isinstance(obj, ModelHooks):
+            return original(self, None, *args, **kwargs | {"model": type(obj)})
+        return original(self, obj, *args, **kwargs)
+
+    GenericForeignKey.get_content_type = get_content_type  # type: ignore[method-assign, assignment]
 
 
 class _AppModels(dict[str, Any]):

@@ -1,16 +1,26 @@
-"""Errors of models. They are ``LocalError``: the call cannot be done as asked, and nothing was changed."""
+"""Errors and warnings of models. Errors are ``LocalError``: the call cannot be done as asked, and nothing was changed."""
 
 from __future__ import annotations
 
 import difflib
+import os
+import sys
+import warnings
 from collections.abc import Iterable, Sequence
-from typing import Any, ClassVar
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
+from django.conf import settings
 from django.core.exceptions import AppRegistryNotReady, FieldError, ValidationError
 from django.db import IntegrityError, NotSupportedError
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import InvalidArgument, LocalError
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.meta_options import Options
+
+_PACKAGE: Final = str(Path(os.path.abspath(__file__)).parents[1]) + os.sep
 
 
 class Conflict(LocalError):
@@ -102,6 +112,28 @@ class ModelsNotReady(LocalError, AppRegistryNotReady):
     """A model is defined or used before Django has loaded the apps."""
 
     code: ClassVar[str] = "models-not-ready"
+
+
+class AliasWarning(RuntimeWarning):
+    """``using`` has the name of a database, and key-value models take it for an alias of ``CACHES``."""
+
+
+def warn(message: str, category: type[Warning]) -> None:
+    """Issue a warning for the first caller outside of this package."""
+    level, frame = 1, sys._getframe()
+    while frame.f_back is not None and frame.f_code.co_filename.startswith(_PACKAGE):
+        level, frame = level + 1, frame.f_back
+    warnings.warn(message, category, stacklevel=level)
+
+
+def warn_if_database(meta: Options, alias: str | None) -> None:
+    """Warn if an alias leads away from a model's own store and may have been meant for the ORM."""
+    if alias != meta.using and alias in settings.DATABASES and alias in settings.CACHES:
+        warn(
+            f"{meta.label} keeps its objects in CACHES[{meta.using!r}], but using={alias!r} selects CACHES[{alias!r}]. "
+            "If you meant the database of that name, remove the argument.",
+            AliasWarning,
+        )
 
 
 def nearest(name: str, known: Iterable[str]) -> str:

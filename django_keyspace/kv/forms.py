@@ -2,24 +2,28 @@
 
 Django's model forms need of a model what ours have: fields that make form fields, ``full_clean`` and ``save``. What they
 lack is a notion of an object that another user has changed between showing the form and sending it. So the form says in a
-hidden field which version of the object it shows, and a form of an older one is not valid. What it says is the checksum of
-the record: a new timeout gives the record another revision, but the object is what the form shows still.
+hidden field which version of the object it shows, and a form of an older one is not valid. The version is a checksum of the
+form's own fields: changes of other fields are kept, and are no conflict.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, Self
 
+import msgpack
 from django import forms
 from django.core.exceptions import ValidationError
 from django.forms.models import modelform_factory as django_modelform_factory
 from django.utils.translation import gettext as _
 
+from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.django_internals import FormHooks
 from django_keyspace.kv.errors import Conflict, DuplicateValue
-from django_keyspace.store.record import unpack_header
+from django_keyspace.kv.persistence.storage import PARTIAL_SAVE, PartialSave
 
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
@@ -28,7 +32,21 @@ REVISION_NAME: Final = "revision"
 """The hidden field. A model's own field of that name stays the model's, and the form then has no such guard."""
 
 
-class ModelForm(FormHooks):
+class PartialSaveForm(FormHooks):
+    """Base of forms whose object, when it is saved, keeps concurrent changes of the fields that are not in the form."""
+
+    def _own_fields(self) -> list[str]:
+        """Return the names of the model's fields that a user can edit in this form."""
+        return [
+            name for name in self.instance._meta.field_names if name in self.fields and not self.fields[name].disabled
+        ]
+
+    def _update_instance(self, update: Callable[[], None]) -> None:
+        update()
+        vars(self.instance)[PARTIAL_SAVE] = PartialSave(guarded=frozenset(self._own_fields()))
+
+
+class ModelForm(PartialSaveForm):
     """A form for an object: ``class Meta`` with ``model`` and ``fields``, as with Django's.
 
     Attributes:
@@ -42,18 +60,22 @@ class ModelForm(FormHooks):
         super().__init__(*args, **kwargs)
         self.conflict: Conflict | None = None
         if REVISION_NAME not in self.fields and not self.instance._state.adding:
-            self.fields[REVISION_NAME] = forms.IntegerField(
-                required=False, widget=forms.HiddenInput, initial=_version_of(self.instance)
-            )
+            # A subclass may still remove or disable fields, so the version is computed when it is needed.
+            shown = functools.partial(self._version_of, self.instance._state.record)
+            self.fields[REVISION_NAME] = forms.IntegerField(required=False, widget=forms.HiddenInput, initial=shown)
             self._guards = True
         else:
             self._guards = False
 
+    def _version_of(self, record: bytes) -> int:
+        data = self.instance._own_storage().current_data(record) if record else {}
+        return crc32(msgpack.packb([data.get(name) for name in self._own_fields()]))
+
     def _update_instance(self, update: Callable[[], None]) -> None:
         shown = self.cleaned_data.get(REVISION_NAME) if self._guards else None
-        is_stale = shown is not None and shown != _version_of(self.instance)
+        is_stale = shown is not None and shown != self._version_of(self.instance._state.record)
         stored = _loaded(self.instance) if is_stale else None
-        update()
+        super()._update_instance(update)
         if is_stale:
             self._note(Conflict(f"{self.instance!r} was changed since the form was shown.", self.instance, stored))
 
@@ -67,22 +89,31 @@ class ModelForm(FormHooks):
             Conflict: another user has changed the object just now. It is a form error from then on, and :attr:`conflict`.
             DuplicateValue: another object has taken a unique value just now. It is a form error, too.
         """
-        try:
+        with self._noting_races():
             return super().save(commit)
-        except (Conflict, DuplicateValue) as error:
-            self._note(error)
-            raise
 
     async def asave(self) -> Any:
         """As :meth:`save`, on an event loop."""
         if self.errors:
             super().save(False)  # which raises Django's ValueError
-        try:
+        with self._noting_races():
             await self.instance.asave()
-        except (Conflict, DuplicateValue) as error:
-            self._note(error)
-            raise
         return self.instance
+
+    @contextlib.contextmanager
+    def _noting_races(self) -> Iterator[None]:
+        """Turn a race that the object has lost into a form error. The errors of receivers concern other objects."""
+        record = self.instance._state.record
+        try:
+            yield
+        except (Conflict, DuplicateValue) as error:
+            if isinstance(error, Conflict):
+                is_own = error.mine is self.instance
+            else:
+                is_own = not error.fields or error.fields in self.instance._meta.unique_groups
+            if is_own and self.instance._state.record is record:
+                self._note(error)
+            raise
 
     def _note(self, error: Conflict | DuplicateValue) -> None:
         if isinstance(error, Conflict):
@@ -93,8 +124,8 @@ class ModelForm(FormHooks):
             self.add_error(None, ValidationError(sentence, code="conflict"))
         else:
             name = error.fields[0] if len(error.fields) == 1 and error.fields[0] in self.fields else None
-            unique = self.instance._unique_error(error.fields) if error.fields else ValidationError(str(error))
-            self.add_error(name, unique)
+            obj = self.instance
+            self.add_error(name, obj.unique_error_message(type(obj), error.fields) if error.fields else str(error))
 
     def on_top_of_stored(self) -> Self:
         """Return a form with the same input for the object as it is stored now, to save it after a look at both versions.
@@ -108,14 +139,8 @@ class ModelForm(FormHooks):
             )
         data: Any = self.data
         data = data.copy()
-        data[self.add_prefix(REVISION_NAME)] = str(_version_of(self.conflict.stored))
+        data[self.add_prefix(REVISION_NAME)] = str(self._version_of(self.conflict.stored._state.record))
         return type(self)(data, self.files, instance=self.conflict.stored, prefix=self.prefix)
-
-
-def _version_of(instance: Model) -> int:
-    """The version of an object as a form tells it: the checksum of its record."""
-    record = instance._state.record
-    return int(unpack_header(record)[2]) if record else 0
 
 
 def _loaded(instance: Model) -> Model | None:

@@ -41,6 +41,9 @@ META: Final[dict[str, str]] = {
     "permissions": "further permissions, as pairs of a code name and a name",
     "default_permissions": "by default add, change, delete and view",
     "timeout": "seconds or a timedelta after which a new object expires; by default None: never",
+    "renew_timeout": "True to give an object the whole timeout again at each write",
+    "default_manager_name": "the manager that the admin and forms use; by default the class's first",
+    "plain_loading": "True to load objects without calling __init__, from_db, __setattr__ or setters",
     "ordering": "names of fields, with a minus for the other direction",
     "abstract": "True for a class that only others inherit from",
     "app_label": "label of the app, by default that of the app whose package the class is in",
@@ -94,6 +97,7 @@ class Options(OptionsBase):
         key_of: function from stored values by name to the ordered form of the key.
         indexes: ordered and unique indexes, by name.
         problems: ``(kind, message, hint)`` for the system checks; objects of such a model cannot be used.
+        prepare_error: what a receiver of ``class_prepared`` has raised, for the system checks.
     """
 
     def __init__(self, meta: type | None, object_name: str, app_label: str | None) -> None:
@@ -113,6 +117,9 @@ class Options(OptionsBase):
         self.version = self._version(given.get("version", 1))
         self.timeout = given.get("timeout")
         self.expire = self._expire_of(self.timeout)
+        self.renew_timeout = self._flag(given, "renew_timeout")
+        self.plain_loading = self._flag(given, "plain_loading")
+        self.default_manager_name: str | None = given.get("default_manager_name")
         self.prefix = self._prefix(given.get("prefix", self.label_lower))
         ordering = given.get("ordering", ())
         self.ordering: tuple[Any, ...] = tuple(
@@ -128,6 +135,7 @@ class Options(OptionsBase):
         self.default_manager: Any = None
         self.base_manager: Any = None
         self.problems: list[tuple[str, str, str]] = []
+        self.prepare_error: Exception | None = None
         self.plans: dict[str, FieldPlan] = {}
         self.indexes: dict[str, Index] = {}
         self.key_fields: tuple[Field, ...] = ()
@@ -220,6 +228,10 @@ class Options(OptionsBase):
         if any(field.name == other.name for other in self.fields):
             self.fields = tuple(other for other in self.fields if other.name != field.name)
         self.fields = tuple(sorted([*self.fields, field]))
+        vars(self).pop("field_names", None)
+        if self.plans:  # added to a finished class, as by a receiver of class_prepared
+            self.storages.clear()
+            self.finish()
 
     def finish(self) -> None:
         """Work out key and indexes, once all fields are there.
@@ -233,8 +245,11 @@ class Options(OptionsBase):
                 f"{self.label}.{self.auto_field.name} is an auto field, so it must be the only key field. Make it a "
                 "BigIntegerField, or remove Meta.key."
             )
+        if self.renew_timeout and self.timeout is None:
+            raise ConfigurationError(f"{self.label}.Meta.renew_timeout needs Meta.timeout.")
+        known = [plan.field for plan in self.plans.values()]
         self.plans = {field.name: FieldPlan(field) for field in self.fields}
-        self.indexes = {}
+        self.indexes, self.problems = {}, []
         for option in ("unique", "unique_together", "constraints", "indexes"):
             for names in self._index_names(option):
                 fields = tuple(map(self._declared(option), names))
@@ -248,6 +263,7 @@ class Options(OptionsBase):
         self.volatile_names = frozenset(name for name, plan in self.plans.items() if plan.is_volatile)
         unique = [index.field_names for index in self.indexes.values() if index.unique]
         self.unique_groups = list(dict.fromkeys([self.key_names, *unique]))
+        self.constraint_groups = _names("constraints", self.label, self._given.get("constraints", ()))
         self.unique_together = tuple(names for names in self.unique_groups if len(names) > 1)
         for names in self.unique_groups:
             if len(names) == 1:
@@ -255,6 +271,8 @@ class Options(OptionsBase):
         self._lay_out(self.prefix)
         self._find_problems(self.key_plans)
         for plan in self.plans.values():
+            if plan.field in known:
+                continue
             if plan.kind in (Json, float, datetime.datetime, datetime.timedelta) or (
                 plan in self.key_plans and plan.kind is str
             ):
@@ -360,6 +378,11 @@ class Options(OptionsBase):
     def _version(self, version: Any) -> int:
         name = f"{self.object_name}.Meta.version"
         return checked_integer(name, version, 1, 2**31 - 1, error=ConfigurationError, then=".")
+
+    def _flag(self, given: Mapping[str, object], name: str) -> bool:
+        if not isinstance(value := given.get(name, False), bool):
+            raise ConfigurationError(f"{self.object_name}.Meta.{name} must be True or False, not {shown(value, 80)}.")
+        return value
 
     def _expire_of(self, timeout: Any) -> Expire:
         try:

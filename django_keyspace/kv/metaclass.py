@@ -8,10 +8,12 @@ from typing import Any
 
 from django.core.exceptions import MultipleObjectsReturned, ObjectDoesNotExist
 from django.db import models
+from django.db.models.signals import class_prepared
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kv import registry
-from django_keyspace.kv.django_internals import Metaclass
+from django_keyspace.kv.django_internals import Metaclass, send_to_own_receivers
 from django_keyspace.kv.manager import DatabaseFacingManager, Manager
 from django_keyspace.kv.meta_options import Options
 
@@ -102,10 +104,11 @@ def _add_fields(cls: Any, parents: list[Any], contributors: Mapping[str, Any]) -
         cls._contributors |= {name: value for name, value in offered.items() if name not in hidden}
         hidden.update(vars(base))
     root = [base for base in cls.__mro__ if isinstance(base, ModelBase)][-1]
+    reserved = vars(root).keys() - {"from_db"}  # free in release 0.1.0
     inherited = {name: copy.deepcopy(value) for name, value in cls._contributors.items()}
     cls._contributors = {**contributors, **cls._contributors}  # the first manager is the default one
     for name, value in {**inherited, **contributors}.items():
-        if isinstance(value, models.Field) and (name in vars(root) or name.startswith("_") or "__" in name):
+        if isinstance(value, models.Field) and (name in reserved or name.startswith("_") or "__" in name):
             raise ConfigurationError(
                 f"{cls.__name__}.{name} cannot be a field: {_why_reserved(name)}. Choose another name."
             )
@@ -140,7 +143,22 @@ def _finish(cls: Any) -> None:
     managers = [name for name, value in cls._contributors.items() if isinstance(value, Manager)]
     if not managers:
         Manager[Any]().contribute_to_class(cls, "objects")
-    meta.default_manager = vars(cls)[managers[0] if managers else "objects"]
+    meta.default_manager = _default_manager(cls, managers or ["objects"])
     meta.base_manager = DatabaseFacingManager()
     meta.base_manager.model = cls
+    try:
+        send_to_own_receivers(class_prepared, cls)
+    except Exception as error:  # a receiver that needs a table must not stop the site
+        reraise_interrupt(error)
+        meta.prepare_error = error
     registry.register(cls)
+
+
+def _default_manager(cls: Any, names: list[str]) -> object:
+    name = cls._meta.default_manager_name or names[0]
+    if name not in names:
+        raise ConfigurationError(
+            f"{cls._meta.label}.Meta.default_manager_name is {name!r}, which is not a manager. Choices are: "
+            f"{', '.join(names)}."
+        )
+    return vars(cls)[name]

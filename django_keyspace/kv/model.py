@@ -7,26 +7,31 @@ import copy
 import functools
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Final, Self
 
 from django.core.exceptions import NON_FIELD_ERRORS, MultipleObjectsReturned, ObjectDoesNotExist, ValidationError
 from django.db.models import Q
-from django.utils.text import capfirst
+from django.db.models.signals import post_init, pre_init
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import InvalidArgument
-from django_keyspace.kv.django_internals import ModelHooks
-from django_keyspace.kv.errors import unknown_field
+from django_keyspace.kv import loading
+from django_keyspace.kv.django_internals import ModelHooks, send_to_own_receivers
+from django_keyspace.kv.errors import unknown_field, warn_if_database
 from django_keyspace.kv.expressions import F, is_expression
 from django_keyspace.kv.manager import Manager
 from django_keyspace.kv.meta_options import Options
 from django_keyspace.kv.metaclass import ModelBase
 from django_keyspace.kv.persistence.indexed_writes import UNSET
-from django_keyspace.kv.persistence.storage import Storage, storage_of
+from django_keyspace.kv.persistence.storage import PARTIAL_SAVE, Storage, storage_of
+from django_keyspace.kv.queryset import QuerySet
 from django_keyspace.kv.records import Data, ModelState
 from django_keyspace.kv.steps import CALL, twins
 from django_keyspace.operations import ops
 from django_keyspace.operations.steps import Steps
+
+_STORED: Final = "_stored_values"
+"""The attribute that has the values of a record while the constructor runs."""
 
 
 class Model(ModelHooks, metaclass=ModelBase):
@@ -55,7 +60,12 @@ class Model(ModelHooks, metaclass=ModelBase):
         meta = getattr(type(self), "_meta", None)
         if meta is None or meta.abstract:
             raise TypeError(f"{type(self).__name__} is abstract: only classes that inherit from it have objects.")
+        send_to_own_receivers(pre_init, type(self), args=ordered, kwargs=values)
         self._state = ModelState()
+        if stored := vars(self).pop(
+            _STORED, None
+        ):  # an overridden constructor cannot replace the arguments of a record
+            ordered, values = (), values | stored
         if ordered:
             if len(ordered) > len(meta.fields) or values.keys() & meta.field_names[: len(ordered)]:
                 raise TypeError(f"{meta.label} takes at most one value for each of: {', '.join(meta.field_names)}.")
@@ -69,27 +79,27 @@ class Model(ModelHooks, metaclass=ModelBase):
             if not isinstance(getattr(type(self), name, None), property):
                 raise TypeError(str(unknown_field(meta.label, name, meta.field_names)))
             setattr(self, name, value)
+        send_to_own_receivers(post_init, type(self), instance=self)
 
     @classmethod
     def from_db(cls, db: str, field_names: Sequence[str], values: Sequence[Any], **kwargs: Any) -> Self:
-        """Make the object of a record, as in Django. An overridden ``__init__`` runs if it takes ``*args``."""
-        obj = cls.__new__(cls)
+        """Make the object of a record, as in Django. An overridden ``__init__`` runs if it takes ``*args``.
+
+        It gets the values as keywords, unless it takes none.
+        """
+        obj, stored = cls.__new__(cls), dict(zip(field_names, values, strict=True))
         obj._state = ModelState()
-        if inspect.unwrap(cls.__init__).__code__.co_flags & inspect.CO_VARARGS:
+        passing = loading.constructor_arguments(cls.__init__, tuple(field_names))
+        if passing is None:
+            vars(obj).update(stored)
+            send_to_own_receivers(post_init, cls, instance=obj)
+        elif passing == "positions":
             cls.__init__(obj, *values)
         else:
-            vars(obj).update(zip(field_names, values, strict=True))
+            vars(obj)[_STORED] = stored
+            cls.__init__(obj, **stored)
         obj._state.adding, obj._state.db = False, db
         return obj
-
-    @classmethod
-    def _customizes_loading(cls) -> bool:
-        """Return True if loading has to run the site's code: a constructor, ``from_db``, or a setter of a field."""
-        descriptors = [type(inspect.getattr_static(cls, field.attname, None)) for field in cls._meta.fields]
-        return any(
-            inspect.getattr_static(cls, name) is not inspect.getattr_static(Model, name)
-            for name in ("__init__", "__setattr__", "from_db")
-        ) or any(hasattr(each, "__set__") and not each.__module__.startswith("django.") for each in descriptors)
 
     # ------------------------------------------------------------------------------------------- where it is
 
@@ -101,6 +111,11 @@ class Model(ModelHooks, metaclass=ModelBase):
 
     def _own_storage(self, using: str | None = None) -> Storage:
         return storage_of(type(self), using or self._state.db)
+
+    def __storage_for(self, using: str | None) -> Storage:
+        if using != self._state.db:
+            warn_if_database(self._meta, using)
+        return self._own_storage(using)
 
     @property
     def pk(self) -> Any:
@@ -147,14 +162,14 @@ class Model(ModelHooks, metaclass=ModelBase):
             force_update: the object must exist; it is overwritten.
             update_fields: write only these fields over what is stored, whatever the others are.
             timeout: seconds, a timedelta or None for never. Without it, a new object gets ``Meta.timeout`` and another
-                keeps its deadline.
+                keeps its deadline, unless ``Meta.renew_timeout`` is set.
             using: an alias; that of the object or the model if None.
         Raises:
             Conflict: it was changed, deleted or has expired since it was read. The error has both versions.
             DuplicateValue: another object has the key or the values of a unique index.
             InvalidValue, KeyTooLong: a field cannot store its value; the message names it.
         """
-        storage = self._own_storage(using)
+        storage = self.__storage_for(using)
         if isinstance(update_fields, str):
             raise InvalidArgument(f"update_fields must be a list of field names, not {shown(update_fields, 80)}.")
         names = None if update_fields is None else frozenset(storage.changeable(name).name for name in update_fields)
@@ -176,7 +191,7 @@ class Model(ModelHooks, metaclass=ModelBase):
         """
         if self._state.adding:
             raise InvalidArgument(f"{self!r} is not stored, so it cannot be deleted. Nothing was changed.")
-        storage = self._own_storage(using)
+        storage = self.__storage_for(using)
         deleted = int((yield from storage.delete(self, self)))
         return deleted, {self._meta.label: deleted} if deleted else {}
 
@@ -210,7 +225,7 @@ class Model(ModelHooks, metaclass=ModelBase):
     refresh_from_db, arefresh_from_db = twins(_refresh_from_db)
 
     def __reload(self, using: str | None, fields: Collection[str] | None, from_queryset: Any = None) -> Steps[None]:
-        meta, storage, state = self._meta, self._own_storage(using), self._state
+        meta, storage, state = self._meta, self.__storage_for(using), self._state
         plans = [meta.plan_of(name) for name in (meta.field_names if fields is None else fields)]
         if not plans:
             return
@@ -254,7 +269,7 @@ class Model(ModelHooks, metaclass=ModelBase):
         """
         if self._state.adding:
             raise InvalidArgument(f"{self!r} is not stored, so there is nothing to change.")
-        if not (yield from self._own_storage().change(self, changes)):
+        if not (yield from self._own_storage().change(self, changes, reload=True)):
             raise self.DoesNotExist(f"{self!r} was deleted, or has expired.")
         return self
 
@@ -350,36 +365,29 @@ class Model(ModelHooks, metaclass=ModelBase):
 
     def validate_unique(self, exclude: Collection[str] | None = None) -> None:
         """Ask the store whether another object has the key or unique values. Raises ValidationError."""
-        storage = self._own_storage()
         groups, periods = self._get_unique_checks(exclude)
-        errors: dict[str, Any] = self._perform_date_checks(periods)
-        for _, names in groups:
+        # Forms and full_clean() pass exclude. They also call validate_constraints(), and would report these twice.
+        later = [] if exclude is None else [names for names in self._meta.constraint_groups if len(names) > 1]
+        self.__refuse_taken([names for _, names in groups if names not in later], self._perform_date_checks(periods))
+
+    def validate_constraints(self, exclude: Collection[str] | None = None) -> None:
+        """Ask the store whether another object has the values of a ``UniqueConstraint``. Raises ValidationError."""
+        self.__refuse_taken([names for names in self._meta.constraint_groups if not {*names} & {*(exclude or ())}], {})
+
+    def __refuse_taken(self, groups: list[tuple[str, ...]], errors: dict[str, Any]) -> None:
+        for names in groups:
             values = {name: getattr(self, name) for name in names}
             if any(value is None or is_expression(value) for value in values.values()):
                 continue
             with contextlib.suppress(InvalidArgument):  # clean_fields reports wrong values
-                own = storage.own_key(self)
-                same = self._meta.base_manager.db_manager(storage.alias).filter(**values)[:2]
+                own = self._own_storage().own_key(self)
+                same = QuerySet[Self](type(self), self._state.db).filter(**values)[:2]
                 if any(other.key_bytes() != own for other in same):
                     errors.setdefault(names[0] if len(names) == 1 else NON_FIELD_ERRORS, []).append(
-                        self._unique_error(names)
+                        self.unique_error_message(type(self), names)
                     )
         if errors:
             raise ValidationError(errors)
-
-    def _unique_error(self, names: tuple[str, ...]) -> ValidationError:
-        labels = [str(self._meta.get_field(name).verbose_name) for name in names]
-        told = {
-            "model_name": capfirst(str(self._meta.verbose_name)),
-            "field_label": capfirst(" and ".join(labels)),
-        }
-        if len(names) == 1:
-            messages = self._meta.get_field(names[0]).error_messages
-            return ValidationError(messages["unique"], code="unique", params=told)
-        return ValidationError("%(model_name)s with this %(field_label)s already exists.", "unique_together", told)
-
-    def validate_constraints(self, exclude: Collection[str] | None = None) -> None:
-        """Do nothing: the only constraints are those of :meth:`validate_unique`."""
 
     def _neighbor(self, name: str, is_next: bool, keywords: Mapping[str, object]) -> object:
         """Return the next or the previous object by a field, and among equal values by key."""
@@ -405,7 +413,9 @@ class Model(ModelHooks, metaclass=ModelBase):
         return {field.attname for field in self._meta.fields if field.attname not in self.__dict__}
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_state": copy.copy(self._state)}  # a copy must not share the original's revision
+        state = vars(self) | {"_state": copy.copy(self._state)}  # a copy must not share the original's revision
+        state.pop(PARTIAL_SAVE, None)
+        return state
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}: {self}>"

@@ -14,9 +14,10 @@ from django.db.models.functions import Trunc
 
 from django_keyspace._utils.units import checked_integer
 from django_keyspace.kv.django_internals import QuerySetBase
-from django_keyspace.kv.errors import Conflict, DuplicateValue, QueryError
+from django_keyspace.kv.errors import Conflict, DuplicateValue, QueryError, warn_if_database
 from django_keyspace.kv.persistence import bulk_writes
-from django_keyspace.kv.persistence.indexed_writes import UNSET, attempts
+from django_keyspace.kv.persistence.indexed_writes import UNSET, attempts, written_models
+from django_keyspace.kv.persistence.storage import PARTIAL_SAVE, PartialSave, Storage
 from django_keyspace.kv.queries import functions
 from django_keyspace.kv.queries.lookups import NOTHING, SEPARATOR, joined
 from django_keyspace.kv.queries.query import Query
@@ -30,7 +31,6 @@ from django_keyspace.operations.steps import Steppable, Steps
 if TYPE_CHECKING:
     from django_keyspace.kv.manager import Manager
     from django_keyspace.kv.model import Model
-    from django_keyspace.kv.persistence.storage import Storage
 
 T = TypeVar("T")
 REPR_ANSWERS_MAX: Final = 20
@@ -72,7 +72,13 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     @property
     def query(self) -> Query:
         """The conditions, order and annotations."""
-        return self._query
+        query: Query = vars(self).get("query", self._query)
+        return query
+
+    @query.setter
+    def query(self, value: Any) -> None:
+        # In release 0.1.0, a subclass could use the name for an attribute of its own.
+        vars(self)["_query" if isinstance(value, Query) else "query"] = value
 
     @property
     def db(self) -> str:
@@ -105,12 +111,12 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         other.__dict__ = self.__dict__ | {"_query": query, "_answers": None}
         return other
 
-    def _unsliced(self, action: str) -> Query:
+    def __unsliced(self, action: str) -> Query:
         if self._query.is_sliced:
             raise TypeError(f"Cannot {action} a query once a slice has been taken.")
         return self._query
 
-    def _refuse_rows(self, method: str) -> None:
+    def __refuse_rows(self, method: str) -> None:
         if self._query.columns is not None:
             raise TypeError(f"Cannot call {method}() after values() or values_list().")
 
@@ -134,33 +140,34 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         Raises:
             UnknownField, QueryError, InvalidValue: the field, the lookup or the value is wrong.
         """
-        return self._matching(Q(*trees, *keywords.items()))
+        return self.__matching(Q(*trees, *keywords.items()))
 
     def exclude(self, /, *trees: Any, **keywords: Any) -> Self:
         """Return the objects that do not match. See :meth:`filter`."""
-        return self._matching(~Q(*trees, *keywords.items()))
+        return self.__matching(~Q(*trees, *keywords.items()))
 
-    def _matching(self, tree: Q) -> Self:
-        return self._with(self._unsliced("filter").filtered(tree) if tree else self._query)
+    def __matching(self, tree: Q) -> Self:
+        return self._with(self.__unsliced("filter").filtered(tree) if tree else self._query)
 
     def order_by(self, *names: Any) -> Self:
         """Order by names or expressions. A minus before a name is descending, and "?" is random."""
-        query = self._unsliced("reorder").replace(order_by=names, default_ordering=False)
+        query = self.__unsliced("reorder").replace(order_by=names, default_ordering=False)
         query.order()  # refuses wrong names now
         return self._with(query)
 
     def reverse(self) -> Self:
         """Return the results in the opposite order."""
-        return self._with(self._unsliced("reverse").replace(is_reversed=not self._query.is_reversed))
+        return self._with(self.__unsliced("reverse").replace(is_reversed=not self._query.is_reversed))
 
     def distinct(self, *names: str) -> Self:
         """Leave out repeated rows of ``values()`` and ``values_list()``."""
         if names:
             raise QueryError("Key-value models do not support distinct() with fields. Use values(...).distinct().")
-        return self._with(self._unsliced("use distinct() on").replace(distinct=True))
+        return self._with(self.__unsliced("use distinct() on").replace(distinct=True))
 
     def using(self, alias: str | None) -> Self:
         """Use another alias of ``CACHES``."""
+        warn_if_database(self.model._meta, alias)
         other = self._with(self._query)
         other._using = alias
         return other
@@ -175,24 +182,24 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
 
     def only(self, *names: str) -> Self:
         """Load only these fields and the key. Other fields are read when they are used."""
-        query, fields = self._objects()._query, self._field_names(names)
+        query, fields = self._objects()._query, self.__field_names(names)
         return self._with(
             query.replace(deferred=fields if query.loads_only else fields - query.deferred, loads_only=True)
         )
 
     def defer(self, *names: Any) -> Self:
         """Read these fields only when they are used. ``defer(None)`` loads all fields again."""
-        self._refuse_rows("defer")
+        self.__refuse_rows("defer")
         query = self._query
         if names == (None,):
             return self._with(query.replace(deferred=frozenset(), loads_only=False))
-        fields = self._field_names(names)
+        fields = self.__field_names(names)
         if query.loads_only and query.deferred - fields:
             return self._with(query.replace(deferred=query.deferred - fields))
         deferred = fields - query.deferred if query.loads_only else fields | query.deferred
         return self._with(query.replace(deferred=deferred, loads_only=False))
 
-    def _field_names(self, names: Iterable[str]) -> frozenset[str]:
+    def __field_names(self, names: Iterable[str]) -> frozenset[str]:
         return frozenset(self.model._meta.get_field(name).name for name in names)
 
     def select_related(self, *names: str | None) -> Self:
@@ -228,35 +235,35 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
 
     def dates(self, field_name: str, kind: str, order: str = "ASC") -> QuerySet[datetime.date]:
         """Return the distinct years, months, weeks or days of a field, as dates."""
-        return self._periods(Trunc(field_name, kind, models.DateField()), order)
+        return self.__periods(Trunc(field_name, kind, models.DateField()), order)
 
     def datetimes(
         self, field_name: str, kind: str, order: str = "ASC", tzinfo: datetime.tzinfo | None = None
     ) -> QuerySet[datetime.datetime]:
         """Like :meth:`dates`, with datetimes in a time zone, and also for hours, minutes and seconds."""
-        return self._periods(Trunc(field_name, kind, models.DateTimeField(), tzinfo), order)
+        return self.__periods(Trunc(field_name, kind, models.DateTimeField(), tzinfo), order)
 
-    def _periods(self, period: Trunc, order: str) -> QuerySet[Any]:
+    def __periods(self, period: Trunc, order: str) -> QuerySet[Any]:
         if order not in ("ASC", "DESC"):
             raise QueryError(f"The order must be 'ASC' or 'DESC', not {order!r:.80}.")
         found = self.annotate(_period=period).filter(_period__isnull=False).values_list("_period", flat=True)
         return found.distinct().order_by("_period" if order == "ASC" else "-_period")
 
     def __and__(self, other: QuerySet[T]) -> Self:
-        return self._combined(other, "&")
+        return self.__combined(other, "&")
 
     def __or__(self, other: QuerySet[T]) -> Self:
-        return self._combined(other, "|")
+        return self.__combined(other, "|")
 
     def __xor__(self, other: QuerySet[T]) -> Self:
-        return self._combined(other, "^")
+        return self.__combined(other, "^")
 
-    def _combined(self, other: QuerySet[T], sign: str) -> Self:
+    def __combined(self, other: QuerySet[T], sign: str) -> Self:
         if not isinstance(other, QuerySet) or other.model is not self.model or other.db != self.db:
             raise TypeError(f"{sign} combines query sets of the same model and alias.")
         if sign != "&" and NOTHING in (self._query.where, other._query.where):
             return self._with(other._query if self._query.where is NOTHING else self._query)
-        left, right = self._unsliced("combine"), other._unsliced("combine")
+        left, right = self.__unsliced("combine"), other.__unsliced("combine")
         forms = [(each.distinct, dict(each.columns or ()).keys()) for each in (left, right)]
         if forms[0] != forms[1] or left.group_by is not None or right.group_by is not None:
             raise TypeError(
@@ -270,11 +277,11 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
 
     # ------------------------------------------------------------------------------------------- all results
 
-    def _start(self, query: Query) -> Steps[Results]:
+    def __start(self, query: Query) -> Steps[Results]:
         return Results.start(self._own_storage(), query)
 
     def _all(self, query: Query | None = None) -> Steps[list[T]]:
-        return (yield from (yield from self._start(query or self._query)).next_chunk(math.inf))
+        return (yield from (yield from self.__start(query or self._query)).next_chunk(math.inf))
 
     def _fetch(self) -> list[T]:
         if self._answers is None:
@@ -283,21 +290,21 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
 
     def iterator(self, chunk_size: int | None = None) -> Iterator[T]:
         """Return the results without keeping them. At least ``chunk_size`` (2,000) are read at a time."""
-        return self._iterate(_chunk_size(chunk_size))
+        return self.__iterate(_chunk_size(chunk_size))
 
-    def _stream(self) -> Steps[Results]:
-        results = yield from self._start(self._query)
+    def __stream(self) -> Steps[Results]:
+        results = yield from self.__start(self._query)
         results.cursor.streams = True
         return results
 
-    def _iterate(self, size: int) -> Iterator[T]:
-        results = self._run(self._stream())
+    def __iterate(self, size: int) -> Iterator[T]:
+        results = self._run(self.__stream())
         while chunk := self._run(results.next_chunk(size)):
             yield from chunk
 
     async def aiterator(self, chunk_size: int | None = None) -> AsyncIterator[T]:
         """Like :meth:`iterator`, for ``async for``."""
-        size, results = _chunk_size(chunk_size), await self._arun(self._stream())
+        size, results = _chunk_size(chunk_size), await self._arun(self.__stream())
         while chunk := await self._arun(results.next_chunk(size)):
             for result in chunk:
                 yield result
@@ -379,17 +386,17 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         """Return the first result, or None. Without an order, the first by key."""
         if self.ordered and self._answers is not None:
             return next(iter(self._answers), None)
-        return next(iter((yield from self._all(self._in_order("first")._query.sliced(0, 1)))), None)
+        return next(iter((yield from self._all(self.__in_order("first")._query.sliced(0, 1)))), None)
 
     first, afirst = twins(_first)
 
     def _last(self) -> Steps[T | None]:
         """Return the last result, or None. Without an order, the last by key."""
-        return (yield from self._in_order("last").reverse()._first())
+        return (yield from self.__in_order("last").reverse()._first())
 
     last, alast = twins(_last)
 
-    def _in_order(self, method: str) -> Self:
+    def __in_order(self, method: str) -> Self:
         if self.ordered:
             return self
         groups = self._query.group_by
@@ -416,7 +423,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         """Return the number of results."""
         if self._answers is not None:
             return len(self._answers)
-        return (yield from (yield from self._start(self._query.unordered())).count())
+        return (yield from (yield from self.__start(self._query.unordered())).count())
 
     count, acount = twins(_count)
 
@@ -430,7 +437,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
 
     def _contains(self, obj: Model) -> Steps[bool]:
         """Return True if an object is among the results."""
-        self._refuse_rows("contains")
+        self.__refuse_rows("contains")
         if not hasattr(obj, "_meta"):
             raise TypeError(f"contains() takes an object of a model, not {obj!r:.80}.")
         if type(obj) is not self.model:
@@ -445,7 +452,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
 
     def _aggregate(self, /, *aggregates: Any, **named: Any) -> Steps[dict[str, Any]]:
         """Compute aggregates over all results: ``aggregate(Max("born"), total=Sum("visits"))``."""
-        results = yield from self._start(self._query.unordered())
+        results = yield from self.__start(self._query.unordered())
         return (yield from results.aggregate(_by_name("aggregate", aggregates, named)))
 
     aggregate, aaggregate = twins(_aggregate)
@@ -459,8 +466,8 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
             ids: keys (tuples, if the key has several fields), or values of ``field_name``; all objects if None.
             id_list: Django's name for ``ids``.
         """
-        self._unsliced("use in_bulk() on")
-        self._refuse_rows("in_bulk")
+        self.__unsliced("use in_bulk() on")
+        self.__refuse_rows("in_bulk")
         meta, ids = self.model._meta, id_list if ids is None else ids
         if field_name != "pk" and (meta.get_field(field_name).name,) not in meta.unique_groups:
             raise QueryError(f"in_bulk() needs the key or a unique field, and {meta.label}.{field_name} is not unique.")
@@ -471,7 +478,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
 
     def _explain(self) -> Steps[str]:
         """Describe how the objects are found: by keys, by a range of the key or of an index, or by a scan."""
-        return str((yield from (yield from self._start(self._query)).cursor.plan()))
+        return str((yield from (yield from self.__start(self._query)).cursor.plan()))
 
     explain, aexplain = twins(_explain)
 
@@ -500,11 +507,14 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         for name in values:
             if not getattr(getattr(self.model, name, None), "fset", None):
                 self.model._meta.get_field(name)
+        values = _called(values)
         try:
-            return (yield CALL, self, "create", _called(values)), True
+            with written_models() as written:
+                return (yield CALL, self, "create", values), True
         except DuplicateValue:
-            with contextlib.suppress(self.model.DoesNotExist):
-                return (yield CALL, self._objects(), "get", keywords), False
+            if self.model not in written:  # otherwise the object is stored, and the error is a receiver's
+                with contextlib.suppress(self.model.DoesNotExist):
+                    return (yield CALL, self._objects(), "get", keywords), False
             raise
 
     get_or_create, aget_or_create = twins(_get_or_create, alters_data=True)
@@ -528,9 +538,16 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
                 break
             for name, value in _called(defaults or {}).items():
                 setattr(obj, name, value)
-            with contextlib.suppress(Conflict):
-                yield CALL, obj, "save", {"using": self.db}
+            vars(obj)[PARTIAL_SAVE] = PartialSave(forced=frozenset(defaults or ()))
+            try:
+                with written_models() as written:
+                    yield CALL, obj, "save", {"using": self.db}
                 break
+            except Conflict as conflict:
+                if conflict.mine is not obj or written:
+                    raise
+            finally:
+                vars(obj).pop(PARTIAL_SAVE, None)
         return obj, is_new
 
     update_or_create, aupdate_or_create = twins(_update_or_create, alters_data=True)
@@ -545,7 +562,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
             ignore_conflicts: leave out objects whose key or unique values are taken, instead of raising DuplicateValue.
             timeout: of the new objects, in seconds.
         """
-        checked, size = self._own(objs), bulk_writes.block_size(batch_size)
+        checked, size = self.__own(objs), bulk_writes.block_size(batch_size)
         yield from bulk_writes.create(self._own_storage(), checked, size, ignore_conflicts, timeout)
         return checked
 
@@ -557,20 +574,20 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         names = [storage.changeable(name).name for name in fields]
         if not names:
             raise QueryError("bulk_update() needs the names of the fields to store.")
-        where = yield from self._to_write("update").where.bound()
-        return (yield from bulk_writes.update_objects(storage, self._own(objs), names, where, size))
+        where = yield from self.__to_write("update").where.bound()
+        return (yield from bulk_writes.update_objects(storage, self.__own(objs), names, where, size))
 
     bulk_update, abulk_update = twins(_bulk_update, alters_data=True)
 
-    def _own(self, objs: Iterable[T]) -> list[Any]:
+    def __own(self, objs: Iterable[T]) -> list[Any]:
         objs = list(objs)
         for obj in objs:
             if type(obj) is not self.model:
                 raise QueryError(f"{obj!r:.80} is not an object of {self.model._meta.label}. Nothing was changed.")
         return objs
 
-    def _to_write(self, action: str) -> Query:
-        query = self._unsliced(action)
+    def __to_write(self, action: str) -> Query:
+        query = self.__unsliced(action)
         if query.having.children:
             raise QueryError(f"Cannot {action} a query that filters by an aggregate. Select the objects with __in.")
         return query.replace(
@@ -579,9 +596,9 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
 
     def _update(self, /, **changes: Any) -> Steps[int]:
         """Set fields of all objects to values or expressions. Returns the number of objects."""
-        storage, query = self._own_storage(), self._to_write("update")
+        storage, query = self._own_storage(), self.__to_write("update")
         checked = yield from storage.changes(changes, query.annotations)
-        results = yield from self._start(query)
+        results = yield from self.__start(query)
         # All objects are read first: a change could move one to where the query finds it again.
         found = (yield from results.cursor.all()) if checked else []
         self._answers = None
@@ -592,7 +609,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     def _delete(self) -> Steps[tuple[int, dict[str, int]]]:
         """Delete all objects, with signals but without calling their ``delete``. Returns ``(number, {label: number})``."""
         storage, number = self._own_storage(), 0
-        results = yield from self._start(self._to_write("delete").unordered())
+        results = yield from self.__start(self.__to_write("delete").unordered())
         has_receivers = pre_delete.has_listeners(self.model) or post_delete.has_listeners(self.model)
         self._answers = None
         # A condition may fail for some object, and must do so before anything is deleted.

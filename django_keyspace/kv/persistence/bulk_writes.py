@@ -14,9 +14,11 @@ from django_keyspace.kv.persistence.indexed_writes import (
     BLOCK_OBJECTS,
     BLOCK_OBJECTS_MAX,
     DELETE,
+    UNSET,
     Write,
     Writer,
     attempts,
+    note_write,
 )
 from django_keyspace.kv.queries.terms import Term
 from django_keyspace.kv.records import Data, Found
@@ -81,7 +83,7 @@ def update_objects(storage: Storage, objs: Sequence[Model], names: Sequence[str]
 
     keys = sorted(rows)
     records = yield from storage.read_many(keys)
-    return (yield from Writer(storage, edit, None, on_stored).run(zip(keys, records, strict=True), size))
+    return (yield from Writer(storage, edit, lambda key: UNSET, on_stored).run(zip(keys, records, strict=True), size))
 
 
 def change_found(storage: Storage, found: list[Found], where: Term, changes: Data) -> Steps[int]:
@@ -93,7 +95,7 @@ def change_found(storage: Storage, found: list[Found], where: Term, changes: Dat
             return None
         return DELETE if changes is DELETE else storage.changed(data, changes)
 
-    return (yield from Writer(storage, edit).run(records.items())) if records else 0
+    return (yield from Writer(storage, edit, lambda key: UNSET).run(records.items())) if records else 0
 
 
 def delete_found(storage: Storage, found: list[Found], where: Term) -> Steps[int]:
@@ -110,6 +112,8 @@ def delete_found(storage: Storage, found: list[Found], where: Term) -> Steps[int
     number = 0
     for block, call in zip(blocks, calls, strict=True):
         done, _ = yield call
+        if done:
+            note_write(storage)
         number += len(block) if done else (yield from change_found(storage, block, where, DELETE))
     return number
 

@@ -7,8 +7,10 @@ only itself.
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -16,6 +18,7 @@ from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.errors import Conflict, ModelChanged
 from django_keyspace.kv.persistence.key_layout import Index
+from django_keyspace.kv.persistence.rollbacks import warn_on_rollback
 from django_keyspace.kv.records import Data
 from django_keyspace.operations import Call, Expire, Value
 from django_keyspace.operations.steps import Steps
@@ -38,6 +41,29 @@ RECORD_TAG, ENTRY_TAG = int(Tag.MSGPACK), int(Tag.BYTES)
 
 Edit = Callable[[bytes, bytes | None, Data | None], Data | None]
 """From an object's key, record and data (None if it does not exist) to its new data, :data:`DELETE`, or None to skip it."""
+
+
+_written: Final = ContextVar[set[type] | None]("written_models", default=None)
+
+
+@contextlib.contextmanager
+def written_models() -> Iterator[set[type]]:
+    """Collect the models that a block writes to, also through receivers. Such a block must not be repeated."""
+    outer, written = _written.get(), set[type]()
+    _written.set(written)
+    try:
+        yield written
+    finally:
+        _written.set(outer)
+        if outer is not None:
+            outer |= written
+
+
+def note_write(storage: Storage) -> None:
+    """Note that the site's code has written objects."""
+    if (written := _written.get()) is not None:
+        written.add(storage.model)
+    warn_on_rollback(storage.meta.label)
 
 
 def attempts(storage: Storage) -> Iterator[None]:
@@ -78,7 +104,7 @@ class Writer:
 
     Attributes:
         edit: is called again for an object that another process changes meanwhile.
-        timeout_of: gives the timeout by the object's key, or :data:`UNSET`.
+        timeout_of: gives the timeout by the object's key, or :data:`UNSET`. None for maintenance, which keeps deadlines.
         on_stored: is called with each write and its new record, which is None if it has expired already.
         tolerates_duplicates: leave a unique entry to the object that has it. Objects may be older than the constraint.
     """
@@ -114,6 +140,8 @@ class Writer:
         if data is None:
             return None
         timeout = UNSET if self.timeout_of is None else self.timeout_of(key)
+        if timeout is UNSET and self.timeout_of is not None and storage.meta.renew_timeout:
+            timeout = storage.meta.timeout
         indexes: Iterable[Index] = storage.meta.indexes.values()
         before = {}
         if current is not None and stored is not None:
@@ -176,6 +204,8 @@ class Writer:
         for _ in attempts(self.storage):
             done, answer = yield self._block(state, writes)
             if done:
+                if self.timeout_of is not None:
+                    note_write(self.storage)
                 self._report(writes, answer[-1])
                 break
             if is_outdated := answer < len(state.conditions):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgpack
 from asgiref.sync import sync_to_async
@@ -21,9 +21,11 @@ from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.timeouts import make_expire
 from django_keyspace.exceptions import ConfigurationError, DamagedStore, InvalidArgument, NoSpace
 from django_keyspace.kv import signals
+from django_keyspace.kv.django_internals import support_generic_foreign_keys
 from django_keyspace.kv.errors import Conflict, DuplicateValue, InvalidValue, ModelChanged, ModelsNotReady, QueryError
 from django_keyspace.kv.expressions import is_expression
 from django_keyspace.kv.fields import FieldPlan
+from django_keyspace.kv.loading import Loading
 from django_keyspace.kv.meta_options import VERSION_NAME
 from django_keyspace.kv.persistence.index_status import Schema
 from django_keyspace.kv.persistence.indexed_writes import BLOCK_OBJECTS, DELETE, UNSET, Write, Writer
@@ -44,6 +46,20 @@ if TYPE_CHECKING:
 READ_KEYS: Final = 500
 """The number of records in one read."""
 PAGE_ROWS: Final = 200
+PARTIAL_SAVE: Final = "_partial_save"
+"""The attribute of an object that holds a :class:`PartialSave`."""
+
+
+class PartialSave(NamedTuple):
+    """Makes an object's next ``save()`` write only the fields that it has changed, and conflict only over those.
+
+    Attributes:
+        guarded: further fields whose change in the store is a conflict.
+        forced: fields that are written whatever is stored.
+    """
+
+    guarded: frozenset[str] = frozenset()
+    forced: frozenset[str] = frozenset()
 
 
 class Storage(Steppable):
@@ -63,7 +79,7 @@ class Storage(Steppable):
         self.schema = Schema(self)
         self._do, self._ado = runtime.safe_engine.execute, runtime.safe_engine.aexecute
         self._value_bytes_max = runtime.config.store.value_bytes_max
-        self._calls_from_db = model._customizes_loading()
+        self._loading = Loading(model)
         self._names = frozenset(self.meta.plans)
         self._loaders = [(plan.name, plan.attname, plan.plain, plan.loaded) for plan in self.meta.plans.values()]
 
@@ -165,8 +181,8 @@ class Storage(Steppable):
     def instance(self, record: bytes, deferred: Collection[str] = ()) -> Any:
         """Return the object of a record. Deferred fields are read when they are used."""
         data = self.current_data(record)
-        if self._calls_from_db:
-            obj = self.model.from_db(
+        if not self._loading.is_plain():
+            obj: Any = self._loading.from_db(
                 self.alias, self.meta.field_names, [load(data[name]) for name, *_, load in self._loaders]
             )
             obj._state.record = record
@@ -372,6 +388,7 @@ class Storage(Steppable):
         else:
             yield from self._create(obj, timeout, raw)
             created = True
+        vars(obj).pop(PARTIAL_SAVE, None)
         if signals.post_save.has_listeners(self.model):
             yield CALL, signals.post_save, "send", {**sent, "created": created}
 
@@ -424,15 +441,26 @@ class Storage(Steppable):
     def _update(self, obj: Model, key: bytes, timeout: object) -> Steps[None]:
         changes = yield from self.changes(self._values(obj))
         # Expressions and deferred fields build on what is stored, so they cannot undo another process's change.
-        overwritten = [name for name, value in changes.items() if not callable(value)]
+        guarded = {name for name, value in changes.items() if not callable(value)}
+        untouched: Data = {}
+        if (partial := vars(obj).get(PARTIAL_SAVE)) is not None:
+            loaded = self.current_data(obj._state.record)
+            for name in guarded - partial.forced:
+                if self.pack({name: changes[name]}) == msgpack.packb({name: loaded[name]}):
+                    untouched[name] = changes.pop(name)
+            automatic = {name for name in guarded if self.meta.plans[name].has_pre_save}
+            guarded = guarded.difference(untouched, partial.forced, automatic) | partial.guarded
 
         def edit(key: bytes, old: bytes | None, data: Data | None) -> Data:
-            if old is None or data is None or not self.agree(obj._state.record, old, overwritten):
+            if old is None or data is None or not self.agree(obj._state.record, old, guarded):
                 raise self.conflict(obj, old)
             return self.changed(data, changes)
 
         def on_stored(write: Write, record: bytes | None) -> None:
             self.note_change(obj, changes, write, record)
+            if untouched and write.payload:  # or the next save would undo the changes of other processes
+                data = self.unpack(write.payload)
+                self._assign(obj, data, [n for n in untouched if msgpack.packb(data[n]) != msgpack.packb(untouched[n])])
             self._note_record(obj, record)
 
         yield from Writer(self, edit, lambda key: timeout, on_stored).run([(key, obj._state.record)])
@@ -457,12 +485,14 @@ class Storage(Steppable):
         yield from self._write_one(key, Writer(self, edit, lambda key: timeout, on_stored))
         return olds[-1] is None
 
-    def change(self, obj: Model, values: Mapping[str, object], timeout: object = UNSET) -> Steps[bool]:
-        """Set some fields, or only the timeout, in the store and in the object. Returns False if the object is gone."""
+    def change(
+        self, obj: Model, values: Mapping[str, object], timeout: object = UNSET, reload: bool = False
+    ) -> Steps[bool]:
+        """Store some fields, or only the timeout. Returns False if the object is gone. See :meth:`note_change`."""
         changes = yield from self.changes(values)
 
         def on_stored(write: Write, record: bytes | None) -> None:
-            self.note_change(obj, changes, write, record, reload=True)
+            self.note_change(obj, changes, write, record, reload)
 
         def edit(key: bytes, old: bytes | None, data: Data | None) -> Data | None:
             return None if data is None else self.changed(data, changes)
@@ -475,7 +505,7 @@ class Storage(Steppable):
         sent = {"sender": self.model, "instance": obj, "using": self.alias, "origin": origin}
         if signals.pre_delete.has_listeners(self.model):
             yield CALL, signals.pre_delete, "send", sent
-        writer = Writer(self, lambda key, old, data: None if old is None else DELETE)
+        writer = Writer(self, lambda key, old, data: None if old is None else DELETE, lambda key: UNSET)
         existed = yield from self._write_one(obj.key_bytes(), writer)
         obj._state.adding, obj._state.record = True, b""
         if signals.post_delete.has_listeners(self.model):
@@ -496,12 +526,17 @@ class Storage(Steppable):
     def note_change(self, obj: Model, changes: Data, write: Write, record: bytes | None, reload: bool = False) -> None:
         """Give an object the results of its expressions (with ``reload``: all new values), and keep a fresh object fresh."""
         if write.payload and (names := [name for name, value in changes.items() if reload or callable(value)]):
-            data = self.unpack(write.payload)
-            for plan in map(self.meta.plans.__getitem__, names):
-                setattr(obj, plan.attname, plan.loaded(data[plan.name]))
+            self._assign(obj, self.unpack(write.payload), names)
         state = obj._state
         if record and write.old and state.db == self.alias and payload_of(write.old) == payload_of(state.record):
             state.record = record
+
+    def _assign(self, obj: Model, data: Data, names: Iterable[str]) -> None:
+        for plan in map(self.meta.plans.__getitem__, names):
+            value = plan.loaded(data[plan.name])
+            # The site may still hold the object's own list or dict.
+            if not isinstance(value, list | dict) or value != vars(obj).get(plan.attname):
+                setattr(obj, plan.attname, value)
 
     def _note_record(self, obj: Model, record: bytes | None) -> None:
         obj._state.adding, obj._state.db, obj._state.record = record is None, self.alias, record or b""
@@ -579,6 +614,8 @@ def storage_of(model: type[Model], using: str | None = None) -> Storage:
     runtime = _runtime_of(model, alias)
     if storage is None or storage.runtime is not runtime:
         _refuse_unusable(model)
+        if apps.is_installed("django.contrib.contenttypes"):
+            support_generic_foreign_keys()
         storage = made[alias] = Storage(model, alias, runtime)
     return storage
 

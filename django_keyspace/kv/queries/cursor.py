@@ -11,14 +11,12 @@ from __future__ import annotations
 
 import bisect
 import heapq
-import os
 import sys
-import warnings
 from collections.abc import Callable
 from operator import itemgetter
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from django_keyspace.kv.errors import warn
 from django_keyspace.kv.queries.lookups import Condition, joined
 from django_keyspace.kv.queries.moved_objects import LISTED_ROWS_MAX, MoveTracker
 from django_keyspace.kv.queries.planner import QueryPlan, Range, make_plans, total_order
@@ -40,7 +38,6 @@ _KEYS_PER_OBJECT: Final = 4
 """While a sliced query reads one object in the wanted order, it counts so many keys of the other plans."""
 _RECOUNTED_MAX: Final = 10_000
 """Up to so many objects are read to correct a count that concurrent writes may have disturbed."""
-_PACKAGE: Final = str(Path(os.path.abspath(__file__)).parents[2]) + os.sep
 
 
 class ScanWarning(RuntimeWarning):
@@ -180,11 +177,10 @@ class Walk:
         most = self.storage.runtime.config.scan_warning_keys
         self.examined += number
         if most and self.examined - number <= most < self.examined and self.plan.is_scan:
-            warnings.warn(
+            warn(
                 f"A query for {self.storage.meta.label} has looked at more than {most:,} objects: {self.plan}. Add the field "
                 "that narrows it most to Meta.indexes and run keyspace_reindex, or raise the option scan_warning_keys.",
                 ScanWarning,
-                stacklevel=_stack_level(),
             )
 
 
@@ -404,11 +400,3 @@ def _count_range(read: Callable[..., Steps[Any]], database: int, wanted: Range, 
             break
         start, skip = keys[-1], AFTER
     return number
-
-
-def _stack_level() -> int:
-    """Return the stack level of the caller: the first frame outside of this package."""
-    level, frame = 1, sys._getframe(1)
-    while frame.f_back is not None and frame.f_code.co_filename.startswith(_PACKAGE):
-        level, frame = level + 1, frame.f_back
-    return level

@@ -69,7 +69,7 @@ class MoveTracker:
             return []
         listed = (yield from self._list_again()) if self.saw_writes else []
         if listed is None:
-            found = yield from self._scan()
+            found = yield from self._scan(seen)
         else:
             keys = [key for key in dict.fromkeys([*self.outdated, *listed]) if key not in seen]
             records = yield from storage.read_many(keys)
@@ -79,10 +79,10 @@ class MoveTracker:
         if storage.schema.known.unfilled:
             found = yield from storage.filled(found)
         passes = storage.evaluator(where)
-        return [(key, record) for key, record in found if key not in seen and passes(storage.current_data(record))]
+        return [each for each in found if passes(storage.current_data(each[1]))]
 
     def _is_new(self, record: bytes) -> bool:
-        return revision_of(record)[0] > (self._start or 0)
+        return int(revision_of(record)[0]) > (self._start or 0)
 
     def _list_again(self) -> Steps[list[bytes] | None]:
         """Return the keys of the objects that the pages lead to now; None if one read cannot cover them."""
@@ -103,11 +103,12 @@ class MoveTracker:
             keys += [key[len(prefix) :] if key.startswith(prefix) else row[HEADER_BYTES:] for key, row in rows if row]
         return keys
 
-    def _scan(self) -> Steps[list[Found]]:
+    def _scan(self, seen: Container[bytes]) -> Steps[list[Found]]:
         prefix = self._storage.meta.record_prefix
         found: list[Found] = []
         last: bytes | None = b""
         while last is not None:
             rows, last = yield from self._storage.page(prefix, last)
-            found += [(key[len(prefix) :], record) for key, record in rows if self._is_new(record)]
+            written = [(key[len(prefix) :], record) for key, record in rows if self._is_new(record)]
+            found += [each for each in written if each[0] not in seen]
         return found

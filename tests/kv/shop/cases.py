@@ -6,8 +6,10 @@ from unittest import mock
 from django import forms
 from django.contrib.auth.models import Permission, User
 from django.contrib.contenttypes.fields import GenericForeignKey
+from django.contrib.contenttypes.models import ContentType
 from django.core import serializers
 from django.core.management import CommandError, call_command
+from django.db import models
 from django.test import RequestFactory, TestCase
 from django.views.generic import DetailView
 
@@ -98,7 +100,10 @@ class Tools(TestCase):
         call_command("remove_stale_contenttypes", interactive=False)
         self.assertEqual(Permission.objects.filter(content_type__model="item").count(), 5)
         call_command("makemigrations", "shop", check=True, dry_run=True, verbosity=0)
-        call_command("dumpdata", "auth.User", "shop", stdout=(output := io.StringIO()))
+        call_command(
+            "dumpdata", "auth.User", "shop", stdout=(output := io.StringIO()), stderr=(errors := io.StringIO())
+        )
+        self.assertIn("shop.Item, shop.Shelf", errors.getvalue())
         self.assertEqual(len(json.loads(output.getvalue())), 1)
         with self.assertRaisesMessage(CommandError, "keyspace_dump_models shop.Item"):
             call_command("dumpdata", "shop.Item")
@@ -115,6 +120,20 @@ class Tools(TestCase):
         self.assertRaises(TypeError, json.dumps, names.resolve_expression())
         with self.assertRaisesMessage(ConfigurationError, "is a relation"):
             type(Item)("Tag", (kv.Model,), {"__module__": Item.__module__, "target": GenericForeignKey()})
+
+    def test_a_generic_foreign_key_can_point_at_an_object(self):
+        class Note(models.Model):
+            content_type = models.ForeignKey(ContentType, models.DO_NOTHING, related_name="+")
+            object_id = models.IntegerField()
+            target = GenericForeignKey()
+
+            class Meta:
+                app_label = "notes"
+
+        self.last._state.db = "an alias that no database has"
+        note = Note(target=self.last)
+        self.assertEqual((note.target, note.object_id), (self.last, 3))
+        self.assertEqual(Note(content_type=note.content_type, object_id=3).target, self.last)
 
     def test_views_and_choices(self):
         self.assertQuerySetEqual(self.client.get("/list/?page=2").context["item_list"], ["c"], str)

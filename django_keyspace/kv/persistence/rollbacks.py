@@ -1,0 +1,64 @@
+"""Logs a warning if a database transaction rolls back after objects were written in it: those writes stay.
+
+Django has no rollback hook, but it drops the commit hooks of an atomic block that rolls back.
+"""
+
+from __future__ import annotations
+
+import logging
+import weakref
+
+from django.db import connections
+
+from django_keyspace.kv.django_internals import first_commit_hook, on_commit_first, open_savepoints
+from django_keyspace.redirects import sandboxes
+
+logger = logging.getLogger("django_keyspace.kv")
+
+
+class _Transaction:
+    """The labels of the models that were written in one transaction. As a commit hook, it lasts as long as that."""
+
+    def __init__(self) -> None:
+        self.labels: set[str] = set()
+        self._has_warned = False
+
+    def __call__(self) -> None:
+        pass
+
+    def warn(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "A database transaction was rolled back, but the changes to %s stay: key-value models take no part in "
+                "transactions. Write them in transaction.on_commit().",
+                ", ".join(sorted(self.labels)),
+            )
+
+
+class _Hook:
+    """A commit hook for the writes inside some savepoints. It warns if it is dropped without being called."""
+
+    def __init__(self, transaction: _Transaction, savepoints: frozenset[str]) -> None:
+        self.transaction, self.savepoints = transaction, savepoints
+        self._finalizer = weakref.finalize(self, transaction.warn)
+        self._finalizer.atexit = False
+
+    def __call__(self) -> None:
+        self._finalizer.detach()
+
+
+def warn_on_rollback(label: str) -> None:
+    """Note a write to a model in the open transactions of this thread."""
+    if sandboxes:  # tests roll back all the time
+        return
+    for connection in connections.all(initialized_only=True):
+        if not connection.in_atomic_block:
+            continue
+        latest, savepoints = first_commit_hook(connection), open_savepoints(connection)
+        transaction = latest.transaction if isinstance(latest, _Hook) else latest
+        if not isinstance(transaction, _Transaction):
+            on_commit_first(connection, transaction := _Transaction(), frozenset())
+        transaction.labels.add(label)
+        if not (isinstance(latest, _Hook) and savepoints <= latest.savepoints):
+            on_commit_first(connection, _Hook(transaction, savepoints), savepoints)

@@ -1,0 +1,317 @@
+"""What Django does for every model works for a key-value model, or is named; and models written for 0.1.0 still load."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import signal
+import warnings
+from typing import Any
+
+import pytest
+from django import forms
+from django.core import checks as django_checks
+from django.core.exceptions import ValidationError
+from django.core.management import call_command
+from django.db import connection, transaction
+from django.db import models as f
+from django.db.models import signals
+from django.test.utils import isolate_apps
+
+from django_keyspace import kv
+from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.kv import checks
+from django_keyspace.kv.persistence import rollbacks
+from tests.kv.test_orm_classes import Define
+from tests.kv.test_orm_classes import define as define
+
+
+@pytest.fixture(autouse=True)
+def disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Receivers know their sender by its id, which a later model may reuse."""
+    for each in (signals.class_prepared, signals.post_init):
+        monkeypatch.setattr(each, "receivers", list(each.receivers))
+
+
+def listening(**receivers: Any) -> Any:
+    """Return a field that connects receivers for its model, as ImageField does."""
+
+    class Listening(f.IntegerField):
+        def contribute_to_class(self, cls: type, name: str, **keywords: Any) -> None:
+            super().contribute_to_class(cls, name, **keywords)
+            for signal_name, receiver in receivers.items():
+                getattr(signals, signal_name).connect(receiver, cls, weak=False)
+
+    return Listening(default=0)
+
+
+def found(check: Any, model: Any) -> list[Any]:
+    return [each for each in check() if getattr(each.obj, "model", each.obj) is model]
+
+
+@pytest.mark.parametrize("body", [{}, {"__init__": lambda self, **values: kv.Model.__init__(self, **values)}])  # noqa: PLW0108
+def test_post_init_reaches_the_receivers_of_the_model(define: Define, body: dict[str, Any]) -> None:
+    def general(**sent: Any) -> None:
+        pytest.fail("It expects a table.")
+
+    seen = []
+    model = define(n=listening(post_init=lambda instance, **sent: seen.append(instance.n)), **body)
+    signals.post_init.connect(general)
+    try:
+        model.objects.create(n=4)
+        model.objects.get(pk=1), model.objects.get()
+    finally:
+        signals.post_init.disconnect(general)
+    assert seen == [4, 4, 4]
+
+
+def test_a_receiver_of_class_prepared_can_add_a_field(define: Define) -> None:
+    def add(sender: Any, **sent: Any) -> None:
+        sender.add_to_class("extra", f.IntegerField(unique=True))
+
+    things = define(n=listening(class_prepared=add)).objects
+    things.create(extra=3)
+    assert things.values("extra").get(extra=3) == {"extra": 3}
+
+
+def test_hooks_that_need_a_table_are_reported(define: Define) -> None:
+    model = define(
+        n=listening(class_prepared=lambda sender, **sent: sender._meta.managers), save_base=lambda self: None
+    )
+    first, second = found(checks.check_hooks, model)
+    assert "save_base" in first.msg and "class_prepared" in second.msg and model.objects.create()
+
+
+@pytest.mark.skipif(not hasattr(signal, "SIGUSR1"), reason="needs a signal")
+@pytest.mark.parametrize("where", ["class_prepared", "check", "pre_save"])
+def test_the_exception_of_a_signal_handler_passes_through(define: Define, where: str) -> None:
+    def interrupt(*args: Any, **kwargs: Any) -> None:
+        signal.raise_signal(signal.SIGUSR1)
+
+    def handler(number: int, frame: object) -> None:
+        raise TimeoutError
+
+    before = signal.signal(signal.SIGUSR1, handler)
+    try:
+        with pytest.raises(TimeoutError):
+            field = listening(class_prepared=interrupt) if where == "class_prepared" else f.IntegerField(default=0)
+            field.check = interrupt
+            model = define(n=field)
+            kv.pre_save.connect(interrupt, model)
+            checks.check_fields() if where == "check" else model.objects.update_or_create(n=1)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+
+
+def test_checks_of_fields_and_models_warn(define: Define) -> None:
+    class Checked(kv.Model):
+        class Meta:
+            abstract = True
+
+        @classmethod
+        def check(cls, **kwargs: Any) -> list[Any]:
+            return [*super().check(**kwargs), django_checks.Error("No.", obj=cls, id="site.E1")]
+
+    model = define(Checked, shared=f.JSONField(default={}), kind=f.CharField(choices=["wrong"]))
+    messages = found(checks.check_fields, model)
+    assert [each.id for each in messages] == ["fields.E010", "fields.E005", "site.E1"]
+    assert not any(each.is_serious() for each in messages)
+
+
+def test_relations_to_a_key_value_model_are_named(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
+    model = define()
+    with isolate_apps() as registry:
+
+        class Table(f.Model):
+            one = f.ForeignKey(model, f.CASCADE)
+            many = f.ManyToManyField("Thing")
+            other = f.ForeignKey("self", f.CASCADE)
+
+            class Meta:
+                app_label = "like_orm"
+
+    monkeypatch.setattr(registry, "get_models", lambda: [Table])
+    monkeypatch.setattr(checks, "apps", registry)
+    assert [(each.id, each.obj.name) for each in checks.check_relations()] == [
+        ("keyspace.W115", "one"),
+        ("keyspace.W115", "many"),
+    ]
+
+
+@pytest.mark.parametrize("names", [["a"], ["a", "b"]])
+def test_a_constraint_is_validated_and_reported_once(define: Define, names: list[str]) -> None:
+    meta = {"constraints": [f.UniqueConstraint(fields=names, name="once")]}
+    model = define(meta=meta, a=f.IntegerField(), b=f.IntegerField())
+    model.objects.create(a=1, b=1).validate_constraints()
+    twin = model(a=1, b=1)
+    twin.validate_constraints(exclude={"a"})
+    for validate in (twin.validate_constraints, twin.validate_unique, twin.full_clean):
+        with pytest.raises(ValidationError) as caught:
+            validate()
+        assert len(caught.value.messages) == 1
+    (errors,) = forms.modelform_factory(model, fields=["a", "b"])({"a": 1, "b": 1}).errors.values()
+    assert len(errors) == 1
+
+
+def test_unique_error_message_can_be_overridden(define: Define) -> None:
+    model = define(a=f.IntegerField(unique=True), unique_error_message=lambda *args: ValidationError("Taken."))
+    model.objects.create(a=1)
+    with pytest.raises(ValidationError, match="Taken"):
+        model(a=1).full_clean()
+
+
+def test_the_name_of_a_database_as_an_alias_warns(define: Define) -> None:
+    model = define(meta={"using": "other"}, n=f.IntegerField(default=0, unique=True))
+    for call in (
+        lambda: model.objects.using("default"),
+        lambda: model.objects.db_manager("default").count(),
+        lambda: model().save(using="default"),
+    ):
+        with pytest.warns(kv.AliasWarning, match="CACHES.'default'.") as caught:
+            call()
+        assert caught[0].filename == __file__
+    with warnings.catch_warnings(action="error"):
+        assert not model.objects.using("other").exists()
+        elsewhere = kv.QuerySet(model, "default").get()
+        elsewhere.full_clean(), elsewhere.save(), elsewhere.delete()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "is_named"),
+    [
+        (["flush", "--no-input"], True),
+        (["flush", "--no-input", "-v0"], False),
+        (["dumpdata"], True),
+        (["dumpdata", "-e", "like_orm.Thing"], False),
+        (["dumpdata", "django_keyspace"], False),
+    ],
+)
+def test_commands_name_what_they_leave_out(
+    define: Define, monkeypatch: pytest.MonkeyPatch, arguments: list[str], is_named: bool
+) -> None:
+    monkeypatch.setattr(f"django.core.management.commands.{arguments[0]}.Command.handle", lambda *a, **k: "ran")
+    define()
+    assert call_command(*arguments, stdout=io.StringIO(), stderr=(errors := io.StringIO())) == "ran"
+    assert ("like_orm.Thing" in errors.getvalue()) is is_named
+
+
+def test_the_shell_imports_models(define: Define, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
+    monkeypatch.setitem(globals(), "Thing", model := define())
+    model.__module__ = __name__
+    monkeypatch.setattr("django_keyspace.management.commands.shell.defined_models", lambda: [model])
+    call_command("shell", command="print(Thing._meta.label)", verbosity=0)
+    assert capsys.readouterr().out == "like_orm.Thing\n"
+
+
+# ------------------------------------------------------------------------------------------------- transactions
+
+
+@pytest.fixture
+def things(define: Define, transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> Any:
+    monkeypatch.setattr(rollbacks, "sandboxes", [])
+    return define(n=f.IntegerField(default=0)).objects
+
+
+@pytest.mark.parametrize("write", ["create()", "update(n=1)", "all().delete()", "get().delete()"])
+def test_a_rollback_logs_one_warning(things: Any, caplog: pytest.LogCaptureFixture, write: str) -> None:
+    for number in (1, 2):
+        things.all().delete(), things.create()
+        with transaction.atomic():
+            for _ in range(1 if "delete" in write else 50):
+                with transaction.atomic():
+                    eval(f"things.{write}")
+            transaction.set_rollback(True)
+        assert len(caplog.messages) == number and "like_orm.Thing" in caplog.messages[-1]
+
+
+def test_only_the_rollback_of_a_write_warns(things: Any, caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(ZeroDivisionError), transaction.atomic():
+        transaction.on_commit(lambda: 1 / 0)
+        for _ in range(50):
+            things.create()
+        assert len(connection.run_on_commit) == 3
+        with contextlib.suppress(LookupError), transaction.atomic():
+            things.count()
+            transaction.on_commit(things.create)
+            raise LookupError
+    assert not caplog.messages
+    with transaction.atomic():
+        things.create()
+        for _ in range(2):
+            with contextlib.suppress(LookupError), transaction.atomic():
+                things.create()
+                raise LookupError
+    assert len(caplog.messages) == 1
+
+
+def test_rollbacks_of_tests_are_silent(define: Define, db: None) -> None:
+    define().objects.create()
+    assert not connection.run_on_commit
+
+
+# ------------------------------------------------------------------------------------------------- release 0.1.0
+
+init = kv.Model.__init__
+CONSTRUCTORS = {
+    "keywords only": lambda self, *args, **values: init(self, **values),
+    "default": lambda self, *args, **values: init(self, *args, **{"text": "default"} | values),
+    "conversion": lambda self, *args, **values: init(self, *args, **{k: v * 2 for k, v in values.items()}),
+    "named field": lambda self, text="", *args, **values: init(self, *args, text=text, **values),
+    "own argument": lambda self, user, *args, **values: init(self, *args, **values),
+    "positions only": lambda self, *args: init(self, *args),  # noqa: PLW0108 - the signature matters
+}
+
+
+@pytest.mark.parametrize("name", CONSTRUCTORS)
+def test_constructors_load_the_stored_values(define: Define, name: str) -> None:
+    define(text=f.TextField()).objects.create(text="stored")
+    thing = define(text=f.TextField(), __init__=CONSTRUCTORS[name]).objects.get()
+    assert {name: value for name, value in vars(thing).items() if name != "_state"} == {"id": 1, "text": "stored"}
+
+
+def test_plain_loading_runs_no_code(define: Define) -> None:
+    def shout(self: Any, name: str, value: Any) -> None:
+        vars(self)[name] = value + "!" if name == "text" else value
+
+    define(text=f.TextField()).objects.create(text="a")
+    for plain, expected in ((False, "a!"), (True, "a")):
+        assert (
+            define(meta={"plain_loading": plain}, text=f.TextField(), __setattr__=shout).objects.get().text == expected
+        )
+
+
+def test_default_manager_name(define: Define) -> None:
+    base = define(meta={"abstract": True}, objects=kv.Manager())
+    assert define(base, meta={"default_manager_name": "objects"}, own=kv.Manager())._default_manager.name == "objects"
+    with pytest.raises(ConfigurationError, match="Choices are: objects"):
+        define(base, meta={"default_manager_name": "object"})
+
+
+@pytest.mark.parametrize(
+    "name", ["from_db", "check", "save_base", "get_constraints", "add_to_class", "date_error_message"]
+)
+def test_names_that_were_free(define: Define, name: str) -> None:
+    def setter(self: Any, name: str, value: Any) -> None:
+        vars(self)[name] = value
+
+    field = define(**{name: f.IntegerField()}, __setattr__=setter)
+    field.objects.create(**{name: 3}).full_clean()
+    assert getattr(field.objects.get(), name) == 3 and not found(checks.check_fields, field)
+    for own in (classmethod(lambda cls, row: row), lambda self, row: row):
+        model = define(**{name: own})
+        assert getattr(model.objects.get(), name)(5) == 5 and not found(checks.check_fields, model)
+
+
+def test_names_of_query_sets_that_were_free(define: Define) -> None:
+    class Searching(kv.QuerySet):
+        def search(self, text: str) -> Any:
+            found = self._matching(text)
+            found.query = text
+            return found
+
+        def _matching(self, text: str) -> Any:
+            return self.filter(text__contains=text)
+
+    things = define(text=f.TextField(), objects=Searching.as_manager()).objects
+    things.create(text="abc")
+    assert things.search("b").query == "b" and things.filter(pk__in=things.search("b")).count() == 1
