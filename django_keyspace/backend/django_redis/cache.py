@@ -17,6 +17,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.arguments import KeyMatcher
 from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.backend.django_redis.client import Client
 from django_keyspace.backend.django_redis.errors import as_redis_error, redis_errors
 from django_keyspace.backend.django_redis.lock import DjangoRedisLock
 from django_keyspace.backend.django_redis.options import translate_options
@@ -72,27 +73,19 @@ def _methods(
     return twins(guarded, getattr(KeyspaceCache, steps.__name__.removeprefix("_redis_")).__name__)
 
 
-class _NoClient:
-    """Stands in for ``cache.client``, so that code can test its type. Any other use is refused."""
-
-    def __getattr__(self, name: str) -> object:
-        raise AttributeError(
-            f"cache.client.{name} needs Redis. Use the cache's own methods; cache.batch() replaces pipelines."
-        )
-
-
 @show_async_calls
 class DjangoRedisCache(KeyspaceCache):
     """A replacement for ``django_redis.cache.RedisCache`` that shares its records with ``KeyspaceCache``.
 
-    Methods that django-redis does not have are inherited unchanged. Every ``client`` argument must be None.
+    Methods that django-redis does not have are inherited unchanged. A ``client`` argument must be None or the result of
+    ``cache.client.get_client()``.
     """
 
-    client = _NoClient()
     _reread, _areread = KeyspaceCache._reread, KeyspaceCache._areread
     _translate_options = staticmethod(translate_options)
 
     def __init__(self, server: Any, params: dict[str, Any]) -> None:
+        self._given_options = params.get("OPTIONS") or {}
         try:
             params = {**params, "OPTIONS": translate_options(server, params)}
         except ConfigurationError:
@@ -100,38 +93,49 @@ class DjangoRedisCache(KeyspaceCache):
                 raise
         super().__init__(server, params)
 
+    @functools.cached_property
+    def client(self) -> Client:
+        """The source of a ``redis.Redis`` for this alias: ``cache.client.get_client()``."""
+        return Client(self, self._given_options.get("CONNECTION_POOL_KWARGS") or {})
+
+    def _check_client(self, client: object) -> None:
+        if client is not None and client is not self.client.get_client():
+            raise NotSupported(
+                "This cache cannot use a pipeline or another Redis client. Remove the argument, or use cache.batch()."
+            )
+
     def _key(self, key: object, version: Version) -> bytes:
         """Return the stored key. Like Redis, this accepts any text without warning about memcached's limits."""
         return _encoded(self.key_func(key, self.key_prefix, self.version if version is None else version))
 
     # ------------------------------------------------------------------------------------------- values
 
-    def get(self, key: object, default: Any = None, version: Version = None, client: None = None) -> Any:
+    def get(self, key: object, default: Any = None, version: Version = None, client: object = None) -> Any:
         """Return a key's value, or ``default``."""
-        _refuse_client(client)
+        self._check_client(client)
         try:
             return super().get(key, default, version)
         except KeyspaceError as error:
             raise as_redis_error(error) from error.__cause__
 
-    async def aget(self, key: object, default: Any = None, version: Version = None, client: None = None) -> Any:
+    async def aget(self, key: object, default: Any = None, version: Version = None, client: object = None) -> Any:
         """Return a key's value, or ``default``."""
-        _refuse_client(client)
+        self._check_client(client)
         with redis_errors():
             return await super().aget(key, default, version)
 
     def _redis_get_many(
-        self, keys: Iterable[object], version: Version = None, client: None = None
+        self, keys: Iterable[object], version: Version = None, client: object = None
     ) -> Steps[dict[Any, Any]]:
         """Return a dict of the keys that exist, with their values."""
-        _refuse_client(client)
+        self._check_client(client)
         return (yield from self._get_many(keys, version))
 
     get_many, aget_many = _methods(_redis_get_many, none_if_ignored=False)
 
-    def _redis_has_key(self, key: object, version: Version = None, client: None = None) -> Steps[bool]:
+    def _redis_has_key(self, key: object, version: Version = None, client: object = None) -> Steps[bool]:
         """Return whether a key exists."""
-        _refuse_client(client)
+        self._check_client(client)
         return (yield from self._has_key(key, version))
 
     has_key, ahas_key = _methods(_redis_has_key)
@@ -142,14 +146,14 @@ class DjangoRedisCache(KeyspaceCache):
         value: object,
         timeout: Timeout = DEFAULT_TIMEOUT,
         version: Version = None,
-        client: None = None,
+        client: object = None,
         nx: bool = False,
         xx: bool = False,
         *,
         tags: object = None,
     ) -> Steps[bool]:
         """Store a value, and return whether it was stored. A timeout of 0 deletes the key, and returns whether it existed."""
-        _refuse_client(client)
+        self._check_client(client)
         if not nx and self._expire(timeout) == 0:
             return (yield from self._delete(key, version))
         return (yield from self._set(key, value, timeout, version, nx, xx, tags=tags))
@@ -162,7 +166,7 @@ class DjangoRedisCache(KeyspaceCache):
         value: object,
         timeout: Timeout = DEFAULT_TIMEOUT,
         version: Version = None,
-        client: None = None,
+        client: object = None,
         *,
         tags: object = None,
     ) -> Steps[bool]:
@@ -176,28 +180,28 @@ class DjangoRedisCache(KeyspaceCache):
         data: Mapping[Any, object],
         timeout: Timeout = DEFAULT_TIMEOUT,
         version: Version = None,
-        client: None = None,
+        client: object = None,
         *,
         tags: object = None,
     ) -> Steps[None]:
         """Store several values atomically."""
-        _refuse_client(client)
+        self._check_client(client)
         yield from self._set_many(data, timeout, version, tags=tags)
 
     set_many, aset_many = _methods(_redis_set_many)
 
     def _redis_delete(
-        self, key: object, version: Version = None, prefix: str | None = None, client: None = None
+        self, key: object, version: Version = None, prefix: str | None = None, client: object = None
     ) -> Steps[bool]:
         """Delete a key, and return whether it existed. ``prefix`` replaces the alias's ``KEY_PREFIX``."""
-        _refuse_client(client)
+        self._check_client(client)
         return (yield from self._with_prefix(prefix)._delete(key, version))
 
     delete, adelete = _methods(_redis_delete)
 
-    def _redis_delete_many(self, keys: Iterable[object], version: Version = None, client: None = None) -> Steps[int]:
+    def _redis_delete_many(self, keys: Iterable[object], version: Version = None, client: object = None) -> Steps[int]:
         """Delete several keys, and return how many existed."""
-        _refuse_client(client)
+        self._check_client(client)
         return (yield from self._remove_bulk(keys, version=version))
 
     delete_many, adelete_many = _methods(_redis_delete_many)
@@ -209,10 +213,10 @@ class DjangoRedisCache(KeyspaceCache):
     clear, aclear = _methods(_redis_clear)
 
     def _redis_incr_version(
-        self, key: object, delta: int = 1, version: Version = None, client: None = None
+        self, key: object, delta: int = 1, version: Version = None, client: object = None
     ) -> Steps[int]:
         """Move a key to a later version, and return that version."""
-        _refuse_client(client)
+        self._check_client(client)
         return (yield from self._incr_version(key, delta, version))
 
     incr_version, aincr_version = _methods(_redis_incr_version)
@@ -230,7 +234,7 @@ class DjangoRedisCache(KeyspaceCache):
         key: object,
         delta: int = 1,
         version: Version = None,
-        client: None = None,
+        client: object = None,
         ignore_key_check: bool = False,
         *,
         default: int | None = None,
@@ -245,7 +249,7 @@ class DjangoRedisCache(KeyspaceCache):
             MissingKey: (a ValueError) the key is missing.
             NotANumber: (a TypeError) the value does not support the addition.
         """
-        _refuse_client(client)
+        self._check_client(client)
         if ignore_key_check and default is None:
             default, timeout = 0, None if timeout is DEFAULT_TIMEOUT else timeout
         if type(delta) is int and INT64_MIN <= delta <= INT64_MAX:
@@ -282,7 +286,7 @@ class DjangoRedisCache(KeyspaceCache):
         key: object,
         delta: int = 1,
         version: Version = None,
-        client: None = None,
+        client: object = None,
         *,
         default: int | None = None,
         timeout: Timeout = DEFAULT_TIMEOUT,
@@ -294,14 +298,14 @@ class DjangoRedisCache(KeyspaceCache):
 
     # ------------------------------------------------------------------------------------------- expiry
 
-    def _redis_pttl(self, key: object, version: Version = None, client: None = None) -> Steps[int | None]:
+    def _redis_pttl(self, key: object, version: Version = None, client: object = None) -> Steps[int | None]:
         """Return the milliseconds until a key expires: None if it never does, 0 if it is missing."""
-        _refuse_client(client)
+        self._check_client(client)
         return (yield from self._pttl(key, version))
 
     pttl, apttl = _methods(_redis_pttl, none_if_ignored=False)
 
-    def _redis_ttl(self, key: object, version: Version = None, client: None = None) -> Steps[int | None]:
+    def _redis_ttl(self, key: object, version: Version = None, client: object = None) -> Steps[int | None]:
         """Like :meth:`pttl`, rounded to whole seconds."""
         left_ms = yield from self._redis_pttl(key, version, client)
         return None if left_ms is None else (left_ms + 500) // 1000
@@ -309,10 +313,10 @@ class DjangoRedisCache(KeyspaceCache):
     ttl, attl = _methods(_redis_ttl, none_if_ignored=False)
 
     def _redis_touch(
-        self, key: object, timeout: Timeout = DEFAULT_TIMEOUT, version: Version = None, client: None = None
+        self, key: object, timeout: Timeout = DEFAULT_TIMEOUT, version: Version = None, client: object = None
     ) -> Steps[bool]:
         """Set a key's timeout, and return whether the key exists. With None, this is :meth:`persist`."""
-        _refuse_client(client)
+        self._check_client(client)
         if self._expire(timeout) is None:
             left_ms = (yield from ops.at("safe", 0, None, ("ttl", self._database, self._key(key, version))))[0]
             if left_ms is None or left_ms < 0:
@@ -321,13 +325,15 @@ class DjangoRedisCache(KeyspaceCache):
 
     touch, atouch = _methods(_redis_touch)
 
-    def _redis_persist(self, key: object, version: Version = None, client: None = None) -> Steps[bool]:
+    def _redis_persist(self, key: object, version: Version = None, client: object = None) -> Steps[bool]:
         """Remove a key's expiry, and return whether it had one."""
         return (yield from self._redis_touch(key, None, version, client))
 
     persist, apersist = _methods(_redis_persist)
 
-    def _redis_expire(self, key: object, timeout: Timeout, version: Version = None, client: None = None) -> Steps[bool]:
+    def _redis_expire(
+        self, key: object, timeout: Timeout, version: Version = None, client: object = None
+    ) -> Steps[bool]:
         """Set a key's timeout in whole seconds, and return whether the key exists."""
         if isinstance(timeout, timedelta):
             timeout = int(timeout.total_seconds())
@@ -336,7 +342,7 @@ class DjangoRedisCache(KeyspaceCache):
     expire, aexpire = _methods(_redis_expire)
 
     def _redis_pexpire(
-        self, key: object, timeout: Timeout, version: Version = None, client: None = None
+        self, key: object, timeout: Timeout, version: Version = None, client: object = None
     ) -> Steps[bool]:
         """Set a key's timeout in milliseconds, and return whether the key exists."""
         return (yield from self._redis_touch(key, duration_ms(self._finite(timeout)), version, client))
@@ -344,19 +350,19 @@ class DjangoRedisCache(KeyspaceCache):
     pexpire, apexpire = _methods(_redis_pexpire)
 
     def _redis_expire_at(
-        self, key: object, when: datetime | int, version: Version = None, client: None = None
+        self, key: object, when: datetime | int, version: Version = None, client: object = None
     ) -> Steps[bool]:
         """Let a key expire at a datetime or a Unix time. A naive datetime is in the process's time zone."""
-        _refuse_client(client)
+        self._check_client(client)
         return (yield from self._expire_at(key, int(when.timestamp()) if isinstance(when, datetime) else when, version))
 
     expire_at, aexpire_at = _methods(_redis_expire_at)
 
     def _redis_pexpire_at(
-        self, key: object, when: datetime | int, version: Version = None, client: None = None
+        self, key: object, when: datetime | int, version: Version = None, client: object = None
     ) -> Steps[bool]:
         """Like :meth:`expire_at`, in milliseconds."""
-        _refuse_client(client)
+        self._check_client(client)
         return (
             yield from self._expire_at(key, when.timestamp() if isinstance(when, datetime) else when / 1000, version)
         )
@@ -373,9 +379,9 @@ class DjangoRedisCache(KeyspaceCache):
 
     # ------------------------------------------------------------------------------------------- patterns
 
-    def _redis_keys(self, search: str = "*", version: Version = None, client: None = None) -> Steps[list[str]]:
+    def _redis_keys(self, search: str = "*", version: Version = None, client: object = None) -> Steps[list[str]]:
         """Return the keys that match a Redis pattern."""
-        _refuse_client(client)
+        self._check_client(client)
         pattern, keys = self._pattern(search, version), list[str]()
         scan = RangeScan(self._database, pattern.prefix)
         for call in scan:
@@ -385,10 +391,10 @@ class DjangoRedisCache(KeyspaceCache):
     keys, akeys = _methods(_redis_keys)
 
     def iter_keys(
-        self, search: str = "*", itersize: int | None = None, client: None = None, version: Version = None
+        self, search: str = "*", itersize: int | None = None, client: object = None, version: Version = None
     ) -> Iterator[str]:
         """Yield the keys that match a Redis pattern. ``itersize`` is a hint that has no effect."""
-        _refuse_client(client)
+        self._check_client(client)
         pattern = self._pattern(search, version)
         scan = RangeScan(self._database, pattern.prefix)
         with redis_errors():
@@ -396,10 +402,10 @@ class DjangoRedisCache(KeyspaceCache):
                 yield from self._matches(pattern, scan.take(self._execute(call)), version)
 
     async def aiter_keys(
-        self, search: str = "*", itersize: int | None = None, client: None = None, version: Version = None
+        self, search: str = "*", itersize: int | None = None, client: object = None, version: Version = None
     ) -> AsyncIterator[str]:
         """Like :meth:`iter_keys`, without blocking the event loop."""
-        _refuse_client(client)
+        self._check_client(client)
         pattern = self._pattern(search, version)
         scan = RangeScan(self._database, pattern.prefix)
         with redis_errors():
@@ -412,11 +418,11 @@ class DjangoRedisCache(KeyspaceCache):
         pattern: str,
         version: Version = None,
         prefix: str | None = None,
-        client: None = None,
+        client: object = None,
         itersize: int | None = None,
     ) -> Steps[int]:
         """Delete the keys that match a Redis pattern, and return their number. ``prefix`` replaces ``KEY_PREFIX``."""
-        _refuse_client(client)
+        self._check_client(client)
         stored = self._with_prefix(prefix)._pattern(pattern, version)
         return (
             yield from self._delete_matching(
@@ -463,7 +469,7 @@ class DjangoRedisCache(KeyspaceCache):
         sleep: Seconds = 0.1,
         blocking: bool = True,
         blocking_timeout: Seconds | None = None,
-        client: None = None,
+        client: object = None,
         thread_local: bool = True,
     ) -> DjangoRedisLock:
         """Return a lock that is stored under ``key`` itself. It is not acquired yet.
@@ -475,12 +481,5 @@ class DjangoRedisCache(KeyspaceCache):
             blocking_timeout: the longest wait in seconds; None for no limit.
             thread_local: False lets another thread release the lock.
         """
-        _refuse_client(client)
+        self._check_client(client)
         return DjangoRedisLock(self, self._key(key, version), timeout, sleep, blocking, blocking_timeout, thread_local)
-
-
-def _refuse_client(client: object) -> None:
-    if client is not None:
-        raise NotSupported(
-            "This cache cannot use a Redis client. Remove the argument; cache.batch() replaces pipelines."
-        )

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from django.conf import settings
 
+from django_keyspace.backend.django_redis.client import ENCODING_OPTIONS
 from django_keyspace.conf import OPTIONS
 from django_keyspace.foreign_options import restore_case, translate
 from django_keyspace.locations import find_place
@@ -45,7 +46,7 @@ def translate_options(location: object, params: Mapping[str, Any]) -> dict[str, 
     for name in options.keys() - native.keys():
         equivalent = translate(name, options, is_remote)
         translated |= equivalent
-        if not equivalent and options[name]:
+        if not equivalent and options[name] and not _sets_encoding(name, options[name]):
             ignored.append(str(name))
     if ignored:
         _log_once(", ".join(sorted(ignored)))
@@ -54,6 +55,14 @@ def translate_options(location: object, params: Mapping[str, Any]) -> dict[str, 
         _remembered.clear()
     _remembered[identity] = (given, translated)  # holding on to the options keeps their id unique
     return translated
+
+
+def _sets_encoding(name: str, value: object) -> bool:
+    return (
+        name == "CONNECTION_POOL_KWARGS"
+        and isinstance(value, Mapping)
+        and not value.keys().isdisjoint(ENCODING_OPTIONS)
+    )
 
 
 def _is_native(name: str) -> bool:

@@ -49,7 +49,7 @@ REPLACED: Final[dict[str, Replaced]] = {
     **{name: Replaced(_SCRIPT.format(name, function, "set")) for name, function in _SETS.items()},
     **{name: Replaced(_SORTED.format(name)) for name in _SORTED_SETS},
     "client": Replaced(
-        "This cache has no client, since it needs no Redis. cache.batch() and cache.atomic() do what pipelines do."
+        "KeyspaceCache has no Redis client. Use django_keyspace.backend.DjangoRedisCache as the BACKEND for one."
     ),
 }
 """The names of django-redis that have no counterpart, with what to use instead."""

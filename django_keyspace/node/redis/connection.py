@@ -9,9 +9,6 @@ from functools import partial
 from typing import Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, Overloaded, ProtocolError
-from django_keyspace.node.redis.errors import error_reply
-from django_keyspace.node.redis.protocol import ErrorReply, Request, RequestReader, encode
-from django_keyspace.node.redis.session import Listener, Session
 from django_keyspace.node.server.base_connection import (
     HANDSHAKE_TIMEOUT_S,
     OUTPUT_FLUSH_BYTES,
@@ -21,6 +18,10 @@ from django_keyspace.node.server.foreign_calls import StepRunner
 from django_keyspace.node.server.interfaces import Service
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.protocol.frames import ClientHello
+from django_keyspace.store.redis.errors import error_reply
+from django_keyspace.store.redis.protocol import ErrorReply, Request, RequestReader, encode
+from django_keyspace.store.redis.session import Listener, Session
+from django_keyspace.store.redis.table import Context
 
 _OVERLAPPING: Final = ("read", "write")
 """Kinds of commands that may be in flight together with others of the same kind."""
@@ -29,11 +30,11 @@ _OVERLAPPING: Final = ("read", "write")
 class RedisConnection(BaseConnection):
     """Serves one client of the Redis protocol."""
 
-    def __init__(self, listener: Listener, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__(listener.service, loop)
-        self._reader = RequestReader(listener.service.hello.frame_bytes_max)
-        self._runner = StepRunner(listener.service, self, loop)
-        self._session = Session(listener, self.peer)
+    def __init__(self, service: Service, listener: Listener, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(service, loop)
+        self._reader = RequestReader(service.hello.frame_bytes_max)
+        self._runner = StepRunner(service, self, loop)
+        self._session = Session(listener, self.peer, Context(0, service.limits, service.store.log_time_ms))
         self._backlog: deque[Request] = deque()
         self._replies: deque[list[bytes]] = deque()  # a slot for each request, empty until its reply is ready
         self._kind_in_flight = ""
@@ -127,4 +128,4 @@ class RedisConnection(BaseConnection):
 
 def redis_factory(service: Service, loop: asyncio.AbstractEventLoop) -> Callable[[], RedisConnection]:
     """Return the protocol factory of a Redis listener."""
-    return partial(RedisConnection, Listener(service), loop)
+    return partial(RedisConnection, service, Listener(service), loop)

@@ -122,8 +122,8 @@ def test_refusals(make_cache):
         cache.keys("*")
     with pytest.raises(NotSupported, match="Redis client"):
         cache.delete("a", client=object())
-    with pytest.raises(AttributeError, match="get_client needs Redis"):
-        cache.client.get_client()
+    with pytest.raises(AttributeError, match="has no connection_factory"):
+        cache.client.connection_factory()
 
 
 def test_a_full_store_keeps_a_lock_without_a_timeout(store_folder):

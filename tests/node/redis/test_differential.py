@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.node.redis.commands import COMMANDS
+from django_keyspace.store.redis.commands import COMMANDS
 from django_keyspace.testing import running_cluster, running_node
 from tests.node.redis.helpers import address_of
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from django_keyspace.node.redis import information, keys, scripts, strings, transactions
-from django_keyspace.node.redis.table import COMMANDS, Command
+from django_keyspace.store.redis import information, keys, scripts, strings, transactions
+from django_keyspace.store.redis.table import COMMANDS, Command
 
 __all__ = ["COMMANDS", "find_command", "information", "keys", "scripts", "strings", "transactions"]
 

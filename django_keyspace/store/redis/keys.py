@@ -10,8 +10,14 @@ from threading import Lock
 from typing import Final
 
 from django_keyspace.exceptions import ValueTooLarge
-from django_keyspace.node.redis.protocol import OK, ErrorReply, Status
-from django_keyspace.node.redis.table import (
+from django_keyspace.operations import AFTER, DEADLINE_MS_MAX, INT64_MIN, KEY_BYTES_MAX, PAGE_ROWS_MAX, ops
+from django_keyspace.operations.range_scans import RangeScan
+from django_keyspace.operations.searches import count_keys
+from django_keyspace.operations.steps import Steps
+from django_keyspace.protocol.redis_patterns import Pattern
+from django_keyspace.store.record import HEADER_BYTES, deadline_of
+from django_keyspace.store.redis.protocol import OK, ErrorReply, Status
+from django_keyspace.store.redis.table import (
     ALL_KEYS,
     ONE_KEY,
     Context,
@@ -19,13 +25,7 @@ from django_keyspace.node.redis.table import (
     command,
     syntax_error,
 )
-from django_keyspace.node.redis.values import integer_of
-from django_keyspace.operations import AFTER, DEADLINE_MS_MAX, INT64_MIN, KEY_BYTES_MAX, PAGE_ROWS_MAX, ops
-from django_keyspace.operations.range_scans import RangeScan
-from django_keyspace.operations.searches import count_keys
-from django_keyspace.operations.steps import Steps
-from django_keyspace.protocol.redis_patterns import Pattern
-from django_keyspace.store.record import HEADER_BYTES, deadline_of
+from django_keyspace.store.redis.values import integer_of
 
 CURSORS_MAX: Final = 10_000
 ROWS_DEFAULT: Final = 10

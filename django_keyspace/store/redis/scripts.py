@@ -7,16 +7,16 @@ from collections.abc import Sequence
 from hashlib import sha1
 from typing import TYPE_CHECKING, Final
 
-from django_keyspace.node.redis.protocol import OK, ErrorReply, Status
-from django_keyspace.node.redis.table import (
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.redis.protocol import OK, ErrorReply, Status
+from django_keyspace.store.redis.table import (
     command,
 )
-from django_keyspace.node.redis.values import EVICTABLE, integer_of
-from django_keyspace.operations.steps import Steps
+from django_keyspace.store.redis.values import integer_of
 from django_keyspace.store.scripting import script_call, script_result
 
 if TYPE_CHECKING:
-    from django_keyspace.node.redis.session import Session
+    from django_keyspace.store.redis.session import Session
 
 SCRIPTS_MAX: Final = 1_000
 SCRIPT_BYTES_MAX: Final = 100_000
@@ -68,7 +68,7 @@ def evalsha(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
         (digest.lower(), rest[:keys], rest[keys:]),
         sources=[("user_script", f"function _redis_script(KEYS, ARGV) {source}\nend")],
         library=LIBRARY,
-        flags=EVICTABLE,
+        flags=session.flags,
     )
     return reply_from_lua(script_result(answer, text=False))
 

@@ -10,18 +10,19 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError, ScriptLimit, ValueTooLarge
-from django_keyspace.node.redis.errors import VALUE_ERRORS, error_reply
-from django_keyspace.node.redis.protocol import NULL_ARRAY, OK, ErrorReply, Request
-from django_keyspace.node.redis.scripts import LIBRARY, reply_from_lua
-from django_keyspace.node.redis.table import ALL_KEYS, Command, Context, NeedsIsolation, command
 from django_keyspace.operations import BATCH_OPERATIONS_MAX, Call, Limits, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import unchanged
+from django_keyspace.store.redis.errors import VALUE_ERRORS, error_reply
+from django_keyspace.store.redis.protocol import NULL_ARRAY, OK, ErrorReply, Request
+from django_keyspace.store.redis.scripts import LIBRARY, reply_from_lua
+from django_keyspace.store.redis.table import ALL_KEYS, Command, Context, NeedsIsolation, command
+from django_keyspace.store.redis.values import EVICTABLE
 from django_keyspace.store.replies import dropped_reply
 from django_keyspace.store.scripting import script_call, script_result
 
 if TYPE_CHECKING:
-    from django_keyspace.node.redis.session import Session
+    from django_keyspace.store.redis.session import Session
 
 ISOLATED_TIME_MS: Final = 8_000
 """Less than the time that a follower waits for the leader."""
@@ -118,7 +119,7 @@ def exec_(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
 
 def _run(session: Session, queue: list[Queued], conditions: Conditions) -> Steps[list[object] | None]:
     """Return the replies, or None if a watched key has changed."""
-    isolated = run_isolated(session.database, [request for _, request in queue], conditions)
+    isolated = run_isolated(session, [request for _, request in queue], conditions)
     try:
         return (yield from _run_as_one_operation(session, queue, conditions))
     except NeedsIsolation:
@@ -135,7 +136,7 @@ def _run(session: Session, queue: list[Queued], conditions: Conditions) -> Steps
 
 def _run_as_one_operation(session: Session, queue: list[Queued], conditions: Conditions) -> Steps[list[object] | None]:
     """Return the replies, or None if a watched key has changed. Raises :class:`NeedsIsolation`."""
-    context = Context(session.database, session.limits, session.now_ms)
+    context = Context(session.database, session.limits, session.now_ms, flags=session.flags)
     replies: list[object] = [None] * len(queue)
     waiting: dict[int, Steps[object]] = {}
     calls: list[Call] = []
@@ -178,8 +179,10 @@ def _finish(steps: Steps[object], result: object) -> object:
     raise RuntimeError(f"A command with a second operation ({call[0]}) must be of the kind 'multistep'.")
 
 
-def run_isolated(database: int, requests: Sequence[Request], conditions: Conditions) -> Steps[list[object] | None]:
+def run_isolated(context: Context, requests: Sequence[Request], conditions: Conditions) -> Steps[list[object] | None]:
     """Run commands atomically in ``isolation.py``. Returns their replies, or None if a condition does not hold."""
-    answer = yield script_call(database, "exec", (requests, conditions), library=LIBRARY, time_ms=ISOLATED_TIME_MS)
+    # Nodes of 0.2.0 take no flags, and write evictable records.
+    arguments = (requests, conditions) if context.flags == EVICTABLE else (requests, conditions, context.flags)
+    answer = yield script_call(context.database, "exec", arguments, library=LIBRARY, time_ms=ISOLATED_TIME_MS)
     replies = script_result(answer, text=False)
     return None if replies is None else [reply_from_lua(reply) for reply in replies]

@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from hmac import compare_digest
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace import __version__
 from django_keyspace.exceptions import AuthenticationFailed
-from django_keyspace.node.redis.protocol import OK, ErrorReply, Status, Verbatim
-from django_keyspace.node.redis.table import (
+from django_keyspace.operations import ops
+from django_keyspace.operations.steps import Steps
+from django_keyspace.protocol.shared_secret import secrets_of
+from django_keyspace.store.redis.protocol import OK, ErrorReply, Status, Verbatim
+from django_keyspace.store.redis.table import (
     COMMANDS,
     Command,
     Context,
@@ -18,13 +22,10 @@ from django_keyspace.node.redis.table import (
     command,
     syntax_error,
 )
-from django_keyspace.node.redis.values import integer_of
-from django_keyspace.operations import ops
-from django_keyspace.operations.steps import Steps
-from django_keyspace.protocol.shared_secret import secrets_of
+from django_keyspace.store.redis.values import integer_of
 
 if TYPE_CHECKING:
-    from django_keyspace.node.redis.session import Session
+    from django_keyspace.store.redis.session import Session
 
 REDIS_VERSION: Final = "7.0.0"
 """The version of Redis that the node imitates. Clients choose features by it."""
@@ -74,8 +75,8 @@ def select(context: Context, arguments: Sequence[bytes]) -> object:
 
 
 def _authenticate(session: Session, user: bytes, password: bytes) -> None:
-    secret = session.service.secret
-    if secret is None:
+    secret = session.secret
+    if secret is None or session.service is None:
         return
     if user != b"default" or not any(compare_digest(password, one) for one in secrets_of(secret)):
         session.is_leaving = True  # as the node's own clients are sent away
@@ -88,7 +89,7 @@ def _authenticate(session: Session, user: bytes, password: bytes) -> None:
 def auth(session: Session, arguments: Sequence[bytes]) -> object:
     if len(arguments) > 2:
         raise syntax_error()
-    if session.service.secret is None and len(arguments) == 1:
+    if session.secret is None and len(arguments) == 1:
         raise ErrorReply(
             "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration "
             "is correct?"
@@ -137,7 +138,8 @@ def _name(text: bytes) -> str:
 
 
 def _role(session: Session) -> str:
-    return "master" if session.service.members()["leader"] in (None, session.service.hello.node) else "replica"
+    node = session.service
+    return "master" if node is None or node.members()["leader"] in (None, node.hello.node) else "replica"
 
 
 @command("client", -2, "session")
@@ -216,14 +218,15 @@ def _row(row: Command) -> list[Any]:
 @command("info", -1, "server")
 def info(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     figures = yield from ops.status()
-    metrics, sessions, is_master = session.service.metrics, list(session.listener.sessions), _role(session) == "master"
+    node, sessions, is_master = session.service, list(session.listener.sessions), _role(session) == "master"
+    uptime_s = int(monotonic() - session.listener.started_s)
     sections: dict[str, dict[str, Any]] = {
         "Server": {
             "redis_version": REDIS_VERSION,
             "redis_mode": "standalone",
             "keyspace_version": __version__,
-            "uptime_in_seconds": int(metrics.uptime_s),
-            "uptime_in_days": int(metrics.uptime_s) // 86_400,
+            "uptime_in_seconds": uptime_s,
+            "uptime_in_days": uptime_s // 86_400,
         },
         "Clients": {"connected_clients": len(sessions)},
         "Memory": {
@@ -235,14 +238,14 @@ def info(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
         },
         "Persistence": {"loading": 0},
         "Stats": {
-            "total_connections_received": metrics.connections,
-            "total_commands_processed": sum(metrics.requests.values()),
+            "total_connections_received": node.metrics.connections if node else len(sessions),
+            "total_commands_processed": sum(node.metrics.requests.values()) if node else 0,
             "keyspace_hits": figures.get("hits", 0),
             "keyspace_misses": figures.get("misses", 0),
         },
         "Replication": {
             "role": "master" if is_master else "slave",
-            "connected_slaves": len(session.service.members()["nodes"]) - 1 if is_master else 0,
+            "connected_slaves": len(node.members()["nodes"]) - 1 if node and is_master else 0,
         },
         "Keyspace": {
             f"db{number}": f"keys={records},kept={kept}"
@@ -287,6 +290,8 @@ def config(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
 @command("slowlog", -2, "session")
 def slowlog(session: Session, arguments: Sequence[bytes]) -> object:
     word, rest = arguments[0].upper(), arguments[1:]
+    if session.service is None:
+        raise ErrorReply("ERR SLOWLOG is only available on a node's Redis port. Run manage.py keyspace_slowlog.")
     slow_calls = session.service.metrics.slow_calls
     if word == b"LEN" and not rest:
         return len(slow_calls.latest)

@@ -7,9 +7,12 @@ from functools import partial
 from typing import Final
 
 from django_keyspace.exceptions import NotANumber, WrongType
-from django_keyspace.node.redis.errors import OVERFLOW, VALUE_ERRORS
-from django_keyspace.node.redis.protocol import OK, ErrorReply
-from django_keyspace.node.redis.table import (
+from django_keyspace.operations import DEADLINE_MS_MAX, INT64_MAX, INT64_MIN, KEEP, Expire, Value, ops
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.record import Flag, unchanged, unpack_header
+from django_keyspace.store.redis.errors import OVERFLOW, VALUE_ERRORS
+from django_keyspace.store.redis.protocol import OK, ErrorReply
+from django_keyspace.store.redis.table import (
     ALL_KEYS,
     ONE_KEY,
     Context,
@@ -18,7 +21,7 @@ from django_keyspace.node.redis.table import (
     command,
     syntax_error,
 )
-from django_keyspace.node.redis.values import (
+from django_keyspace.store.redis.values import (
     EVICTABLE,
     add_floats,
     float_text,
@@ -27,9 +30,6 @@ from django_keyspace.node.redis.values import (
     piece_of,
     value_of,
 )
-from django_keyspace.operations import DEADLINE_MS_MAX, INT64_MAX, INT64_MIN, KEEP, Expire, Value, ops
-from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import Flag, unchanged, unpack_header
 
 _EXPIRY_OPTIONS: Final = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})
 
@@ -89,7 +89,7 @@ def set_(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     options, expiry = _options(words, b"NX", b"XX", b"GET", b"KEEPTTL")
     expire = expire_of(*expiry, "set") if expiry else KEEP if b"KEEPTTL" in options else None
     presence = "absent" if b"NX" in options else "present" if b"XX" in options else "always"
-    call = ("set", context.database, key, value_of(data), expire, presence)
+    call = ("set", context.database, key, value_of(data, context.flags), expire, presence)
     if b"GET" in options:
         return context.data_of((yield from context.swap(key, call)))
     return OK if (yield call) else None
@@ -107,7 +107,7 @@ def setnx(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 def _set_with_expiry(name: str, unit: bytes, context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     key, time, data = arguments
-    yield from ops.set(context.database, key, value_of(data), expire_of(unit, time, name), "always")
+    yield from ops.set(context.database, key, value_of(data, context.flags), expire_of(unit, time, name), "always")
     return OK
 
 
@@ -115,21 +115,23 @@ command("setex", 4, "write", ONE_KEY)(partial(_set_with_expiry, "setex", b"EX"))
 command("psetex", 4, "write", ONE_KEY)(partial(_set_with_expiry, "psetex", b"PX"))
 
 
-def _pairs(arguments: Sequence[bytes], name: str) -> tuple[tuple[bytes, Value], ...]:
+def _pairs(context: Context, arguments: Sequence[bytes], name: str) -> tuple[tuple[bytes, Value], ...]:
     if len(arguments) % 2:
         raise arity_error(name)
-    return tuple(zip(arguments[::2], map(value_of, arguments[1::2]), strict=True))
+    return tuple(
+        (key, value_of(data, context.flags)) for key, data in zip(arguments[::2], arguments[1::2], strict=True)
+    )
 
 
 @command("mset", -3, "write", (1, -1, 2))
 def mset(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    yield from ops.set_many(context.database, _pairs(arguments, "mset"), None)
+    yield from ops.set_many(context.database, _pairs(context, arguments, "mset"), None)
     return OK
 
 
 @command("msetnx", -3, "write", (1, -1, 2))
 def msetnx(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    pairs, database = _pairs(arguments, "msetnx"), context.database
+    pairs, database = _pairs(context, arguments, "msetnx"), context.database
     conditions = tuple((database, ("absent", key)) for key, _ in pairs)
     is_done, _ = yield from ops.atomic(conditions, (("set_many", database, pairs, None),))
     return int(is_done)
@@ -158,17 +160,17 @@ def getex(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 # --- Commands that modify a value
 
 
-def _replacing(record: bytes | None, value: Value) -> Value:
+def _replacing(context: Context, record: bytes | None, value: Value) -> Value:
     """Return a modified value, which stays protected from eviction if the old one was."""
-    tag, flags, payload = value
-    return tag, flags if record is None else unpack_header(record)[1] & (EVICTABLE | int(Flag.LEASE)), payload
+    tag, _, payload = value
+    return tag, context.flags if record is None else unpack_header(record)[1] & (EVICTABLE | int(Flag.LEASE)), payload
 
 
 def _modify(context: Context, key: bytes, default: bytes, change: Callable[[bytes], Value]) -> Steps[bytes]:
     """Replace a string, or ``default`` for a missing key, by ``change(string)``. Returns the new payload."""
     record = yield from context.read_for_update(key)
     old = context.data_of(record)
-    value = _replacing(record, change(default if old is None else old))
+    value = _replacing(context, record, change(default if old is None else old))
     yield from ops.set(context.database, key, value, KEEP, "always")
     return value[2]
 
@@ -181,7 +183,7 @@ def _add(context: Context, key: bytes, delta: int) -> Steps[object]:
         return value_of(b"%d" % number)
 
     try:
-        return (yield from ops.incr(context.database, key, delta, 0, None, EVICTABLE))
+        return (yield from ops.incr(context.database, key, delta, 0, None, context.flags))
     except NotANumber:  # it may be an integer that is stored as text
         return int((yield from _modify(context, key, b"0", add)))
 
@@ -215,12 +217,12 @@ def incrbyfloat(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     record = yield from ops.get(database, key)
     old = context.data_of(record)
     total = add_floats(b"0" if old is None else old, delta)
-    write = ("set", database, key, _replacing(record, float_value(total)), KEEP, "always")
+    write = ("set", database, key, _replacing(context, record, float_value(total)), KEEP, "always")
     if (yield from ops.atomic(((database, unchanged(key, record)),), (write,)))[0]:
         return total
     try:
         # Retries would starve on a busy counter. The store's own addition never conflicts, but has only double precision.
-        return float_text(repr((yield from ops.incr_float(database, key, float(delta), 0.0, None, EVICTABLE))))
+        return float_text(repr((yield from ops.incr_float(database, key, float(delta), 0.0, None, context.flags))))
     except VALUE_ERRORS:
         raise NeedsIsolation from None
 
@@ -229,7 +231,7 @@ def incrbyfloat(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 def append(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     key, suffix = arguments
     try:
-        return (yield from ops.append(context.database, key, piece_of(suffix), None))
+        return (yield from ops.append(context.database, key, piece_of(suffix, context.flags), None))
     except WrongType:
         return len((yield from _modify(context, key, b"", lambda old: piece_of(old + suffix))))
 

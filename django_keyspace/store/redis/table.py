@@ -11,12 +11,12 @@ from types import GeneratorType
 from typing import Final, Literal, TypeVar
 
 from django_keyspace.exceptions import error_from_code
-from django_keyspace.node.redis.protocol import ErrorReply, Request
-from django_keyspace.node.redis.values import data_of
 from django_keyspace.operations import Call, Limits, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import frame_bytes_max_for
 from django_keyspace.store.record import Tag
+from django_keyspace.store.redis.protocol import ErrorReply, Request
+from django_keyspace.store.redis.values import EVICTABLE, data_of
 from django_keyspace.store.replies import ReplyBudget
 
 F = TypeVar("F", bound=Callable[..., object])
@@ -52,10 +52,20 @@ class Context:
     Arguments:
         now_ms: returns the time by which keys expire.
         is_isolated: whether the command's operations are atomic as a whole.
+        flags: of the records that commands create.
     """
 
-    def __init__(self, database: int, limits: Limits, now_ms: Callable[[], int], *, is_isolated: bool = False) -> None:
+    def __init__(
+        self,
+        database: int,
+        limits: Limits,
+        now_ms: Callable[[], int],
+        *,
+        is_isolated: bool = False,
+        flags: int = EVICTABLE,
+    ) -> None:
         self.database, self.limits, self.now_ms, self.is_isolated = database, limits, now_ms, is_isolated
+        self.flags = flags
 
     def data_of(self, record: bytes | None) -> bytes | None:
         """Return the Redis string of a record, or None for a missing one."""

@@ -5,27 +5,41 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from itertools import count
-from typing import Final
+from time import monotonic
+from typing import TYPE_CHECKING, Final
 
-from django_keyspace.node.redis.commands import find_command
-from django_keyspace.node.redis.protocol import ErrorReply, Request, Status
-from django_keyspace.node.redis.scripts import ScriptCache
-from django_keyspace.node.redis.table import Command, Context, NeedsIsolation, arity_error
-from django_keyspace.node.redis.transactions import Transaction, run_isolated
-from django_keyspace.node.server.interfaces import Service
 from django_keyspace.operations.steps import Steps
+from django_keyspace.store.redis.commands import find_command
+from django_keyspace.store.redis.protocol import ErrorReply, Request, Status
+from django_keyspace.store.redis.scripts import ScriptCache
+from django_keyspace.store.redis.table import Command, Context, NeedsIsolation, arity_error
+from django_keyspace.store.redis.transactions import Transaction, run_isolated
+
+if TYPE_CHECKING:
+    from django_keyspace.node.server.interfaces import Service
 
 logger = logging.getLogger("django_keyspace.node")
 
 QUEUED: Final = Status("QUEUED")
 _HTTP_WORDS: Final = frozenset({"post", "host:"})
+SUBSCRIPTIONS: Final = frozenset({"subscribe", "psubscribe", "ssubscribe", "monitor"})
+_BLOCKING: Final = ("blpop", "brpop", "brpoplpush", "blmove", "blmpop", "bzpopmin", "bzpopmax", "bzmpop")
+_REFUSALS: Final = {
+    **dict.fromkeys([*SUBSCRIPTIONS - {"monitor"}, "publish", "spublish", "pubsub"], "pub/sub is not supported"),
+    **dict.fromkeys(_BLOCKING, "blocking pops are not supported"),
+}
 
 
 class Listener:
-    """The state that all Redis clients of a node share."""
+    """The state that all Redis clients of a node, or of a site's process, share.
 
-    def __init__(self, service: Service) -> None:
+    Arguments:
+        service: the node, if there is one.
+    """
+
+    def __init__(self, service: Service | None) -> None:
         self.service = service
+        self.started_s = monotonic()
         self.scripts = ScriptCache()
         self.sessions: set[Session] = set()
         self.ids = count(1)
@@ -36,6 +50,7 @@ class Session(Context):
 
     Arguments:
         address: returns the client's address.
+        context: the database, limits and flags of a new connection.
 
     Attributes:
         version: the version of RESP, 2 or 3.
@@ -45,18 +60,20 @@ class Session(Context):
         watched: the conditions of the next transaction, by database and key.
     """
 
-    def __init__(self, listener: Listener, address: Callable[[], str]) -> None:
+    def __init__(self, listener: Listener, address: Callable[[], str], context: Context) -> None:
         self.listener, self.service, self.address = listener, listener.service, address
-        super().__init__(0, self.service.limits, self.service.store.log_time_ms)
+        super().__init__(context.database, context.limits, context.now_ms, flags=context.flags)
+        self._first_database = context.database
         self.id, self.opened_ms = next(listener.ids), self.now_ms()
+        self.secret = None if self.service is None else self.service.secret
         self.is_leaving = False
         self.library = self.last_command = ""
         self.reset()
 
     def reset(self) -> None:
         """Return to the state of a new connection."""
-        self.database, self.version, self.name = 0, 2, ""
-        self.is_authenticated = self.service.secret is None
+        self.database, self.version, self.name = self._first_database, 2, ""
+        self.is_authenticated = self.secret is None
         self.watched: dict[tuple[int, bytes], tuple[object, ...]] = {}
         self.transaction: Transaction | None = None
 
@@ -80,7 +97,7 @@ class Session(Context):
         try:
             return (yield from command.steps(self, request[1:]))
         except NeedsIsolation:
-            replies = yield from run_isolated(self.database, [request], ())
+            replies = yield from run_isolated(self, [request], ())
             return replies and replies[0]
 
     def _checked(self, request: Request) -> Command:
@@ -92,6 +109,8 @@ class Session(Context):
             if name.lower() in _HTTP_WORDS:
                 self.is_leaving = True
                 logger.warning("Disconnected %s, which sent an HTTP request to the Redis port", self.address())
+            if reason := _REFUSALS.get(name.lower()):
+                raise ErrorReply(f"ERR unknown command '{name}': {reason}. Use Redis or a message broker for this.")
             shown = "".join(f"'{argument}' " for argument in arguments)
             raise ErrorReply(f"ERR unknown command '{name}', with args beginning with: {shown}")
         if not command.accepts(request):

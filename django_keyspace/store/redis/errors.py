@@ -17,7 +17,7 @@ from django_keyspace.exceptions import (
     TooStale,
     WrongType,
 )
-from django_keyspace.node.redis.protocol import ErrorReply
+from django_keyspace.store.redis.protocol import ErrorReply
 
 NOT_AN_INTEGER: Final = "ERR value is not an integer or out of range"
 OVERFLOW: Final = "ERR increment or decrement would overflow"

@@ -8,11 +8,11 @@ from fractions import Fraction
 from math import isfinite
 from typing import Final
 
-from django_keyspace.node.redis.errors import NOT_AN_INTEGER
-from django_keyspace.node.redis.protocol import ErrorReply
 from django_keyspace.operations import Value
 from django_keyspace.store.plain_values import is_integer, plain_bytes, tag_of, text_tag_of
 from django_keyspace.store.record import Flag, Tag, unpack_header
+from django_keyspace.store.redis.errors import NOT_AN_INTEGER
+from django_keyspace.store.redis.protocol import ErrorReply
 
 EVICTABLE: Final = int(Flag.EVICTABLE)
 NOT_FINITE: Final = "ERR increment would produce NaN or Infinity"
@@ -21,14 +21,14 @@ _FLOAT: Final = re.compile(
 )
 
 
-def value_of(data: bytes) -> Value:
+def value_of(data: bytes, flags: int = EVICTABLE) -> Value:
     """Return the value to store for a string: an integer, text or bytes."""
-    return tag_of(data), EVICTABLE, data
+    return tag_of(data), flags, data
 
 
-def piece_of(data: bytes) -> Value:
+def piece_of(data: bytes, flags: int = EVICTABLE) -> Value:
     """Return the value to store for a string that may be appended to: text or bytes."""
-    return text_tag_of(data), EVICTABLE, data
+    return text_tag_of(data), flags, data
 
 
 def data_of(record: bytes, bytes_max: int) -> bytes:

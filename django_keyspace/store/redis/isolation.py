@@ -12,13 +12,14 @@ from hashlib import sha1
 from typing import Any
 
 from django_keyspace.exceptions import InvalidArgument
-from django_keyspace.node.redis.commands import find_command
-from django_keyspace.node.redis.errors import VALUE_ERRORS, error_reply
-from django_keyspace.node.redis.protocol import ErrorReply
-from django_keyspace.node.redis.scripts import reply_to_lua
-from django_keyspace.node.redis.table import Context
 from django_keyspace.operations import KEEP, WRITES, Call, presence_of
 from django_keyspace.store.record import unchanged
+from django_keyspace.store.redis.commands import find_command
+from django_keyspace.store.redis.errors import VALUE_ERRORS, error_reply
+from django_keyspace.store.redis.protocol import ErrorReply
+from django_keyspace.store.redis.scripts import reply_to_lua
+from django_keyspace.store.redis.table import Context
+from django_keyspace.store.redis.values import EVICTABLE
 from django_keyspace.store.scripting.database import methods_of, read_budget
 from django_keyspace.store.scripting.originals import OriginalsDatabase
 
@@ -31,10 +32,13 @@ class RedisDatabase(OriginalsDatabase):
     @cached_property
     def _command_context(self) -> Context:
         now_ms = self._now_ms
-        return Context(self._number, self._environment.limits, lambda: now_ms, is_isolated=True)
+        return Context(self._number, self._environment.limits, lambda: now_ms, is_isolated=True, flags=self._flags)
 
-    def exec(self, requests: list[list[bytes]], conditions: list[list[Any]]) -> list[object] | None:
+    def exec(
+        self, requests: list[list[bytes]], conditions: list[list[Any]], flags: int = EVICTABLE
+    ) -> list[object] | None:
         """Run a transaction. Returns its replies, or None if a watched key has changed."""
+        self._flags = flags
         if not all(self._holds(number, (kind.decode(), *rest)) for number, (kind, *rest) in conditions):
             return None
         return read_budget().collect(map(self.command, requests))

@@ -1,0 +1,64 @@
+"""``cache.client`` of ``DjangoRedisCache``, which ``django_redis.get_redis_connection`` uses."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakValueDictionary
+
+from django_keyspace.exceptions import NotSupported
+
+if TYPE_CHECKING:
+    from redis import Redis
+
+    from django_keyspace.backend.django_redis.cache import DjangoRedisCache
+
+ENCODING_OPTIONS: Final = ("decode_responses", "encoding", "encoding_errors")
+"""The entries of ``CONNECTION_POOL_KWARGS`` that apply."""
+_shared: Final[WeakValueDictionary[object, Redis]] = WeakValueDictionary()
+
+
+class Client:
+    """Stands in for django-redis' ``DefaultClient``. Its other public methods are those of the cache.
+
+    Arguments:
+        pool_options: the alias's ``CONNECTION_POOL_KWARGS``.
+    """
+
+    def __init__(self, cache: DjangoRedisCache, pool_options: Mapping[str, object]) -> None:
+        self._backend = cache
+        self._options = {name: pool_options[name] for name in ENCODING_OPTIONS if name in pool_options}
+        self._redis: Redis | None = None
+
+    def get_client(self, write: bool = True, tried: object = None) -> Redis:
+        """Return a ``redis.Redis`` that runs its commands on the alias's store. Both arguments are ignored.
+
+        Raises:
+            NotSupported: redis-py is not installed.
+        """
+        if self._redis is None:
+            # Django creates a cache object for each thread and task. They share one connection pool.
+            identity = (self._backend._runtime, *self._options.items())
+            self._redis = _shared.get(identity) or _shared.setdefault(identity, self._new_client())
+        return self._redis
+
+    def _new_client(self) -> Redis:
+        try:
+            import redis
+        except ImportError:
+            raise NotSupported("A Redis client needs redis-py. Run: python -m pip install redis") from None
+        from django_keyspace.backend.django_redis.connection import InProcessConnection
+
+        # Libraries that copy host and port to a connection of their own must not reach some other Redis.
+        address = {"host": "django-keyspace.invalid", "port": 0, "db": self._backend._database}
+        options: dict[str, Any] = {"backend": self._backend, "protocol": 2, **address, **self._options}
+        return redis.Redis(connection_pool=redis.ConnectionPool(InProcessConnection, max_connections=2**31, **options))
+
+    def make_key(self, key: object, version: int | str | None = None, prefix: str | None = None) -> str:
+        """Return the name under which the Redis client finds a cache key."""
+        return self._backend._with_prefix(prefix)._key(key, version).decode()
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or not hasattr(type(self._backend), name):
+            raise AttributeError(f"cache.client has no {name}. It has get_client, make_key and the cache's methods.")
+        return getattr(self._backend, name)

@@ -1,0 +1,224 @@
+"""A connection for redis-py that runs Redis' commands in this process, against an alias's folder, node or cluster."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import redis
+
+from django_keyspace.backend.django_redis.errors import as_redis_error
+from django_keyspace.client.embedded import EmbeddedEngine
+from django_keyspace.exceptions import (
+    AuthenticationFailed,
+    KeyspaceError,
+    LocalError,
+    TransportError,
+    UnknownOutcome,
+    error_from_code,
+)
+from django_keyspace.operations import BLOCKS, RUNS, WRITES, Call, Limits, check_call
+from django_keyspace.operations.steps import Steps, run_steps
+from django_keyspace.store.redis.errors import error_reply
+from django_keyspace.store.redis.isolation import RedisDatabase
+from django_keyspace.store.redis.protocol import NULL_ARRAY, ErrorReply, Request, Status, Verbatim
+from django_keyspace.store.redis.scripts import LIBRARY
+from django_keyspace.store.redis.session import SUBSCRIPTIONS, Listener, Session
+from django_keyspace.store.redis.table import Context
+from django_keyspace.store.scripting import ScriptRunner
+from django_keyspace.store.tag_records import UNCOUNTED_KEY
+
+if TYPE_CHECKING:
+    from django_keyspace.backend.interface import CacheCore
+
+_LOST: Final = (TransportError, UnknownOutcome, AuthenticationFailed)
+"""Errors that redis-py's callers expect from a broken connection, and not as a reply."""
+_GROUP_COMMANDS_MAX: Final = 100
+_GROUP_BYTES_MAX: Final = 64 * 1024
+_listener: Final = Listener(None)
+
+
+class InProcessConnection(redis.Connection):
+    """Passes commands and replies as Python objects, with RESP2's types. It never opens a socket.
+
+    Arguments:
+        backend: the cache. Its alias is looked up for each command, since a test run moves caches to temporary stores.
+    """
+
+    def __init__(self, backend: CacheCore, **options: Any) -> None:
+        self._cache = backend
+        self._session: Session | None = None
+        self._replies: deque[object] = deque()
+        super().__init__(**options)
+
+    def connect(self) -> None:
+        """Start a session, if there is none."""
+        self._connected()
+
+    def _connect(self) -> Any:
+        raise redis.ConnectionError("This Redis client runs in the process and has no socket.")
+
+    def _connected(self) -> Session:
+        if self._session is None:
+            runtime = self._cache._runtime
+            databases = runtime.config.store.databases
+            if runtime.config.is_remote:
+                try:
+                    databases = len(self._execute(("status",))["records_by_database"])
+                except KeyspaceError as error:
+                    raise as_redis_error(error) from error.__cause__
+            limits = Limits(databases=databases, value_bytes_max=runtime.codec.limit_bytes)
+            context = Context(self._cache._database, limits, _now_ms, flags=runtime.codec.flags)
+            self._session = Session(_listener, lambda: "in-process", context)
+        return self._session
+
+    def disconnect(self, *args: object, **kwargs: object) -> None:
+        """Drop the session with its transaction, and the unread replies."""
+        self._session = None
+        self._replies.clear()
+
+    def can_read(self, timeout: float = 0) -> bool:
+        """Return True if a reply is waiting."""
+        return bool(self._replies)
+
+    def pack_command(self, *args: Any) -> list[Request]:
+        """Return a list of one request."""
+        encode = self.encoder.encode
+        return [[*bytes(encode(args[0])).split(), *[bytes(encode(word)) for word in args[1:]]]]
+
+    def pack_commands(self, commands: Iterable[Sequence[Any]]) -> list[Request]:
+        """Return the requests of a pipeline."""
+        return [self.pack_command(*command)[0] for command in commands]
+
+    def send_command(self, *args: Any, **kwargs: Any) -> None:
+        """Run a command, and keep its reply."""
+        self.send_packed_command(self.pack_command(*args))
+
+    def send_packed_command(self, command: list[Request], check_health: bool = True) -> None:
+        """Run requests in order, and keep their replies."""
+        session = self._connected()
+        try:
+            for group in _groups(session, command):
+                if len(group) > 1:
+                    self._replies.extend(self._run_together(session, group))
+                else:
+                    self._replies.append(self._run(session, group[0]))
+        except BaseException as error:
+            self.disconnect()
+            if isinstance(error, KeyspaceError):
+                raise as_redis_error(error) from error.__cause__
+            raise
+
+    def read_response(self, disable_decoding: bool = False, **kwargs: Any) -> Any:
+        """Return the next reply, or raise it if it is an error."""
+        if not self._replies:
+            raise redis.ConnectionError("No reply is waiting: this Redis client only answers commands.")
+        response = self._converted(self._replies.popleft(), self.encoder.decode_responses and not disable_decoding)
+        if isinstance(response, redis.RedisError):
+            raise response
+        return response
+
+    def _converted(self, reply: Any, decodes: bool) -> Any:
+        """Return what redis-py's parser would make of a reply."""
+        kind = type(reply)
+        if kind is bytes:
+            return self.encoder.decode(reply) if decodes else reply
+        if kind is int or reply is None:
+            return reply
+        if kind is ErrorReply:
+            return self._parser.parse_error(reply.text)
+        if reply is NULL_ARRAY:
+            return None
+        if kind in (Status, Verbatim, str):
+            return self._converted((reply if kind is str else reply.text).encode(errors="replace"), decodes)
+        items = itertools.chain.from_iterable(reply.items()) if isinstance(reply, Mapping) else reply
+        return [self._converted(item, decodes) for item in items]
+
+    def _run(self, session: Session, request: Request) -> object:
+        name = request[0].decode("latin-1").lower()
+        if name == "ping":  # health checks rely on it
+            self._execute(("exists", session.database, UNCOUNTED_KEY))
+        elif name == "hello" and b"3" in request[1:2]:
+            return ErrorReply("NOPROTO this client supports only RESP2")
+        reply = self._reply(session.execute(request))
+        if name in SUBSCRIPTIONS:  # redis-py does not wait for their replies
+            raise self._converted(reply, False)
+        return reply
+
+    def _reply(self, steps: Steps[object]) -> object:
+        try:
+            return run_steps(steps, self._execute)
+        except _LOST:
+            raise
+        except (ErrorReply, KeyspaceError) as error:
+            return error_reply(error)
+
+    def _run_together(self, session: Session, requests: list[Request]) -> list[object]:
+        """Run commands of one operation each in one batch: one round trip, or one commit."""
+        replies: list[object] = [None] * len(requests)
+        waiting: dict[int, tuple[Steps[object], Call]] = {}
+        for index, request in enumerate(requests):
+            steps = session.execute(request)
+            try:
+                call = next(steps)
+                check_call(call, session.limits)
+                waiting[index] = steps, call
+            except StopIteration as end:
+                replies[index] = end.value
+            except (ErrorReply, KeyspaceError) as error:
+                replies[index] = error_reply(error)
+        try:
+            answers = self._execute(("batch", [call for _, call in waiting.values()])) if waiting else []
+        except _LOST:
+            raise
+        except KeyspaceError as error:
+            if isinstance(error, LocalError) and session.kind_of(requests[0]) == "read":  # too large a reply
+                return [self._run(session, request) for request in requests]
+            answers = [(error.code, str(error))] * len(waiting)
+        for (index, (steps, _)), (word, result) in zip(waiting.items(), answers, strict=True):
+            replies[index] = self._reply(_resumed(steps, result if word == "ok" else error_from_code(word, result)))
+        return replies
+
+    def _execute(self, call: Call) -> Any:
+        runtime, name = self._cache._runtime, call[0]
+        if name in RUNS and isinstance(runtime.safe_engine, EmbeddedEngine):
+            return ScriptRunner(runtime.safe_engine.store, hosts={LIBRARY: RedisDatabase}).run(call)
+        if runtime.config.consistency == "safe" or name in WRITES or name in RUNS or name in BLOCKS or name == "status":
+            return runtime.engine.execute(*call)
+        return runtime.engine.execute("at", "safe", 0, None, call)[0]
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def _groups(session: Session, requests: list[Request]) -> Iterator[list[Request]]:
+    """Split a pipeline into runs of reads, runs of writes, and single commands. Each group must run before the next is taken."""
+    position = 0
+    while position < len(requests):
+        group = [requests[position]]
+        if len(requests) > 1 and (kind := session.kind_of(group[0])) in ("read", "write"):
+            size_bytes = sum(map(len, group[0]))
+            for request in requests[position + 1 : position + _GROUP_COMMANDS_MAX]:
+                size_bytes += sum(map(len, request))
+                if size_bytes > _GROUP_BYTES_MAX or session.kind_of(request) != kind:
+                    break
+                group.append(request)
+        position += len(group)
+        yield group
+
+
+def _resumed(steps: Steps[object], result: object) -> Steps[object]:
+    """Continue steps whose first operation has had this result."""
+    try:
+        while True:
+            call = steps.throw(result) if isinstance(result, KeyspaceError) else steps.send(result)
+            try:
+                result = yield call
+            except KeyspaceError as error:
+                result = error
+    except StopIteration as end:
+        return end.value

@@ -1,0 +1,148 @@
+"""The ``redis.Redis`` that ``DjangoRedisCache`` hands out."""
+
+from __future__ import annotations
+
+import pickle
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import redis
+from django.test import override_settings
+from django_redis import get_redis_connection
+
+from django_keyspace.backend import DjangoRedisCache
+from django_keyspace.exceptions import NotSupported
+
+
+@pytest.fixture
+def cache(make_cache):
+    return make_cache()
+
+
+@pytest.fixture
+def client(cache):
+    return cache.client.get_client()
+
+
+def test_get_redis_connection(store_folder):
+    alias = {"BACKEND": "django_keyspace.backend.DjangoRedisCache", "LOCATION": store_folder}
+    with override_settings(CACHES={"default": alias}), ThreadPoolExecutor(1) as pool:
+        client = get_redis_connection()
+        assert type(client) is redis.Redis and client.ping()
+        assert pool.submit(get_redis_connection).result() is client
+        assert client.info()["redis_mode"] == "standalone"
+
+
+def test_each_command_of_a_pipeline_has_its_own_result(client):
+    pipeline = client.pipeline(transaction=False)
+    pipeline.set("a", "x").set("k" * 2000, 1).rename("none", "b").set("b", 2).get("a").get("b").incr("a").incr("b")
+    results = pipeline.execute(raise_on_error=False)
+    error = redis.ResponseError
+    assert [error if isinstance(one, error) else one for one in results] == [
+        True,
+        error,
+        error,
+        True,
+        b"x",
+        b"2",
+        error,
+        3,
+    ]
+
+
+def test_transactions_retry_after_a_conflict(client):
+    def double(pipeline):
+        number = int(pipeline.get("n"))
+        pipeline.multi()
+        pipeline.set("n", number * 2)
+
+    client.set("n", 1)
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(lambda _: client.transaction(double, "n"), range(20)))
+    assert client.get("n") == b"%d" % 2**20
+
+
+def test_locks_and_scripts(client):
+    with client.lock("job", timeout=30) as lock:
+        assert not client.lock("job").acquire(blocking=False)
+        assert lock.extend(30) and client.ttl("job") > 30
+    assert not client.exists("job")
+    assert client.register_script("return redis.call('INCRBY', KEYS[1], ARGV[1])")(["n"], [4]) == 4
+
+
+def test_pubsub_and_blocking_pops_are_refused(client):
+    with pytest.raises(redis.ResponseError, match="pub/sub is not supported"):
+        client.pubsub().subscribe("news")
+    with pytest.raises(redis.ResponseError, match="pub/sub is not supported"):
+        client.publish("news", "x")
+    with pytest.raises(redis.ResponseError, match="'BLPOP': blocking pops"):
+        client.blpop("queue")
+    assert client.ping()
+
+
+def test_values_cross_between_cache_and_client(cache, client):
+    name = cache.client.make_key("a")
+    for value, data in [(5, b"5"), ("é", "é".encode()), (b"\xff", b"\xff"), (1.5, b"1.5"), (True, b"1")]:
+        cache.set("a", value)
+        assert client.get(name) == data
+    cache.set("a", {"x": 1})
+    assert pickle.loads(client.get(name)) == {"x": 1}
+    for data, value in [(5, 5), ("5", 5), (1.5, "1.5"), ("é", "é"), (pickle.dumps([1]), pickle.dumps([1]))]:
+        client.set(name, data)
+        assert cache.get("a", client=client) == value
+
+
+def test_an_invalidated_value_is_never_returned(cache, client):
+    cache.set("a", "outdated", tags=["t"])
+    cache.invalidate_tags("t")
+    name = cache.client.make_key("a")
+    assert client.get(name) is None and client.mget(name) == [None] and client.getrange(name, 0, -1) == b""
+    assert client.pipeline().get(name).execute() == [None]
+    assert client.eval("return redis.call('GET', KEYS[1])", 1, name) is None
+    assert client.getex(name, ex=100) is None
+    assert client.append(name, "x") == 1
+
+
+@pytest.mark.parametrize("evictable", [True, False])
+def test_records_are_as_evictable_as_the_alias(make_cache, evictable):
+    cache = make_cache(OPTIONS={"evictable": evictable})
+    client = cache.client.get_client()
+    client.pipeline(transaction=False).set("a", 1).mset({"b": 1}).incr("c").append("d", "x").incrbyfloat("e").execute()
+    client.pipeline().set("f", 1).execute()
+    client.setrange("g", 1, "x")
+    client.eval("redis.call('SET', 'h', 1)", 0)
+    cache.clear()
+    assert client.dbsize() == (0 if evictable else 8)
+
+
+def test_decode_responses(make_cache):
+    client = make_cache(OPTIONS={"CONNECTION_POOL_KWARGS": {"decode_responses": True}}).client.get_client()
+    client.set("a", "é")
+    assert client.mget("a", "b") == ["é", None]
+
+
+def test_an_outage_raises_even_if_the_cache_ignores_it(closed_port):
+    options = {"IGNORE_EXCEPTIONS": True, "timeout_ms": 200}
+    client = DjangoRedisCache(f"keyspace://127.0.0.1:{closed_port}", {"OPTIONS": options}).client.get_client()
+    with pytest.raises(redis.ConnectionError):
+        client.ping()
+
+
+def test_an_interrupted_transaction_leaves_no_state(cache, client, monkeypatch):
+    def interrupt(*call):
+        raise KeyboardInterrupt
+
+    client.ping()
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(cache._runtime.engine, "execute", interrupt)
+        client.pipeline().set("a", 1).execute()
+    assert client.get("a") is None
+
+
+def test_redis_py_is_optional(store_folder, monkeypatch):
+    monkeypatch.setitem(sys.modules, "redis", None)
+    cache = DjangoRedisCache(store_folder, {})
+    assert cache.client.set("a", 1)
+    with pytest.raises(NotSupported, match="pip install redis"):
+        cache.client.get_client()
