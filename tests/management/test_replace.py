@@ -273,6 +273,21 @@ def test_stores_with_different_numbers_of_databases(backup: Path, settings: Any,
 
 
 @pytest.mark.slow
+def test_a_backup_of_a_nearly_full_store_fits_again(backup: Path, settings: Any, tmp_path: Path) -> None:
+    draw = random.Random(3)
+
+    settings.CACHES = {"default": alias_at(tmp_path / "store", max_bytes=2**22)}
+    keys = [str(draw.random()) for _ in range(5400)]
+    for start in range(0, len(keys), 50):
+        cache.set_many({key: draw.randbytes(400) for key in keys[start : start + 50]})
+    succeed("keyspace_backup", "--to", backup)
+    saved = state_of_cache()
+    cache.delete_many(keys[::2])
+    replace(backup)
+    assert state_of_cache() == saved
+
+
+@pytest.mark.slow
 def test_a_full_store_makes_room_first(backup: Path, settings: Any, tmp_path: Path) -> None:
     settings.CACHES = {
         "default": alias_at(tmp_path / "store", max_bytes=2**21),

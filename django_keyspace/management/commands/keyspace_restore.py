@@ -253,9 +253,8 @@ class Command(KeyspaceCommand):
                     for one in replacements:
                         one.invalidate_tags()
             except (KeyspaceError, KeyboardInterrupt) as error:
-                raise CommandError(
-                    f"{str(error) or 'Interrupted.'} The restore is incomplete. Run the command again to finish it."
-                ) from error
+                cause = str(error).replace(" Nothing was written.", "") or "Interrupted."
+                raise CommandError(f"{cause} The restore is incomplete. Run the command again to finish it.") from error
         names = ", ".join(dict.fromkeys(one.target.name for one in replacements))
         sentence = f"Returned {names} to the backup: {counted(written, 'record')} written, {deleted:,} deleted."
         warnings = [warning for one in replacements for warning in one.warnings]

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any, Final
 
-from django_keyspace.exceptions import KeyspaceError, error_from_code
+from django_keyspace.exceptions import KeyspaceError, NoSpace, error_from_code
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, Call
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, payload_of, unchanged, unpack_header
@@ -111,7 +111,13 @@ def write_all(write: Execute, calls: Iterable[Call]) -> list[Any]:
 
 
 def _write(write: Execute, calls: Sequence[Call]) -> list[Any]:
-    answers = write("batch", list(calls))
+    try:
+        answers = write("batch", list(calls))
+    except NoSpace:
+        if len(calls) == 1:
+            raise
+        # A store admits a batch by its size, although the records may fit into half-empty pages.
+        return _write(write, calls[: len(calls) // 2]) + _write(write, calls[len(calls) // 2 :])
     for call, (word, answer) in zip(calls, answers, strict=True):
         if word != "ok":
             error: KeyspaceError = error_from_code(word, answer)

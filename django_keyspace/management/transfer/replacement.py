@@ -132,6 +132,15 @@ class Replacement(RecordCopy):
         for number in self.plan.databases:
             self.target.engine.execute("prune", self.plan.destination(number), RESERVED_PREFIX)
 
+    def _raise_tokens(self) -> None:
+        try:
+            super()._raise_tokens()
+        except NoSpace:  # a store's own tokens keep growing without the counter
+            self.warnings.append(
+                f"{self.target.name} is full, so its fencing tokens did not jump. If the backup is of another store, raise "
+                "max_bytes and run the command again."
+            )
+
     def _copy_records(self, source: Database, target: Database) -> None:
         def calls() -> Iterator[Call]:
             for key, record in _differences(source, target):
