@@ -6,11 +6,13 @@ An aggregate takes the values of one field, one after the other, and leaves out 
 from __future__ import annotations
 
 import datetime
+import functools
 from collections.abc import Hashable, Iterable
 from decimal import Context, Decimal
 from typing import Any, ClassVar, Final
 
 from django_keyspace.kv.errors import QueryError
+from django_keyspace.kv.queries.batches import Batch
 from django_keyspace.kv.queries.terms import NUMBERS, Json, Row, Term, identity
 
 ANY: Final = "*"
@@ -74,6 +76,15 @@ class Accumulator:
             self._seen.add(key)
         self._count += 1
         self._total = value if self._count == 1 else self._aggregate.add(self._total, value)
+
+    def add_many(self, values: list[Any]) -> None:
+        """Take more values."""
+        if self._seen is not None:
+            for value in values:
+                self.add(value)
+        elif known := [value for value in values if value is not None]:
+            self._total = functools.reduce(self._aggregate.add, [self._total, *known] if self._count else known)
+            self._count += len(known)
 
     def result(self) -> Any:
         """The result."""
@@ -200,6 +211,11 @@ class Totals:
         """Take one more row."""
         for value, accumulator in self._running.values():
             accumulator.add(value.evaluate(row))
+
+    def add_many(self, batch: Batch) -> None:
+        """Take the rows of more objects."""
+        for value, accumulator in self._running.values():
+            accumulator.add_many(value.evaluate_many(batch))
 
     def results(self) -> Row:
         """Return the results by their slots."""

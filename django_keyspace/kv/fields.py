@@ -31,7 +31,8 @@ import re
 import uuid
 from collections.abc import Callable
 from decimal import Decimal, InvalidOperation
-from types import SimpleNamespace
+from itertools import repeat
+from types import NoneType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 from django.conf import settings
@@ -332,6 +333,20 @@ class FieldPlan:
     def column(self, stored: Any) -> Any:
         """Return the column value of a stored value."""
         return stored if type(stored) is self.plain else self.loaded(stored)
+
+    def columns(self, stored: list[Any]) -> list[Any]:
+        """Return :meth:`column` for each of many values."""
+        types = set(map(type, stored))
+        if types <= {self.plain, NoneType}:
+            return stored
+        if self._load is _load_datetime and types == {str} and not self.is_custom and settings.USE_TZ:
+            # Fast path: moments in UTC need no look at the settings.
+            if all(map(str.endswith, stored, repeat("+00:00"))):
+                try:
+                    return list(map(datetime.datetime.fromisoformat, stored))
+                except ValueError as error:  # column() names the value
+                    reraise_interrupt(error)
+        return list(map(self.column, stored))
 
     def from_column(self, value: Any) -> Any:
         """Return the Python value of a column value."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import functools
 import json
 import math
 import operator
@@ -11,6 +12,7 @@ import uuid
 from collections.abc import Callable, Iterable
 from decimal import ROUND_HALF_UP, Decimal
 from typing import Any, Final, NamedTuple
+from zoneinfo import ZoneInfo
 
 from django.conf import settings
 from django.db.models import functions as db
@@ -161,9 +163,19 @@ def extract(part: str, value: object, zone: datetime.tzinfo) -> int:
     return _PARTS[part](local) if part in _PARTS else int(getattr(local, part))
 
 
+@functools.lru_cache(maxsize=4096)
+def _first_of(kind: type, zone: ZoneInfo, year: int, month: int, day: int) -> object:
+    """Fast path for ``Trunc``: the results of a period are one object, which is made and hashed once."""
+    moment = datetime.datetime(year, month, day, tzinfo=zone)
+    return moment if kind is datetime.datetime else moment.date() if kind is datetime.date else moment.time()
+
+
 def truncate(part: str, kind: type, value: Any, zone: datetime.tzinfo) -> object:
     """``Trunc``."""
     moment = _local(value, zone)
+    if part in ("year", "month", "day") and type(moment) is datetime.datetime and type(moment.tzinfo) is ZoneInfo:
+        month, day = 1 if part == "year" else moment.month, moment.day if part == "day" else 1
+        return _first_of(kind, moment.tzinfo, moment.year, month, day)
     if isinstance(value, datetime.time):
         moment = datetime.datetime.combine(datetime.date.min, value)
     elif not isinstance(value, datetime.datetime):

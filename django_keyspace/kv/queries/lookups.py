@@ -8,14 +8,19 @@ from __future__ import annotations
 
 import operator
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, Final
+from itertools import compress, repeat
+from typing import TYPE_CHECKING, Any, Final
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.kv.errors import QueryError as QueryError
 from django_keyspace.kv.queries.functions import text_of
-from django_keyspace.kv.queries.terms import NUMBERS, Row, Term, identity
+from django_keyspace.kv.queries.terms import NUMBERS, Row, Term, has_none, identity
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.queries.batches import Batch
 
 SEPARATOR: Final = "__"
 Test = Callable[[Any, Any], bool]
@@ -135,7 +140,26 @@ class Condition(Term):
         try:
             return LOOKUPS[self.lookup](value, self.value)
         except (TypeError, ArithmeticError) as error:
+            reraise_interrupt(error)
             raise QueryError(f"{self} cannot be compared with {value!r:.60}: {error}.") from error
+
+    def evaluate_many(self, batch: Batch) -> list[Any]:
+        values = batch.column(self.field)
+        try:
+            if self.lookup == "isnull" or not has_none(values):
+                return list(self._test_many(values))
+            results = self._test_many([value for value in values if value is not None])
+            return [value is not None and next(results) for value in values]
+        except (TypeError, ArithmeticError) as error:
+            reraise_interrupt(error)
+        return Term.evaluate_many(self, batch)
+
+    def _test_many(self, values: list[Any]) -> Iterator[bool]:
+        test = LOOKUPS[self.lookup]
+        if isinstance(test, partial) and test.func is _on_text and set(map(type, values)) == {str}:
+            (test, folds), wanted = test.args, text_of(self.value)
+            return map(test, map(str.casefold, values) if folds else values, repeat(wanted.casefold() if folds else wanted))
+        return map(test, values, repeat(self.value))
 
     def fields(self) -> Iterator[str]:
         yield self.field
@@ -161,6 +185,27 @@ class Group(Term):
             elif result == self.any_of:
                 return self.any_of != self.negated
         return None if is_unknown else self.any_of == self.negated
+
+    def evaluate_many(self, batch: Batch) -> list[Any]:
+        if len(self.children) == 1 and not self.negated:
+            return self.children[0].evaluate_many(batch)
+        results: list[bool | None] = [self.any_of == self.negated] * len(batch)
+        positions: Sequence[int] = range(len(batch))
+        # As in evaluate(), a child sees only the objects that the earlier ones have left undecided.
+        for child in self.children:
+            values = child.evaluate_many(batch)
+            if has_none(values):
+                for position in compress(positions, map(operator.is_, values, repeat(None))):
+                    results[position] = None
+            if self.any_of in values:
+                for position in compress(positions, map(operator.eq, values, repeat(self.any_of))):
+                    results[position] = self.any_of != self.negated
+                if child is not self.children[-1]:
+                    undecided = list(map(operator.ne, values, repeat(self.any_of)))
+                    positions, batch = list(compress(positions, undecided)), batch.where(undecided)
+                    if not positions:
+                        break
+        return results
 
     def __str__(self) -> str:
         joined = (" or " if self.any_of else " and ").join(map(str, self.children))

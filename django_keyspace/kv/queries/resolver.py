@@ -294,6 +294,9 @@ class Resolver:
         if lookup == "isnull":
             if type(value) is not bool:
                 raise _wrong_value(left, lookup, value, "True or False")
+            if isinstance(left, Function) and getattr(left.compute, "func", None) is functions.truncate:
+                # Fast path for dates(): a period is None only if its moment is.
+                return Function(lookup, tests[lookup], bool, left.children[0], Constant(value), strict=False)
         elif lookup == "range":
             pair = _listed(left, lookup, value)
             if len(pair) != 2:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from django_keyspace.kv.aggregates import Count, Max, Min, Reduction, Totals, loose_fields, reductions_of
 from django_keyspace.kv.errors import QueryError
+from django_keyspace.kv.queries.batches import Batch
 from django_keyspace.kv.queries.cursor import Cursor
 from django_keyspace.kv.queries.lookups import Condition, joined
 from django_keyspace.kv.queries.query import Query
@@ -48,10 +49,11 @@ class Results:
     @classmethod
     def start(cls, storage: Storage, query: Query) -> Steps[Results]:
         """Run a query's subqueries, and get ready to read."""
-        order = query.order()
-        terms = yield from _bound(sort.term for sort in order)
-        order = tuple(sort._replace(term=term) for sort, term in zip(order, terms, strict=True))
-        selected = yield from _bound(term for _, term in query.selected())
+        order, shown = query.order(), [term for _, term in query.selected()]
+        # A term that is both selected and ordered by stays one object, so that grouping computes it once.
+        terms = list(dict.fromkeys([*(sort.term for sort in order), *shown]))
+        bound = dict(zip(terms, (yield from _bound(terms)), strict=True))
+        order, selected = tuple(sort._replace(term=bound[sort.term]) for sort in order), [bound[term] for term in shown]
         return cls(storage, query, (yield from query.where.bound()), order, selected)
 
     def next_page(self) -> Steps[list[Any] | None]:
@@ -116,12 +118,20 @@ class Results:
     def _groups(self, keys: list[Term], terms: list[Term]) -> Steps[Rows]:
         reductions = reductions_of(terms)
         groups: dict[Hashable, tuple[Row, Found, Totals]] = {}
-        while (page := (yield from self._read(keys + terms))) is not None:
-            for row, found in page:
-                key = identity([term.evaluate(row) for term in keys])
-                if key not in groups:
-                    groups[key] = row, found, Totals(reductions)
-                groups[key][2].add(row)
+        names, read = fields_of(reductions), self._storage.row_reader(keys + terms)
+        keys = list(dict.fromkeys(keys))
+        while (page := (yield from self.cursor.next_page())) is not None:
+            batch = Batch.of(self._storage, page)
+            labels = list(zip(*(_identities(term.evaluate_many(batch)) for term in keys), strict=True))
+            labels = labels or [()] * len(page)
+            firsts = dict(zip(reversed(labels), reversed(page), strict=True))
+            for label in dict.fromkeys(labels):
+                if label not in groups:
+                    found = firsts[label]
+                    groups[label] = read(self._storage.current_data(found[1])), found, Totals(reductions)
+            if reductions:
+                for label, row in zip(labels, batch.rows(names), strict=True):
+                    groups[label][2].add(row)
         return [(row | totals.results(), found) for row, found, totals in groups.values()]
 
     def count(self) -> Steps[int]:
@@ -143,11 +153,15 @@ class Results:
         if all(map(self._needs_no_scan, reductions)):
             for each in reductions:
                 row[each.slot] = yield from (self.count() if isinstance(each.aggregate, Count) else self._extreme(each))
+        elif not self._query.merges_rows:
+            totals = Totals(reductions)
+            while (found := (yield from self.cursor.next_page())) is not None:
+                totals.add_many(Batch.of(self._storage, found))
+            row = totals.results()
         else:
             totals = Totals(reductions)
-            while (page := (yield from self._next_rows([each.children[0] for each in reductions]))) is not None:
-                for values, _ in page:
-                    totals.add(values)
+            for values, _ in (yield from self._next_rows([each.children[0] for each in reductions])) or ():
+                totals.add(values)
             row = totals.results()
         return {name: resolver.output(term).evaluate(row) for name, term in zip(expressions, terms, strict=True)}
 
@@ -166,6 +180,11 @@ class Results:
         where = joined(self.where, Condition(str(column), "isnull", False))
         found = yield from Cursor(storage, where, (Sort(column, isinstance(reduction.aggregate, Max)),), 0, 1).all()
         return storage.evaluator(column)(storage.current_data(found[0][1])) if found else reduction.aggregate.default
+
+
+def _identities(values: list[Any]) -> Iterable[Hashable]:
+    is_hashable = not any(issubclass(kind, dict | list | tuple | bool) for kind in set(map(type, values)))
+    return values if is_hashable else map(identity, values)
 
 
 @functools.lru_cache

@@ -1,4 +1,4 @@
-"""Terms: resolved expressions and conditions, which are evaluated for one row at a time.
+"""Terms: resolved expressions and conditions, which are evaluated for one row or for a batch of objects.
 
 Terms follow SQL: None is unknown, and spreads through functions and comparisons. They are immutable and can be pickled.
 """
@@ -11,16 +11,22 @@ import json
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Any, Final, NamedTuple, Self
+from types import NoneType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.persistence.ordered_encoding import inverted, ordered
 from django_keyspace.operations.steps import Steps
 
+if TYPE_CHECKING:
+    from django_keyspace.kv.queries.batches import Batch
+
 Row = dict[Hashable, Any]
 """Column values by field name. The row of a group also has the results of its aggregates."""
 NUMBERS: Final = (int, float, Decimal)
+COMPUTE_ERRORS: Final = (TypeError, ValueError, ArithmeticError, AttributeError)
 
 
 class Json(enum.Enum):
@@ -45,6 +51,10 @@ class Term:
     def evaluate(self, row: Row) -> Any:
         """Return the value for a row."""
         raise NotImplementedError
+
+    def evaluate_many(self, batch: Batch) -> list[Any]:
+        """Return the value for each object. Subclasses are faster, and fall back on this method to report an error."""
+        return list(map(self.evaluate, batch.rows(fields_of([self]))))
 
     def fields(self) -> Iterator[str]:
         """Yield the names of the fields that the term reads."""
@@ -73,6 +83,9 @@ class Column(Term):
     def evaluate(self, row: Row) -> Any:
         return row[self.name]
 
+    def evaluate_many(self, batch: Batch) -> list[Any]:
+        return batch.column(self.name)
+
     def fields(self) -> Iterator[str]:
         yield self.name
 
@@ -88,6 +101,9 @@ class Constant(Term):
 
     def evaluate(self, row: Row) -> Any:
         return self.value
+
+    def evaluate_many(self, batch: Batch) -> list[Any]:
+        return [self.value] * len(batch)
 
     def __str__(self) -> str:
         return f"{self.value!r:.60}"
@@ -109,8 +125,20 @@ class Function(Term):
             return self.compute(*values)
         except KeyspaceError:
             raise
-        except (TypeError, ValueError, ArithmeticError, AttributeError) as error:
+        except COMPUTE_ERRORS as error:
+            reraise_interrupt(error)
             raise QueryError(f"{self} cannot be computed for {values!r:.120}: {error}.") from error
+
+    def evaluate_many(self, batch: Batch) -> list[Any]:
+        if self.children:
+            columns, compute = [child.evaluate_many(batch) for child in self.children], self.compute
+            try:
+                if self.strict and any(map(has_none, columns)):
+                    return [None if None in values else compute(*values) for values in zip(*columns, strict=True)]
+                return list(map(compute, *columns))
+            except COMPUTE_ERRORS as error:
+                reraise_interrupt(error)
+        return super().evaluate_many(batch)
 
     def __str__(self) -> str:
         return f"{self.name}({', '.join(map(str, self.children))})"
@@ -167,6 +195,11 @@ class Subquery(Term):
 def fields_of(terms: Iterable[Term]) -> list[str]:
     """Return the names of the fields that some terms read, each once."""
     return list(dict.fromkeys(name for term in terms for name in term.fields()))
+
+
+def has_none(values: list[Any]) -> bool:
+    """Return True if a value is None. Unlike ``in``, this compares no values."""
+    return NoneType in set(map(type, values))
 
 
 def identity(value: Any) -> Hashable:

@@ -1,0 +1,64 @@
+"""Decodes a page of records column by column, for ``Term.evaluate_many``.
+
+Fast path for scans: the loops over the objects then run in C, and a field is converted only if a term asks for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import compress
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.persistence.storage import Storage
+    from django_keyspace.kv.queries.terms import Row, Term
+    from django_keyspace.kv.records import Data, Found
+
+
+class Batch:
+    """The data of some objects."""
+
+    def __init__(self, storage: Storage, datas: list[Data]) -> None:
+        self._storage, self._datas = storage, datas
+        self._columns: dict[str, list[Any]] = {}
+
+    @classmethod
+    def of(cls, storage: Storage, found: list[Found]) -> Batch:
+        """Decode records."""
+        datas = storage.data_of_many(list(map(itemgetter(1), found)))
+        return cls(storage, datas if storage.meta.version == 1 else list(map(storage.completed, datas)))
+
+    def __len__(self) -> int:
+        return len(self._datas)
+
+    def column(self, name: str) -> list[Any]:
+        """Return the column values of a field."""
+        if name not in self._columns:
+            try:
+                stored = list(map(itemgetter(name), self._datas))
+            except KeyError:  # some objects are older than the field
+                self._datas = list(map(self._storage.completed, self._datas))
+                stored = list(map(itemgetter(name), self._datas))
+            self._columns[name] = self._storage.meta.plans[name].columns(stored)
+        return self._columns[name]
+
+    def rows(self, names: Iterable[str]) -> list[Row]:
+        """Return a row with some fields for each object."""
+        rows: list[Row] = [{} for _ in self._datas]
+        for name in names:
+            for row, value in zip(rows, self.column(name), strict=True):
+                row[name] = value
+        return rows
+
+    def where(self, mask: Iterable[object]) -> Batch:
+        """Return the objects for which the mask is true."""
+        return Batch(self._storage, list(compress(self._datas, mask)))
+
+
+def matching(storage: Storage, condition: Term, found: list[Found]) -> list[Found]:
+    """Return the records that meet a condition."""
+    if len(found) < 4:  # a batch pays only for more
+        passes = storage.evaluator(condition)
+        return [each for each in found if passes(storage.current_data(each[1]))]
+    return list(compress(found, condition.evaluate_many(Batch.of(storage, found))))
