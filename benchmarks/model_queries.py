@@ -25,7 +25,7 @@ from django.db.models import F, Max, Q
 if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).resolve().parent.parent)
 
-from benchmarks import django_setup
+from benchmarks import django_setup, model_admin
 
 CHANGED = 2_000
 _SERIALS = itertools.count()
@@ -70,6 +70,13 @@ SINGLE_OBJECTS: dict[str, tuple[str, Callable[[Any, int], Any]]] = {
 }
 
 
+#: These take the admin of another model.
+ADMIN_PAGES: dict[str, tuple[str, Callable[[Any, int], Any]]] = {
+    name: (title, lambda admin, _, name=name: model_admin.show(admin, name))  # type: ignore[misc]
+    for name, (title, _) in model_admin.PAGES.items()
+}
+
+
 def _keys(players: Any) -> list[int]:
     return [player.pk for player in players]
 
@@ -106,9 +113,9 @@ def fill(players: Any, number: int, first: int | None = None) -> None:
 
 def _medians_ms(name: str, subjects: list[Any], number: int) -> list[float]:
     """Run a query on the subjects in turn. Raises RuntimeError if their answers differ."""
-    _, query = (QUERIES | SINGLE_OBJECTS)[name]
+    _, query = (QUERIES | SINGLE_OBJECTS | ADMIN_PAGES)[name]
     times: list[list[float]] = [[] for _ in subjects]
-    for _ in range(7 if name in ("update", "delete") else 21):
+    for _ in range(7 if name in ("update", "delete", *ADMIN_PAGES) else 21):
         answers = []
         for players, taken in zip(subjects, times, strict=True):
             began_s = process_time()
@@ -139,8 +146,9 @@ def main(sizes: list[int]) -> None:
             for players in subjects:
                 fill(players, size)
             print(f"{f'{size:,} players, ms':40}{'models':>10}{'ORM':>10}{'ratio':>8}")
-            for name, (title, _) in (QUERIES | SINGLE_OBJECTS).items():
-                ours, theirs = _medians_ms(name, subjects, size)
+            admins = [model_admin.make_visitors(each.model.__base__, each.db, size) for each in subjects]
+            for name, (title, _) in (QUERIES | SINGLE_OBJECTS | ADMIN_PAGES).items():
+                ours, theirs = _medians_ms(name, admins if name in ADMIN_PAGES else subjects, size)
                 print(f"{title:40}{ours:10.2f}{theirs:10.2f}{ours / theirs:8.1f}", flush=True)
 
 

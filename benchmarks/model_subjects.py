@@ -68,6 +68,7 @@ class DjangoLike:
         self.model, self.alias = model, alias
         self.objects = model._default_manager.all() if alias == "" else model._default_manager.using(alias)
         self.players = make_players(model.__base__, alias or model._meta.using)
+        self.visitor_admin: Any = None
 
     def create(self, row: Row) -> Any:
         return self.objects.create(**row)

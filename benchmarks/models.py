@@ -20,7 +20,7 @@ if __name__ == "__main__":
     # The folder above, not this one, has the packages: benchmarks, and the project where it is not installed.
     sys.path[0] = str(Path(__file__).resolve().parent.parent)
 
-from benchmarks import command, django_setup, model_queries, model_subjects, report, rounds
+from benchmarks import command, django_setup, model_admin, model_queries, model_subjects, report, rounds
 from benchmarks.budgets import Budget
 from benchmarks.data import Plan, chunks
 from benchmarks.measures import Measure, Operation, WrongAnswer
@@ -40,6 +40,7 @@ MEASURES: tuple[Measure, ...] = (
     Measure("save", "an object again, moved in both of its indexes", "models"),
     Measure("bulk_create", "10,000 objects in one call", "bulk_models"),
     *(Measure(name, title, "models") for name, (title, _) in model_queries.QUERIES.items()),
+    *(Measure(name, title, "models") for name, (title, _) in model_admin.PAGES.items()),
 )
 MEASURES_BY_NAME = {measure.name: measure for measure in MEASURES}
 DURABILITIES = (("embedded", "django-orm"), ("embedded-commit", "django-orm-full"))
@@ -52,6 +53,8 @@ BUDGETS: tuple[Budget, ...] = tuple(
         ("get", 0.2),
         ("filter", 1.0),
         *((name, 2.0) for name in ("bulk_create", "top_ten", "two_fields", "max", "either")),
+        ("admin_search", 13.5),
+        ("admin_dates", 3.5),
     )
 )
 
@@ -68,7 +71,10 @@ class Calls:
     def prepare(self, turn: Turn) -> None:
         """Make the operation, and see that it does what it says."""
         subject = self._subjects[turn.name]
-        make = self._query if self._measure in model_queries.QUERIES else getattr(self, f"_{self._measure}")
+        if self._measure in model_admin.PAGES:
+            make = self._admin_page
+        else:
+            make = self._query if self._measure in model_queries.QUERIES else getattr(self, f"_{self._measure}")
         self._operations[turn.name] = make(subject)
 
     def batch(self, turn: Turn) -> list[float]:
@@ -91,6 +97,14 @@ class Calls:
             model_queries.fill(players, number, model_queries.CHANGED)
 
         return Operation(query, [(players, number)], before=refill if self._measure == "delete" else None)
+
+    def _admin_page(self, subject: Any) -> Operation:
+        if subject.visitor_admin is None:
+            base, alias = subject.model.__base__, subject.players.db
+            subject.visitor_admin = model_admin.make_visitors(base, alias, len(self._stored) // 2)
+        self._answers.append(model_admin.show(subject.visitor_admin, self._measure))
+        _expect(self._answers[-1], self._answers[0])
+        return Operation(model_admin.show, [(subject.visitor_admin, self._measure)])
 
     def _create(self, subject: Subject) -> Operation:
         numbers = itertools.count()
@@ -196,7 +210,7 @@ def run(workspace: Workspace, options: argparse.Namespace) -> report.Report:
         work = Calls(name, options.plan, subjects, options.stored, options.bulk)
         # Each turn of bulk_create stores and deletes twenty thousand objects.
         count = min(options.plan.rounds, 7) if name == "bulk_create" else options.plan.rounds
-        names = [each for each in subjects if each != "peewee" or name not in model_queries.QUERIES]
+        names = [each for each in subjects if each != "peewee" or name not in model_queries.QUERIES | model_admin.PAGES]
         rows = rounds.run(work, [Turn(each, each, None) for each in names], count, report.progress)
         report.add_measure(found, measure, rows, {})
     return found

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from django import forms
 from django.contrib import admin, messages
@@ -12,6 +12,8 @@ from django.utils.translation import gettext as _
 
 from django_keyspace.kv.errors import Conflict, DuplicateValue, InvalidValue
 from django_keyspace.kv.forms import REVISION_NAME, ModelForm
+
+_REMEMBERED_MATCHES_MAX: Final = 5_000
 
 
 class _RowForm(forms.ModelForm):  # type: ignore[type-arg]
@@ -41,6 +43,15 @@ class ModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     def get_changelist_form(self, request: HttpRequest, **kwargs: Any) -> Any:
         """Return the form class for ``list_editable``, with a guard for each value."""
         return _with_base(super().get_changelist_form(request, **kwargs), _RowForm)
+
+    def get_search_results(self, request: HttpRequest, queryset: Any, search_term: str) -> tuple[Any, bool]:
+        """Search once, so that the count, the page and the date hierarchy do not each scan all objects."""
+        found, may_have_duplicates = super().get_search_results(request, queryset, search_term)
+        if found is not queryset:
+            keys = list(found.order_by().values_list("pk", flat=True)[: _REMEMBERED_MATCHES_MAX + 1])
+            if len(keys) <= _REMEMBERED_MATCHES_MAX:
+                found = found.filter(pk__in=keys)
+        return found, may_have_duplicates
 
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any

@@ -6,22 +6,26 @@ import operator
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
+from django_keyspace._utils.interrupts import reraise_interrupt
+from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.aggregates import Aggregate
+from django_keyspace.kv.errors import QueryError
+from django_keyspace.kv.queries import limits
 from django_keyspace.kv.queries.terms import Term
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "+": operator.add,
     "-": operator.sub,
-    "*": operator.mul,
+    "*": limits.multiply,
     "/": operator.truediv,
     "//": operator.floordiv,
     "%": operator.mod,
-    "**": operator.pow,
+    "**": limits.power,
 }
 
 
-class Expression:
+class Expression(limits.Tree):
     """A new value of a field, computed from the object's values. Expressions combine with ``+ - * / // % **``."""
 
     def evaluate(self, values: Mapping[str, Any]) -> Any:
@@ -139,6 +143,11 @@ class Combined(Expression):
         self.sign = sign
         self.right = right if isinstance(right, Expression) else Value(right)
 
+    @property
+    def children(self) -> tuple[Expression, Expression]:  # type: ignore[override]
+        """Both sides."""
+        return self.left, self.right
+
     def evaluate(self, values: Mapping[str, Any]) -> Any:
         """The result of the operator."""
         left, right = self.left.evaluate(values), self.right.evaluate(values)
@@ -147,8 +156,9 @@ class Combined(Expression):
         try:
             return _OPERATORS[self.sign](left, right)
         except (TypeError, ValueError, ArithmeticError) as error:
-            raise InvalidArgument(
-                f"{self!r} cannot be computed for {left!r:.60} and {right!r:.60}: {error}. Nothing was changed."
+            reraise_interrupt(error)
+            raise QueryError(
+                f"{self!r} cannot be computed for {shown(left, 60)} and {shown(right, 60)}: {error}. Nothing was changed."
             ) from error
 
     def names(self) -> Iterator[str]:

@@ -21,7 +21,7 @@ from django.db.models.expressions import Col
 from django_keyspace._utils.interrupts import reraise_interrupt
 
 CONVERSION_ERRORS: Final = (ValidationError, TypeError, ValueError, ArithmeticError, AttributeError)
-HOOK_ERRORS: Final = (*CONVERSION_ERRORS, LookupError, NotImplementedError, NotSupportedError)
+HOOK_ERRORS: Final = (*CONVERSION_ERRORS, LookupError, NotImplementedError, NotSupportedError, RecursionError)
 PYTHON_HOOKS: Final = ("to_python", "get_prep_value", "from_db_value")
 DATABASE_HOOKS: Final = ("get_db_prep_value", "get_db_prep_save", "get_db_converters")
 _SKIP_GET_PREP_VALUE: Final = (models.UUIDField.get_db_prep_value, models.DurationField.get_db_prep_value)

@@ -19,6 +19,7 @@ from django.db.models import functions as db
 from django.utils import timezone
 
 from django_keyspace.kv.errors import QueryError
+from django_keyspace.kv.queries import limits
 from django_keyspace.kv.queries.terms import NUMBERS, Json
 
 DATES: Final = (datetime.date, datetime.datetime)
@@ -62,7 +63,7 @@ def cast(kind: type, value: Any) -> object:
     if kind is Decimal or kind is uuid.UUID:
         return kind(str(value))
     if kind in (int, float) or (kind is bool and type(value) in NUMBERS):
-        return kind(value)
+        return kind(limits.convertible(value) if kind is int else value)
     if kind in DATES or kind is datetime.time:
         moment = datetime.datetime.fromisoformat(text_of(value))
         if kind is datetime.datetime:
@@ -102,14 +103,14 @@ def _remainder(left: Any, right: Any) -> object:
 OPERATORS: Final[dict[str, Callable[[Any, Any], object]]] = {
     "+": operator.add,
     "-": operator.sub,
-    "*": operator.mul,
+    "*": limits.multiply,
     "/": _divide,
     "%%": _remainder,
     "^": math.pow,
     "&": operator.and_,
     "|": operator.or_,
     "#": operator.xor,
-    "<<": operator.lshift,
+    "<<": limits.shift_left,
     ">>": operator.rshift,
 }
 """By Django's connector. Integers divide towards zero, and a division by zero gives None."""
@@ -198,6 +199,7 @@ def now() -> datetime.datetime:
 
 
 def _concat(*parts: str | None) -> str:
+    limits.check_length(sum(map(len, filter(None, parts))))
     return "".join(filter(None, parts))
 
 
@@ -216,6 +218,7 @@ def _right(text: str, length: int) -> str:
 
 
 def _replace(text: str, old: str, new: str) -> str:
+    limits.check_length(len(text) + text.count(old) * (len(new) - len(old)) if old else 0)
     return text.replace(old, new) if old else text
 
 
@@ -223,12 +226,18 @@ def _position(text: str, part: str) -> int:
     return text.find(part) + 1
 
 
+def _padding(text: str, length: int, fill: str) -> str:
+    limits.check_length(length if fill else 0)
+    missing = max(length - len(text), 0)
+    return (fill * (missing // len(fill) + 1))[:missing] if fill else ""
+
+
 def _pad_left(text: str, length: int, fill: str) -> str:
-    return (fill * length)[: max(length - len(text), 0)] + text[:length]
+    return _padding(text, length, fill) + text[:length]
 
 
 def _pad_right(text: str, length: int, fill: str) -> str:
-    return (text + fill * length)[:length]
+    return text[:length] + _padding(text, length, fill)
 
 
 def _coalesce(*values: object) -> object:
@@ -244,11 +253,11 @@ def _round(value: float, places: int) -> object:
 
 
 def _ceiling(value: float) -> float:
-    return type(value)(math.ceil(value))
+    return type(value)(math.ceil(limits.convertible(value)))
 
 
 def _floor(value: float) -> float:
-    return type(value)(math.floor(value))
+    return type(value)(math.floor(limits.convertible(value)))
 
 
 def _sign(value: float) -> float:
@@ -292,7 +301,7 @@ FUNCTIONS: Final[dict[type, Signature]] = {
     db.Right: Signature(_right, (str, int)),
     db.Replace: Signature(_replace, (str, str, str)),
     db.StrIndex: Signature(_position, (str, str), int),
-    db.Repeat: Signature(operator.mul, (str, int)),
+    db.Repeat: Signature(limits.multiply, (str, int)),
     db.LPad: Signature(_pad_left, (str, int, str)),
     db.RPad: Signature(_pad_right, (str, int, str)),
     db.Coalesce: Signature(_coalesce, strict=False),

@@ -158,7 +158,9 @@ class Condition(Term):
         test = LOOKUPS[self.lookup]
         if isinstance(test, partial) and test.func is _on_text and set(map(type, values)) == {str}:
             (test, folds), wanted = test.args, text_of(self.value)
-            return map(test, map(str.casefold, values) if folds else values, repeat(wanted.casefold() if folds else wanted))
+            return map(
+                test, map(str.casefold, values) if folds else values, repeat(wanted.casefold() if folds else wanted)
+            )
         return map(test, values, repeat(self.value))
 
     def fields(self) -> Iterator[str]:
@@ -192,7 +194,7 @@ class Group(Term):
         results: list[bool | None] = [self.any_of == self.negated] * len(batch)
         positions: Sequence[int] = range(len(batch))
         # As in evaluate(), a child sees only the objects that the earlier ones have left undecided.
-        for child in self.children:
+        for number, child in enumerate(self.children, 1):
             values = child.evaluate_many(batch)
             if has_none(values):
                 for position in compress(positions, map(operator.is_, values, repeat(None))):
@@ -200,7 +202,7 @@ class Group(Term):
             if self.any_of in values:
                 for position in compress(positions, map(operator.eq, values, repeat(self.any_of))):
                     results[position] = self.any_of != self.negated
-                if child is not self.children[-1]:
+                if number < len(self.children):
                     undecided = list(map(operator.ne, values, repeat(self.any_of)))
                     positions, batch = list(compress(positions, undecided)), batch.where(undecided)
                     if not positions:
@@ -208,7 +210,7 @@ class Group(Term):
         return results
 
     def __str__(self) -> str:
-        joined = (" or " if self.any_of else " and ").join(map(str, self.children))
+        joined = self._listed(" or " if self.any_of else " and ")
         return f"not ({joined})" if self.negated else f"({joined})"
 
 

@@ -11,6 +11,7 @@ from django_keyspace.kv.aggregates import reductions_of
 from django_keyspace.kv.django_internals import QueryBase
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.expressions import is_expression
+from django_keyspace.kv.queries.limits import resolved
 from django_keyspace.kv.queries.lookups import EVERYTHING, is_impossible, joined, operands
 from django_keyspace.kv.queries.resolver import Resolver
 from django_keyspace.kv.queries.terms import Order, Term
@@ -88,7 +89,7 @@ class Query(QueryBase):
     def order(self) -> Order:
         """Return the order of the results. As in the ORM, groups ignore ``Meta.ordering``."""
         items = self.order_by or (self.model._meta.ordering if self.default_ordering and self.group_by is None else ())
-        order = tuple(self.resolver.sort(item) for item in self._with_key_fields(items))
+        order = tuple(resolved(self.resolver.sort, item) for item in self._with_key_fields(items))
         return tuple(sort._replace(descends=not sort.descends) for sort in order) if self.is_reversed else order
 
     def _with_key_fields(self, items: Sequence[Any]) -> list[Any]:
@@ -110,7 +111,7 @@ class Query(QueryBase):
 
     def filtered(self, tree: Q) -> Self:
         """Return the query with a further condition."""
-        parts = operands(Resolver(self.model, self.annotations, filters=True).condition(tree))
+        parts = operands(resolved(Resolver(self.model, self.annotations, filters=True).condition, tree))
         having = [part for part in parts if reductions_of([part])]
         if not having:
             return self.replace(where=joined(self.where, *parts))
@@ -126,20 +127,20 @@ class Query(QueryBase):
 
     def annotated(self, expressions: Mapping[str, object], select: bool = True) -> Self:
         """Return the query with further annotations."""
-        query = self
+        query, terms = self, []
         taken = self.model._meta.plans if self.columns is None else dict(self.columns)
         for name, expression in expressions.items():
             if not is_expression(expression):
                 raise TypeError(f"annotate() takes expressions, not {expression!r:.80}. Wrap a constant in Value().")
             if name in taken:
                 raise QueryError(f"The annotation {name!r} conflicts with a field of {self.model._meta.label}.")
-            term = query.resolver.term(expression)
+            terms.append(term := resolved(query.resolver.term, expression))
             query = query.replace(
                 annotations={**query.annotations, name: term},
                 hidden=query.hidden - {name} if select else query.hidden | {name},
                 columns=(*query.columns, (name, term)) if select and query.columns is not None else query.columns,
             )
-        return query._grouped() if reductions_of(query.annotations.values()) else query
+        return query._grouped() if reductions_of(terms) else query
 
     def selected(self) -> Columns:
         """Return the computed parts of a result: all columns, or the annotations of an object."""
@@ -156,7 +157,9 @@ class Query(QueryBase):
         for name in names:
             if not isinstance(name, str) or name in self.hidden:
                 raise QueryError(f"{name!r:.80} cannot be selected. Name it in annotate() first.")
-        return self.replace(shape=shape, columns=tuple((name, self.resolver.reference(name)) for name in names))
+        return self.replace(
+            shape=shape, columns=tuple((name, resolved(self.resolver.reference, name)) for name in names)
+        )
 
     def deferred_fields(self) -> frozenset[str]:
         """Return the fields that objects read only when they are used."""

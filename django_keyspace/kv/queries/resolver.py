@@ -24,7 +24,7 @@ from django_keyspace.kv.aggregates import Reduction, reductions_of
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.expressions import is_expression
 from django_keyspace.kv.fields import STOCK_PLANS, Computed, FieldPlan
-from django_keyspace.kv.queries import functions
+from django_keyspace.kv.queries import functions, limits
 from django_keyspace.kv.queries.functions import DATES, common_kind
 from django_keyspace.kv.queries.lookups import (
     COMPARISONS,
@@ -158,7 +158,7 @@ class Resolver:
 
     def assignment(self, plan: FieldPlan, expression: object) -> Term:
         """Resolve an expression that is assigned to a field. The term gives an argument for ``plan.stored``."""
-        term = Resolver(self.model, self.annotations, saves=True).term(expression)
+        term = limits.resolved(Resolver(self.model, self.annotations, saves=True).term, expression)
         if reductions_of([term]):
             raise QueryError(f"{plan.label} cannot be set to the aggregate {expression!r:.80}.")
         if isinstance(expression, expressions.Expression):
@@ -465,7 +465,7 @@ def _from_column(model: type[Model], name: str, value: object) -> object:
 
 
 def _assigned(plan: FieldPlan, value: Any) -> object:
-    if plan.kind is int and type(value) in NUMBERS and value != int(value):
+    if plan.kind is int and type(value) in NUMBERS and value != int(limits.convertible(value)):
         raise plan.refusal(value, "it is not an integer; use Round() or Cast()")
     if value is Json.NULL:
         return None

@@ -11,6 +11,7 @@ from django_keyspace.kv.aggregates import Count, Max, Min, Reduction, Totals, lo
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.queries.batches import Batch
 from django_keyspace.kv.queries.cursor import Cursor
+from django_keyspace.kv.queries.limits import check_size, resolved, too_deep
 from django_keyspace.kv.queries.lookups import Condition, joined
 from django_keyspace.kv.queries.query import Query
 from django_keyspace.kv.queries.terms import Column, Constant, Order, Row, Sort, Term, fields_of, identity
@@ -26,8 +27,11 @@ Rows = list[tuple[Row, Found]]
 
 def _bound(terms: Iterable[Term]) -> Steps[list[Term]]:
     found = []
-    for term in terms:
-        found.append((yield from term.bound()))
+    try:
+        for term in terms:
+            found.append((yield from term.bound()))
+    except RecursionError:  # subqueries in subqueries
+        raise too_deep() from None
     return found
 
 
@@ -54,7 +58,9 @@ class Results:
         terms = list(dict.fromkeys([*(sort.term for sort in order), *shown]))
         bound = dict(zip(terms, (yield from _bound(terms)), strict=True))
         order, selected = tuple(sort._replace(term=bound[sort.term]) for sort in order), [bound[term] for term in shown]
-        return cls(storage, query, (yield from query.where.bound()), order, selected)
+        check_size(query.where)  # & and | combine query sets without the resolver
+        (where,) = yield from _bound([query.where])
+        return cls(storage, query, where, order, selected)
 
     def next_page(self) -> Steps[list[Any] | None]:
         """Return the next results, which may be none; None at the end."""
@@ -143,7 +149,7 @@ class Results:
     def aggregate(self, expressions: Mapping[str, object]) -> Steps[dict[str, Any]]:
         """Compute aggregates over all results."""
         resolver = self._query.resolver
-        terms = yield from _bound(map(resolver.term, expressions.values()))
+        terms = yield from _bound(resolved(resolver.term, each) for each in expressions.values())
         annotated = {each.slot for each in reductions_of(self._query.annotations.values())}
         for expression, term in zip(expressions.values(), terms, strict=True):
             slots = {each.slot for each in reductions_of([term])}

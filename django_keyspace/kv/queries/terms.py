@@ -18,6 +18,7 @@ from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.persistence.ordered_encoding import inverted, ordered
+from django_keyspace.kv.queries.limits import Tree
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ class Json(enum.Enum):
     NULL = None
 
 
-class Term:
+class Term(Tree):
     """Base class of terms.
 
     Attributes:
@@ -67,6 +68,12 @@ class Term:
         for child in self.children:
             children.append((yield from child.bound()))
         return self if tuple(children) == self.children else self._with(tuple(children))
+
+    def _listed(self, separator: str) -> str:
+        try:
+            return separator.join(map(str, self.children))
+        except RecursionError:
+            return "..."
 
     def _with(self, children: tuple[Term, ...]) -> Self:
         other = copy.copy(self)
@@ -141,7 +148,7 @@ class Function(Term):
         return super().evaluate_many(batch)
 
     def __str__(self) -> str:
-        return f"{self.name}({', '.join(map(str, self.children))})"
+        return f"{self.name}({self._listed(', ')})"
 
 
 class Choice(Term):
@@ -157,7 +164,7 @@ class Choice(Term):
         return self.children[-1].evaluate(row)
 
     def __str__(self) -> str:
-        return f"Case({', '.join(map(str, self.children))})"
+        return f"Case({self._listed(', ')})"
 
 
 class Current(Term):
