@@ -11,12 +11,12 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.translation import gettext as _
 
 from django_keyspace.kv.errors import Conflict, DuplicateValue, InvalidValue
-from django_keyspace.kv.forms import REVISION_NAME, ModelForm
+from django_keyspace.kv.forms import REVISION_NAME, ModelForm, PartialSaveForm
 
 _REMEMBERED_MATCHES_MAX: Final = 5_000
 
 
-class _RowForm(forms.ModelForm):  # type: ignore[type-arg]
+class _RowForm(PartialSaveForm):
     """A row of ``list_editable``. The list has no place for a revision, so each field sends back the value that it showed."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -34,7 +34,7 @@ class _RowForm(forms.ModelForm):  # type: ignore[type-arg]
 
 
 class ModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
-    """Refuses to save a form if the object has changed since the form was shown."""
+    """Refuses to save a form if one of its fields has changed since the form was shown."""
 
     def get_form(self, request: HttpRequest, obj: Any = None, change: bool = False, **kwargs: Any) -> Any:
         """Return the form class, with the guard of ``kv.ModelForm``."""

@@ -116,6 +116,11 @@ class FieldChanges:
         """Whether the record describes the model as it is."""
         return self.recorded == self._present and self._version == self._meta.version
 
+    @property
+    def has_renames(self) -> bool:
+        """Whether objects may have a field under another name."""
+        return bool(self._former_names)
+
     def column_of(self, name: str) -> str:
         """Return the column of a former field."""
         return self.recorded[name].column if name in self.recorded else name

@@ -10,10 +10,15 @@ from itertools import compress
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
+from django_keyspace.kv.queries.text_prefilter import candidates
+
 if TYPE_CHECKING:
     from django_keyspace.kv.persistence.storage import Storage
     from django_keyspace.kv.queries.terms import Row, Term
     from django_keyspace.kv.records import Data, Found
+
+_BATCH_MIN, _PREFILTER_MIN = 4, 16
+"""The numbers of records from which the fast paths pay."""
 
 
 class Batch:
@@ -58,7 +63,9 @@ class Batch:
 
 def matching(storage: Storage, condition: Term, found: list[Found]) -> list[Found]:
     """Return the records that meet a condition."""
-    if len(found) < 4:  # a batch pays only for more
+    if len(found) >= _PREFILTER_MIN:
+        found = candidates(storage, condition, found)
+    if len(found) < _BATCH_MIN:
         passes = storage.evaluator(condition)
         return [each for each in found if passes(storage.current_data(each[1]))]
     return list(compress(found, condition.evaluate_many(Batch.of(storage, found))))
