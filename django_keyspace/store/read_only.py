@@ -56,13 +56,13 @@ class ReadOnlyStore(Store):
         """
         # As short as Store.read, for the same reason.
         ident = get_ident()
-        active = self._active
+        active, handle = self._active, self.handle
         active[ident] = name
-        if self.gate.is_shut or self._pid != process_id():
+        if self.gate.is_shut or handle.pid != process_id():
             active.pop(ident, None)
             return self._visit_slowly(min_index, now_ms, name, arguments)
         try:
-            txn = self._begin()
+            txn = handle.begin()
             try:
                 seen_id, index, log_ms = self._seen
                 if seen_id != txn.id():
@@ -73,7 +73,7 @@ class ReadOnlyStore(Store):
                     now_ms = self._store_time(txn, log_ms)
                 if now_ms >= self._look_at_ms:
                     self._share_uses(now_ms)
-                return _READS[name](txn, self._environment, now_ms, *arguments), index
+                return _READS[name](txn, handle.environment, now_ms, *arguments), index
             finally:
                 txn.abort()
         except lmdb.Error:
@@ -138,14 +138,11 @@ class ReadOnlyStore(Store):
             raise StorageError(self._ended)
         return super()._opened()
 
-    def _open_inside_gate(self) -> None:
+    def _open_files(self) -> tuple[Environment, None]:
         try:
-            environment = Environment(self.folder, self.options, is_new=False, read_only=True)
+            return Environment(self.folder, self.options, is_new=False, read_only=True), None
         except lmdb.Error as error:
             raise explain(error, self.path) from error
-        self._environment = environment
-        self._begin = environment.begin_unchecked
-        self._pid = process_id()
 
     def reopen_if_replaced(self) -> bool:
         """Never: the node says which store counts."""

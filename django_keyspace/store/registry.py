@@ -49,7 +49,7 @@ def open_store(
         if store is None:
             # A signal handler or a destructor may have come here in the meantime, in this thread.
             store = _stores.setdefault(real_path, make(real_path, options or StoreOptions()))
-            store.before_opening = _before_opening
+            store.handle.before_opening = _before_opening
         elif options is not None and store.options != options:
             raise ConfigurationError(
                 f"Two aliases use the folder {real_path} with different options: {store.options} and {options}. "
@@ -69,7 +69,7 @@ def forget_store(store: Store) -> None:
 def _before_opening() -> None:
     # A store that opens reuses closed descriptors. Another one that still has those numbers would write into its files.
     for store in list(_stores.values()):
-        store.close_if_descriptors_lost()
+        store.handle.close_if_descriptors_lost()
     _close_unused()
 
 
@@ -116,7 +116,7 @@ def _after_fork_in_child() -> None:
     _lock = threading.RLock()
     for path, store in _stores.items():
         if _quiet.get(path):
-            store.after_fork(announced=True)
+            store.handle.after_fork(announced=True)
     _quiet.clear()
 
 

@@ -1,7 +1,6 @@
-"""A store in one process: opening and closing it, reads, writes, upkeep and forks.
+"""A store in one process: reads, writes and upkeep. ``handle.py`` opens and closes it.
 
-No user code runs inside a transaction, and none is handed out. LMDB's rules are kept here: one environment for each file and
-process, and no transaction while the map is resized or the process forks. ``startup.py`` repairs a folder when it is opened.
+No user code runs inside a transaction, and none is handed out.
 
 :meth:`Store.write_many` is the orderer of an embedded store: it acquires the writer lock, decides the log time and what
 must be evicted, applies the operations in one transaction and commits.
@@ -19,25 +18,23 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from threading import get_ident
-from time import monotonic, sleep, time_ns
+from time import monotonic, time_ns
 from typing import Any, Final, TypeVar
 
 import lmdb
 
 from django_keyspace._utils.process_id import process_id
-from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoSpace, StorageError, UnsafeFork
+from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
 from django_keyspace.operations import Call
 from django_keyspace.store import clock, deduplication
 from django_keyspace.store.apply import WRITES, apply
 from django_keyspace.store.concurrency.exclusive_writes import ExclusiveWrites
 from django_keyspace.store.concurrency.exit_guard import exit_guard
 from django_keyspace.store.concurrency.locking import LockClosed, WriterLock
-from django_keyspace.store.concurrency.signal_safe_thread import run_apart
 from django_keyspace.store.concurrency.transaction_gate import TransactionGate
 from django_keyspace.store.concurrency.writer_thread import Done, WriterThread
 from django_keyspace.store.environment import (
@@ -56,16 +53,15 @@ from django_keyspace.store.errors import (
     OutgrownFile,
     RetiredFile,
     UnsyncedFile,
-    advice,
     explain,
 )
 from django_keyspace.store.files.backup import StoreCopy
 from django_keyspace.store.files.compaction import renew
 from django_keyspace.store.files.disk_space import DiskLimit
-from django_keyspace.store.files.folder import CHECKPOINT_FILE, LOCK_FILE, Folder
-from django_keyspace.store.files.open_elsewhere import Presence
+from django_keyspace.store.files.folder import CHECKPOINT_FILE, Folder
 from django_keyspace.store.files.recovery import PROGRESS_KEY, MaskedTransaction, delete_slice
-from django_keyspace.store.files.startup import open_beside_writer, open_environment
+from django_keyspace.store.files.startup import open_environment, open_with_lock
+from django_keyspace.store.handle import StoreHandle
 from django_keyspace.store.maintenance import Maintenance
 from django_keyspace.store.options import Counters, StoreOptions
 from django_keyspace.store.queries import READS
@@ -79,11 +75,6 @@ from django_keyspace.store.write_transaction import WriteContext
 
 logger = logging.getLogger("django_keyspace.store")
 
-_QUIET_WAIT_S: Final = 5.0
-_SETTLED_WAIT_S: Final = 0.1
-"""How long an opening waits for the writer lock if the store can be opened without it."""
-_FILES_LEFT_S: Final = 2.5
-"""After so long, every process that uses a store has noticed that its lock files were deleted: see ``reopen_if_replaced``."""
 ATTEMPTS_MAX: Final = 40
 """How often something is done again after trouble that passes, before it is given up."""
 T = TypeVar("T")
@@ -155,9 +146,7 @@ class Store:
         self.options = options
         self.limits = options.limits
         self.counters = Counters()
-        self.before_opening: Callable[[], None] = lambda: None
-        """Called before each opening: see ``registry.py``."""
-        self._refusal: str | None = None  # why this process can never open the store
+        self.handle = StoreHandle(path, self._open_files, self._after_opening, self._after_closing, self._after_fork)
         self._reset()
 
     @property
@@ -167,16 +156,8 @@ class Store:
     def _reset(self) -> None:
         """The state of a process that has not opened the store: a new one, or a forked child."""
         self.folder = Folder(self.path, self.boot)
-        self.gate = TransactionGate()
+        self.gate = self.handle.gate
         self._active = self.gate.active
-        self._opening: Any = threading.RLock()
-        self._environment: Environment | None = None
-        self._begin: Any = None
-        self._pid = 0  # the process that has it open; 0: none
-        self._lock: WriterLock | None = None
-        self._presence: Presence | None = None
-        self._identities: tuple[tuple[int, int], ...] = ()  # of the files that were there when it was opened
-        self.copies: set[StoreCopy] = set()  # those under way
         self._disk_limit = DiskLimit(self.path, self.options.max_bytes)
         self._floor_ms = 0  # the log clock as far as this process has seen it
         self._reads: Reads = READS  # others while an operator watches the folder
@@ -192,102 +173,44 @@ class Store:
         self._look_at_ms = 0  # until then, reads take the wall clock for the log clock; 0 while the two differ
         self._look_at_boot_ms = 0  # when a read next looks whether the data file is still the one that lies there
 
-    def _resize(self, map_bytes: int) -> None:
-        """Change the size of the map; 0 adopts what another process has made it."""
-        self._cancel_copies()
-        try:
-            running = self.gate.shut(_QUIET_WAIT_S)
-            if running:
-                raise StorageError(
-                    f"The store {self.path} cannot be remapped, because these transactions are still open: {running}."
-                )
-            if self._environment is not None:
-                self._environment.lmdb.set_mapsize(map_bytes)
-            self.gate.open()
-        except BaseException:  # also one that a signal handler raised just before the line above
-            self.gate.open()
-            raise
+    @property
+    def _environment(self) -> Environment | None:
+        return self.handle.environment
+
+    @property
+    def _lock(self) -> WriterLock | None:
+        return self.handle.lock
 
     def _opened(self) -> Environment:
-        """The open environment; opens it, or opens it anew in a forked child."""
-        self._leave_parent()
-        if self._refusal is not None:
-            raise UnsafeFork(self._refusal)
-        environment = self._environment if self._pid else None  # set last
-        if environment is None:
-            if self._opening._is_owned():
-                raise StorageError(
-                    f"The store {self.path} is still being opened by an outer call in this thread. Nothing was done. "
-                    "Try again."
-                )
-            self.before_opening()
-            environment = run_apart(self._open_once)
-        if environment is None:
-            raise StorageError(f"The store {self.path} was closed while it was opened. Try again.")
-        return environment
+        """Return the environment, and open it first if need be."""
+        return self.handle.open()
 
-    def _leave_parent(self) -> None:
-        """In a child that was forked without Python's hooks: let go of what it has inherited. Raises UnsafeFork."""
-        if self._pid and self._pid != process_id():
-            # Every lock that this process inherited may be held by a thread that it did not inherit: a lock of its own.
-            with _child_locks.setdefault(process_id(), threading.Lock()):
-                if self._pid and self._pid != process_id():
-                    self.after_fork(announced=False)
+    def _close(self, *, close_lock: bool = True) -> None:
+        self.handle.close(close_lock=close_lock)
 
-    def _open_once(self) -> Environment | None:
-        """Open the store unless it is open. Runs where no signal handler comes in between."""
-        with self._opening:
-            if self._environment is None:
-                self._open()
-            return self._environment
+    def _cancel_copies(self) -> None:
+        self.handle.cancel_copies()
 
-    def _open(self) -> None:
-        self.gate.enter("open")  # a fork waits until the environment is either there or not
-        try:
-            self._open_inside_gate()
-        finally:
-            self.gate.leave()
-
-    def _open_inside_gate(self) -> None:
-        self.folder.create()
-        is_missing_locks = self.folder.is_missing_locks()
-        can_do_without = not is_missing_locks and self.folder.is_settled()
-        lock = WriterLock(self.folder.file(LOCK_FILE), on_lost=lambda: self._close(close_lock=False))
-        environment = None
-        wait_s = self.options.lock_wait_ms / 1000
-        try:
-            if can_do_without and wait_s > _SETTLED_WAIT_S:
-                try:
-                    lock.acquire(_SETTLED_WAIT_S)
-                except LockTimeout:
-                    environment = open_beside_writer(self.folder, self.options)
-                    wait_s -= _SETTLED_WAIT_S
-            if environment is None:
-                if not lock.is_mine():
-                    lock.acquire(wait_s)
-                try:
-                    if is_missing_locks and self.folder.is_in_use():
-                        sleep(_FILES_LEFT_S)
-                    environment = self._open_environment()
-                finally:
-                    lock.release()
-        except BaseException as error:
-            lock.close()
-            if not isinstance(error, OSError) or isinstance(error, KeyspaceError):
-                raise
-            raise StorageError(
-                f"A file of the store {self.path} cannot be opened: {error.strerror}. Nothing was changed. {advice(error.errno)}"
-            ) from error
+    def _open_files(self) -> tuple[Environment, WriterLock | None]:
+        environment, lock = open_with_lock(
+            self.folder, self.options, self._open_environment, on_lost=lambda: self._close(close_lock=False)
+        )
         meta = environment.opening_meta
         self._floor_ms, self._seen_clock = meta.log_ms, (meta.log_ms, meta.boot_ms)
-        self._environment = environment
-        self._presence = Presence(self.path)
-        self._identities = self.folder.identities()
-        self._lock = lock
-        self._begin = environment.begin_unchecked
-        self._pid = process_id()
-        self.fit_to_disk()
-        self._watch_checkpoints()
+        return environment, lock
+
+    def _after_opening(self) -> None:
+        if self._lock is not None:
+            self.fit_to_disk()
+            self._watch_checkpoints()
+
+    def _after_closing(self) -> None:
+        self._plain_context, self._last_commit, self._sessions = None, (0, ()), {}
+        exit_guard.forget(self)
+
+    def _after_fork(self) -> None:
+        exit_guard.forget(self)
+        self._reset()
 
     def _watch_checkpoints(self) -> None:
         """Start the upkeep of a store that has checkpoints, even in a process that only reads: its writers may be gone."""
@@ -309,12 +232,12 @@ class Store:
         environment = self._environment
         if isinstance(error, lmdb.MapFullError) and lock is not None and environment is not None:
             if not environment.checkpoints.catch_up():  # which frees the pages of the last checkpoint
-                self._resize(environment.grown_map_bytes())
+                self.handle.resize(environment.grown_map_bytes())
         elif isinstance(error, UnsyncedFile) and lock is not None:
             self._set_flag(META_CLEAN, self.folder.mark_clean, held=lock)
             self.folder.mark_keeps_records()  # so that commits which only make room are covered, too
         elif isinstance(error, lmdb.MapResizedError):
-            self._resize(0)
+            self.handle.resize(0)
         elif isinstance(error, OutgrownFile) and environment is not None:
             if renew(environment):
                 self._close(close_lock=False)
@@ -398,21 +321,7 @@ class Store:
 
     def reopen_if_replaced(self) -> bool:
         """Close the store if its files were replaced or deleted, or its descriptors closed. Return True if so."""
-        if self._environment is None or self.folder.identities() == self._identities:
-            return self.close_if_descriptors_lost()
-        logger.warning("A file of the store %s was replaced or deleted. Reopening the store.", self.path)
-        self._close()
-        return True
-
-    def close_if_descriptors_lost(self) -> bool:
-        """Close the store if the program has closed its descriptors, as daemons do. Return True if so."""
-        environment = self._environment
-        if environment is None or not environment.readers.is_lost():
-            return False
-        with contextlib.suppress(UnsafeFork):  # raised again by the next operation
-            self._leave_parent()
-        self._close()
-        return True
+        return self.handle.close_if_replaced()
 
     def write_anew(self) -> None:
         """After a failed sync: write the data again, while it is still in the page cache. Raises StorageError, LockTimeout."""
@@ -423,7 +332,7 @@ class Store:
         """Stand inside the gate, with the environment, or None if the store is not open."""
         outer = self.gate.enter(what)
         try:
-            yield self._environment if self._pid == process_id() else None
+            yield self.handle.current
         except lmdb.Error as error:
             raise explain(error, self.path) from error
         finally:
@@ -443,10 +352,10 @@ class Store:
                 self._close()  # what does not pass may be damage, which shows when the store is opened
             environment = self._opened()
             outer, txn = self._active.get(get_ident()), None
-            # What begins in the block ends in it, and once more after an exception: that may come between any two steps.
+            # A signal handler can raise at any line, so the cleanup is repeated in "except".
             try:
                 self.gate.enter(what)
-                if environment is self._environment:
+                if environment is self.handle.environment:
                     txn = environment.begin_read()
                     result = do(txn, environment)
                     txn.abort()
@@ -465,7 +374,7 @@ class Store:
     @property
     def is_open(self) -> bool:
         """Return whether this process has the store open."""
-        return self._environment is not None and self._pid == process_id()
+        return self.handle.current is not None
 
     @property
     def last_used_ms(self) -> int:
@@ -489,77 +398,6 @@ class Store:
             if environment is None:
                 return "", 0
             return str(environment.lmdb.readers()), int(environment.lmdb.info()["last_txnid"])
-
-    # ------------------------------------------------------------------------------------------------ fork and end
-
-    def after_fork_in_parent(self) -> None:
-        """Let transactions pass again."""
-        self.gate.open()
-
-    def after_fork(self, *, announced: bool) -> None:
-        """In a forked child: let go of everything inherited; the next operation opens the store again.
-
-        Arguments:
-            announced: whether :meth:`before_fork` ran in the parent, and found quiet.
-        Raises:
-            UnsafeFork: the parent was forked in mid-transaction.
-        """
-        running = [] if announced else [what for thread, what in self._active.items() if thread != get_ident()]
-        environment, lock, presence = self._environment, self._lock, self._presence
-        if lock is not None:
-            lock.close_inherited()
-        if presence is not None:
-            presence.close()
-        if environment is not None and running:
-            # Not closed: closing could wait for a thread that does not exist in this process.
-            _abandoned.append(environment)
-            self._refusal = (
-                f"This process was forked while another thread ran {', '.join(running)} on {self.path}. Do not use the cache "
-                "before forking (uWSGI: set lazy-apps), or fork with os.fork()."
-            )
-        elif environment is not None:
-            environment.close()
-        exit_guard.forget(self)
-        self._reset()  # last: until then other threads wait where they see that the store is not open in this process
-        if self._refusal is not None:
-            raise UnsafeFork(self._refusal)
-
-    def _cancel_copies(self) -> None:
-        """A copy would hold up everybody for as long as it takes; whoever wanted it makes another one."""
-        for copy in list(self.copies):
-            copy.cancel()
-
-    def _close(self, *, close_lock: bool = True) -> None:
-        self._cancel_copies()
-        caller = get_ident()
-        lock = run_apart(lambda: self._close_environment(caller))
-        if lock is not None and close_lock:
-            lock.close()  # not within the gate: its holder may stand in front of it
-        self._last_commit = (0, ())
-        self._sessions = {}
-        exit_guard.forget(self)
-
-    def _close_environment(self, caller: int) -> WriterLock | None:
-        """Close the environment. Runs where no signal handler comes in between.
-
-        Arguments:
-            caller: id of the thread that waits for it, whose own transactions are not waited for.
-        Returns:
-            The writer lock that belonged to it.
-        """
-        self.gate.shut(_QUIET_WAIT_S, caller)
-        try:
-            environment, self._environment = self._environment, None
-            lock, self._lock = self._lock, None
-            self._begin, self._pid, self._plain_context = None, 0, None
-            presence, self._presence = self._presence, None
-            if environment is not None:
-                environment.close()
-            if presence is not None:
-                presence.close()
-        finally:
-            self.gate.open()
-        return lock
 
     # ------------------------------------------------------------------------------------------------ writing
 
@@ -604,8 +442,9 @@ class Store:
         Returns:
             The operation's result or error; ``_NOT_DONE`` if nothing was changed and :meth:`_write_calls` has to do it.
         """
-        context, lock, active, ident = self._plain_context, self._lock, self._active, get_ident()
-        if context is None or lock is None or ident in active or self._pid != process_id() or lock.is_mine():
+        handle = self.handle
+        context, lock, active, ident = self._plain_context, handle.lock, self._active, get_ident()
+        if context is None or lock is None or ident in active or handle.pid != process_id() or lock.is_mine():
             return _NOT_DONE
         if (0 if name == "incr" else _single_bytes(name, arguments)) >= self._admission.room_bytes:
             return _NOT_DONE
@@ -616,7 +455,7 @@ class Store:
             if not lock.try_acquire():
                 return _NOT_DONE
             active[ident] = "write"
-            if context.store is self._environment and not self.gate.is_shut and not context.store.readers.is_lost():
+            if context.store is handle.environment and not self.gate.is_shut and not context.store.readers.is_lost():
                 result = self._transact_one(context, lock, name, arguments)
             active.pop(ident, None)
             lock.release()
@@ -664,7 +503,7 @@ class Store:
 
     def _write_calls(self, calls: Sequence[Call], wait_s: float, held: WriterLock | None = None) -> list[Any]:
         """Do :meth:`write_many`, with all waits and retries."""
-        if self._pid != process_id() and held is None:
+        if self.handle.pid != process_id() and held is None:
             self._opened()  # opening the store does not make the first write a slow one
         began_s = monotonic()
         results = self._write(lambda environment: self._transact(environment, calls), wait_s, held)
@@ -684,11 +523,12 @@ class Store:
             wait_s: how long to wait for the writer lock.
             held: the writer lock, if the caller holds it and keeps it.
         """
+        handle = self.handle
         acquire: Callable[[float], None]
         release: Callable[[], None]
         for attempt in _ATTEMPTS:
-            environment = self._environment if held or self._pid == process_id() else self._opened()
-            lock = self._lock
+            environment = handle.environment if held or handle.pid == process_id() else self._opened()
+            lock = handle.lock
             if held is not None and held is not lock:
                 raise StorageError(
                     f"The store {self.path} was closed while it was locked. Nothing was changed. Try again."
@@ -728,7 +568,7 @@ class Store:
     ) -> Any:
         """Make one attempt under the writer lock. Return ``_NOT_DONE`` if it has to be retried."""
         try:
-            return run(environment) if environment is self._environment else _NOT_DONE
+            return run(environment) if environment is self.handle.environment else _NOT_DONE
         except lmdb.Error as error:
             self._clean_up(lock, outer)
             if not lock.overtaken:  # otherwise a reentrant write has aborted this one
@@ -739,7 +579,7 @@ class Store:
         """After an exception in a write: leave no transaction, no pin and no announcement."""
         if lock.is_mine():
             self._sessions, self._plain_context = {}, None  # both may hold changes of a transaction that was aborted
-            self._cancel_copies()  # an abort waits for their end
+            self.handle.cancel_copies()  # an abort waits for their end
             lock.abort()
             if (environment := self._environment) is not None:
                 environment.readers.unpin()
@@ -747,7 +587,7 @@ class Store:
 
     def _begin_write(self, environment: Environment) -> tuple[Any, WriterLock]:
         """Begin a write transaction within :meth:`_write`. ``lock.begin.cache_clear()`` must follow its commit."""
-        lock = self._lock
+        lock = self.handle.lock
         if lock is None:
             raise lmdb.Error("The store was closed by a reentrant call.")
         environment.check_descriptors()
@@ -880,6 +720,12 @@ class Store:
                     raise UnsyncedFile("the cache has unsynced writes")
                 self.folder.mark_keeps_records()
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether this thread holds the writer lock."""
+        lock = self.handle.lock
+        return lock is not None and lock.is_mine()
+
     def exclusive(self, wait_s: float) -> ExclusiveWrites:
         """Hold the writer lock for as long as a ``with`` block runs: nobody else writes. Gives what takes the place of
         :meth:`write_many` meanwhile.
@@ -891,7 +737,11 @@ class Store:
         """
         return ExclusiveWrites(self, wait_s)
 
-    def _locked(self, wait_s: float) -> WriterLock:
+    def write_held(self, lock: WriterLock, calls: Sequence[Call]) -> list[Any]:
+        """Like :meth:`write_many`, for the thread that has called :meth:`acquire_writer_lock`."""
+        return self._write_calls(calls, self._lock_wait_s, lock)
+
+    def acquire_writer_lock(self, wait_s: float) -> WriterLock:
         """Acquire the writer lock, which this thread does not hold."""
         for _ in range(ATTEMPTS_MAX):
             self._opened()
@@ -920,7 +770,7 @@ class Store:
         """Set a flag of the meta record, sync, and call ``then`` before the next write. Does nothing in a closed store."""
         if self._lock is None:
             return
-        if held is None and self._lock.is_mine():
+        if held is None and self.is_writing:
             raise StorageError(f"The store {self.path} is being written by an outer call of this thread. Try again.")
         trusts_state = True
 
@@ -960,18 +810,18 @@ class Store:
         if not self._floor_ms <= now_ms < self._look_at_ms:
             now_ms = self._look()
         ident = get_ident()
-        active = self._active
+        active, handle = self._active, self.handle
         if ident in active:  # a call in the middle of another one of this thread, which stays announced
             return self._read_slowly(name, arguments)
         txn = None
-        # What begins in the block ends in it, and once more after an exception: that may come between any two steps.
+        # A signal handler can raise at any line, so the cleanup is repeated in "except".
         try:
             active[ident] = name
-            if self.gate.is_shut or self._pid != process_id():
+            if self.gate.is_shut or handle.pid != process_id():
                 active.pop(ident, None)
                 return self._read_slowly(name, arguments)
-            txn = self._begin()
-            result = self._reads[name](txn, self._environment, now_ms, *arguments)
+            txn = handle.begin()
+            result = self._reads[name](txn, handle.environment, now_ms, *arguments)
             txn.abort()
             active.pop(ident, None)
             return result
@@ -992,7 +842,7 @@ class Store:
 
         Reads come here every two seconds. While the wall clock differs from the log clock, each of them does.
         """
-        if self._environment is None or self._pid != process_id():
+        if self.handle.current is None:
             return 0  # the read will find that out
         log_ms, boot_ms, now_ms = clock.log_time(*self._seen_clock)
         if boot_ms >= self._look_at_boot_ms:
@@ -1042,7 +892,7 @@ class Store:
             calls: operations, already checked.
             done: called from that thread with a list as :meth:`write_many` returns it.
         """
-        if self._pid != process_id():
+        if self.handle.pid != process_id():
             self._opened()
         self._writer.submit(calls, done)
 
@@ -1205,12 +1055,15 @@ class Store:
         is_unsynced = self in exit_guard.stores or (was_running and not self.folder.state.clean)
         if is_unsynced and self.is_open and self.counters.commits and self.options.durability == "interval":
             self._sync_finally(_FORK_WAIT_S)  # the parent may never write again
-        self._cancel_copies()
-        return self.gate.shut(_QUIET_WAIT_S)
+        return self.handle.pause()
+
+    def after_fork_in_parent(self) -> None:
+        """Let transactions pass again."""
+        self.gate.open()
 
     def shutdown(self) -> None:
         """Finish what is queued, sync, and close the store in this process. The next operation opens it again."""
-        if self._pid != process_id():
+        if self.handle.pid != process_id():
             return
         self._writer.stop()
         self._maintenance.stop()
@@ -1224,10 +1077,3 @@ class Store:
                 self.mark_clean(wait_s)
         with contextlib.suppress(KeyspaceError):
             self.take_checkpoint()
-
-
-_child_locks: dict[int, threading.Lock] = {}
-"""By process id: who lets go of what a child inherited without a before-hook."""
-
-_abandoned: list[Environment] = []
-"""Environments that a forked child must neither use nor close."""

@@ -26,7 +26,7 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store, StoreOptions, clock, deduplication, replicated
-from django_keyspace.store import store as store_module
+from django_keyspace.store import handle as handle_module
 from django_keyspace.store.apply import apply
 from django_keyspace.store.deduplication import EXPIRY_MS
 from django_keyspace.store.environment import META_RETIRED
@@ -293,7 +293,7 @@ def test_a_full_map_grows_and_the_entries_are_applied(make: Make) -> None:
 
 
 def test_a_map_grows_when_a_long_reader_lets_go(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store_module, "_QUIET_WAIT_S", 0.01)
+    monkeypatch.setattr(handle_module, "_QUIET_WAIT_S", 0.01)
     store = make(map_bytes=MIB, max_bytes=MIB)
     write(store, set_call(b"a"))
     reading, tries = threading.Event(), []

@@ -29,14 +29,13 @@ class ExclusiveWrites:
         self._lock: WriterLock | None = None
 
     def __enter__(self) -> Callable[[Sequence[Call]], list[Any]]:
-        held = self._store._lock
-        if held is not None and held.is_mine():
+        if self._store.is_writing:
             return functools.partial(self._store.write_many, wait_s=self._wait_s)
         try:
-            self._lock = self._store._locked(self._wait_s)
-            return functools.partial(self._store._write_calls, wait_s=self._store._lock_wait_s, held=self._lock)
+            self._lock = self._store.acquire_writer_lock(self._wait_s)
+            return functools.partial(self._store.write_held, self._lock)
         except BaseException:  # including an interrupt between the call and the assignment
-            for lock in (self._lock, self._store._lock):
+            for lock in (self._lock, self._store.handle.lock):
                 if lock is not None:
                     lock.release()
             raise

@@ -56,7 +56,7 @@ class StoreCopy:
         self._store._opened()
         while self._store.recovery_progress():  # the copy must not hold dropped records
             self._store.recover_slice()
-        self._store.copies.add(self)
+        self._store.handle.copies.add(self)
         self._thread.start()
         self.facts = self._begun.get()
         if self._error is not None and not self._cancelled:
@@ -86,7 +86,7 @@ class StoreCopy:
         self._thread.join()
 
     def _end(self) -> None:
-        self._store.copies.discard(self)
+        self._store.handle.copies.discard(self)
         self.cancel()
         self._receiving.close()
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime
+from time import sleep
 from typing import Final
 
 import lmdb
 
-from django_keyspace.exceptions import NoSpace, StorageError
+from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoSpace, StorageError
 from django_keyspace.store import clock
+from django_keyspace.store.concurrency.locking import WriterLock
 from django_keyspace.store.environment import (
     GROWTH_LEAST,
     META_CLEAN,
@@ -23,9 +26,9 @@ from django_keyspace.store.environment import (
     count_databases,
     state_of_data,
 )
-from django_keyspace.store.errors import DAMAGE, MissingDatabases, explain
+from django_keyspace.store.errors import DAMAGE, MissingDatabases, advice, explain
 from django_keyspace.store.files.compaction import replace_file
-from django_keyspace.store.files.folder import DATA_FILE, Folder
+from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, Folder
 from django_keyspace.store.files.page_check import LmdbFile
 from django_keyspace.store.files.recovery import delete_slice, evictable_counts, start_recovery
 from django_keyspace.store.options import Counters, StoreOptions
@@ -34,10 +37,55 @@ from django_keyspace.store.write_transaction import WriteContext
 
 logger = logging.getLogger("django_keyspace.store")
 
+_SETTLED_WAIT_S: Final = 0.1
+"""How long an opening waits for the writer lock if the store can be opened without it."""
+_FILES_LEFT_S: Final = 2.5
+"""After so long, every process that uses a store has noticed that its lock files were deleted."""
 _LOST_COMMITS_MAX: Final = 10_000
 """More than the budget between two checkpoints allows."""
 _FIRST_SLICE_RECORDS: Final = 5000
 """The opening deletes so many dropped records, which completes the recovery of a small store."""
+
+
+def open_with_lock(
+    folder: Folder, options: StoreOptions, open_locked: Callable[[], Environment], on_lost: Callable[[], None]
+) -> tuple[Environment, WriterLock]:
+    """Open a store under its writer lock, or for reading while another process holds that. The lock is returned released.
+
+    Arguments:
+        open_locked: opens the environment while the lock is held.
+        on_lost: see :class:`WriterLock`.
+    Raises:
+        StorageError, LockTimeout: it cannot be opened.
+    """
+    folder.create()
+    is_missing_locks = folder.is_missing_locks()
+    can_do_without = not is_missing_locks and folder.is_settled()
+    lock = WriterLock(folder.file(LOCK_FILE), on_lost)
+    wait_s = options.lock_wait_ms / 1000
+    try:
+        if can_do_without and wait_s > _SETTLED_WAIT_S:
+            try:
+                lock.acquire(_SETTLED_WAIT_S)
+            except LockTimeout:
+                if (environment := open_beside_writer(folder, options)) is not None:
+                    return environment, lock
+                wait_s -= _SETTLED_WAIT_S
+        if not lock.is_mine():
+            lock.acquire(wait_s)
+        try:
+            if is_missing_locks and folder.is_in_use():
+                sleep(_FILES_LEFT_S)
+            return open_locked(), lock
+        finally:
+            lock.release()
+    except BaseException as error:
+        lock.close()
+        if not isinstance(error, OSError) or isinstance(error, KeyspaceError):
+            raise
+        raise StorageError(
+            f"A file of the store {folder.path} cannot be opened: {error.strerror}. Nothing was changed. {advice(error.errno)}"
+        ) from error
 
 
 def open_environment(folder: Folder, options: StoreOptions, counters: Counters) -> Environment:

@@ -32,8 +32,7 @@ def clear_evictable(store: Store, database: int, wait_s: float) -> int:
     Returns:
         The number of records deleted.
     """
-    lock = store._lock
-    is_within = lock is not None and lock.is_mine()  # an outer call of this thread starts over: once is enough
+    is_within = store.is_writing  # an outer call of this thread starts over: once is enough
     deleted = None if is_within else delete_evictable(store, store, database, wait_s)
     if deleted is not None and not store.look(
         "clear", lambda txn, environment: txn.stat(environment.overlay)["entries"]
@@ -87,7 +86,7 @@ def _delete_slice(store: Store, orderer: Orderer, database: int, key: bytes, wai
     """Delete the evictable ones of the next records. Their number, and the key to go on at, or None at the end."""
     with orderer.exclusive(wait_s) as write_many:
         found, next_key = _evictable_from(store, database, key, SLICE_RECORDS, SLICE_RECORDS)
-        if orderer is store and (store._lock is None or store._lock.overtaken):
+        if orderer is store and ((lock := store.handle.lock) is None or lock.overtaken):
             return 0, key  # a signal handler has written: look again
         if found:
             (answer,) = write_many([("delete_many", database, found)])

@@ -346,10 +346,10 @@ def test_a_copy_gives_way_when_the_store_needs_its_quiet(real: Any) -> None:
     with store.copy() as copy:
         pieces = iter(copy)
         next(pieces)
-        store._resize(128 * 2**20)
+        store.handle.resize(128 * 2**20)
         with pytest.raises(StorageError, match="was cancelled"):
             list(pieces)
-    assert not store.copies
+    assert not store.handle.copies
     assert not store.gate.active
     with pytest.raises(ZeroDivisionError), store.copy() as copy:
         raise ZeroDivisionError

@@ -173,7 +173,7 @@ def pins_of_a_write(store: Store, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 def fork_a_child_that_closes_the_store(store: Store) -> None:
     if not (child := os.fork()):
-        store.after_fork(announced=True)
+        store.handle.after_fork(announced=True)
         os._exit(0)
     assert os.waitpid(child, 0)[1] == 0
 
@@ -186,7 +186,7 @@ def test_a_process_pins_in_one_slot_and_only_while_it_writes(
     put(store, b"k")
     checkpoint = str(read_checkpoint(store.folder.file(CHECKPOINT_FILE)).transaction)
     if event == "resize":
-        store._resize(2**30)
+        store.handle.resize(2**30)
     elif event == "fork":
         fork_a_child_that_closes_the_store(store)
     elif event == "failed write":

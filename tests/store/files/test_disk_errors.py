@@ -124,7 +124,7 @@ def test_after_lmdb_has_given_up_the_next_call_opens_the_store_again(tmp_path: P
     store = make(tmp_path)
     put(store, b"k")
     environment = store._opened()
-    environment.begin = store._begin = Failing(environment.lmdb, "begin", lmdb.PanicError("MDB_PANIC"))._fail
+    environment.begin = store.handle.begin = Failing(environment.lmdb, "begin", lmdb.PanicError("MDB_PANIC"))._fail
     if writes:
         put(store, b"k", b"new")
     assert got(store, b"k") == (b"new" if writes else b"v")

@@ -1,0 +1,220 @@
+"""Opens, closes and remaps a store's files in one process, and lets go of them after a fork.
+
+LMDB's rules are kept here: one environment for each file and process, and no transaction while the map is resized, the
+environment is closed or the process forks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+from collections.abc import Callable
+from threading import get_ident
+from typing import TYPE_CHECKING, Any, Final
+
+from django_keyspace._utils.process_id import process_id
+from django_keyspace.exceptions import StorageError, UnsafeFork
+from django_keyspace.store.concurrency.locking import WriterLock
+from django_keyspace.store.concurrency.signal_safe_thread import run_apart
+from django_keyspace.store.concurrency.transaction_gate import TransactionGate
+from django_keyspace.store.environment import Environment
+from django_keyspace.store.files.open_elsewhere import Presence
+
+if TYPE_CHECKING:
+    from django_keyspace.store.files.backup import StoreCopy
+
+logger = logging.getLogger("django_keyspace.store")
+
+_QUIET_WAIT_S: Final = 5.0
+
+_child_locks: dict[int, threading.Lock] = {}
+"""By process id: lets one thread of a child that was forked without hooks release what the child has inherited."""
+_abandoned: list[Environment] = []
+"""Environments that a forked child must neither use nor close."""
+
+
+class StoreHandle:
+    """The open files of one store in this process, if any.
+
+    Arguments:
+        path: the store's folder, for messages.
+        open_files: opens the environment and, unless the store is read-only, its writer lock.
+        on_open, on_close: called after each opening and closing, where no signal handler runs.
+        on_fork: called in a forked child, before the store can be opened there.
+
+    Attributes:
+        environment, lock: what ``open_files`` returned; None while the store is closed.
+        begin: the environment's ``begin_unchecked``.
+        pid: the process that has the store open, or 0. It is set last, so fast paths check only this.
+        gate: every transaction runs inside it.
+        copies: the copies that are under way.
+        before_opening: called before each opening: see ``registry.py``.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        open_files: Callable[[], tuple[Environment, WriterLock | None]],
+        on_open: Callable[[], None],
+        on_close: Callable[[], None],
+        on_fork: Callable[[], None],
+    ) -> None:
+        self._path = path
+        self._open_files, self._on_open, self._on_close, self._on_fork = open_files, on_open, on_close, on_fork
+        self.before_opening: Callable[[], None] = lambda: None
+        self._refusal: str | None = None  # why this process can never open the store
+        self._reset()
+        self.pid = 0
+
+    def _reset(self) -> None:
+        self.gate = TransactionGate()
+        self.environment: Environment | None = None
+        self.lock: WriterLock | None = None
+        self.begin: Any = None
+        self.copies: set[StoreCopy] = set()
+        self._opening: Any = threading.RLock()
+        self._presence: Presence | None = None
+        self._identities: tuple[tuple[int, int], ...] = ()  # of the files that were there when it was opened
+
+    @property
+    def current(self) -> Environment | None:
+        """The environment, if this process has opened it."""
+        return self.environment if self.pid == process_id() else None
+
+    def open(self) -> Environment:
+        """Return the environment, and open it first if need be. Raises StorageError, LockTimeout, UnsafeFork."""
+        self._leave_parent()
+        if self._refusal is not None:
+            raise UnsafeFork(self._refusal)
+        environment = self.current
+        if environment is None:
+            if self._opening._is_owned():
+                raise StorageError(
+                    f"The store {self._path} is still being opened by an outer call in this thread. Nothing was done. "
+                    "Try again."
+                )
+            self.before_opening()
+            environment = run_apart(self._open_once)
+        if environment is None:
+            raise StorageError(f"The store {self._path} was closed while it was opened. Try again.")
+        return environment
+
+    def _open_once(self) -> Environment | None:
+        with self._opening:
+            if self.environment is None:
+                self.gate.enter("open")  # a fork waits until the environment is either there or not
+                try:
+                    environment, lock = self._open_files()
+                    self.environment, self.lock, self.begin = environment, lock, environment.begin_unchecked
+                    self._presence = lock and Presence(self._path)
+                    self._identities = environment.folder.identities()
+                    self.pid = process_id()
+                    self._on_open()
+                finally:
+                    self.gate.leave()
+            return self.environment
+
+    def close(self, *, close_lock: bool = True) -> None:
+        """Close the files, once the transactions of other threads have ended.
+
+        Arguments:
+            close_lock: False if the caller holds the writer lock and has yet to release it.
+        """
+        self.cancel_copies()
+        caller = get_ident()
+        lock = run_apart(lambda: self._close_environment(caller))
+        if lock is not None and close_lock:
+            lock.close()  # outside the gate, at which the lock's holder may be waiting
+
+    def _close_environment(self, caller: int) -> WriterLock | None:
+        self.gate.shut(_QUIET_WAIT_S, caller)
+        try:
+            environment, lock, presence = self.environment, self.lock, self._presence
+            self.environment, self.lock, self._presence, self.begin, self.pid = None, None, None, None, 0
+            if environment is not None:
+                environment.close()
+            if presence is not None:
+                presence.close()
+        finally:
+            self.gate.open()
+            self._on_close()
+        return lock
+
+    def close_if_replaced(self) -> bool:
+        """Close the files if one was replaced or deleted, or its descriptor closed. Return True if so."""
+        environment = self.environment
+        if environment is None or environment.folder.identities() == self._identities:
+            return self.close_if_descriptors_lost()
+        logger.warning("A file of the store %s was replaced or deleted. Reopening the store.", self._path)
+        self.close()
+        return True
+
+    def close_if_descriptors_lost(self) -> bool:
+        """Close the files if the program has closed their descriptors, as daemons do. Return True if so."""
+        environment = self.environment
+        if environment is None or not environment.readers.is_lost():
+            return False
+        with contextlib.suppress(UnsafeFork):  # raised again by the next operation
+            self._leave_parent()
+        self.close()
+        return True
+
+    def resize(self, map_bytes: int) -> None:
+        """Change the size of the map; 0 adopts what another process has made it."""
+        try:
+            if running := self.pause():
+                raise StorageError(
+                    f"The store {self._path} cannot be remapped, because these transactions are still open: {running}."
+                )
+            if self.environment is not None:
+                self.environment.lmdb.set_mapsize(map_bytes)
+            self.gate.open()
+        except BaseException:  # also one that a signal handler raised just before the line above
+            self.gate.open()
+            raise
+
+    def pause(self) -> dict[int, str]:
+        """Hold transactions back until ``gate.open()``. Return those that still run after a bounded wait, by thread id."""
+        self.cancel_copies()
+        return self.gate.shut(_QUIET_WAIT_S)
+
+    def cancel_copies(self) -> None:
+        """End the copies that are under way, which would hold the gate for long. Their callers try again."""
+        for copy in list(self.copies):
+            copy.cancel()
+
+    def after_fork(self, *, announced: bool) -> None:
+        """In a forked child: let go of everything inherited.
+
+        Arguments:
+            announced: whether :meth:`pause` ran in the parent, and found no transaction.
+        Raises:
+            UnsafeFork: the parent was forked in mid-transaction.
+        """
+        running = [] if announced else [what for thread, what in self.gate.active.items() if thread != get_ident()]
+        if self.lock is not None:
+            self.lock.close_inherited()
+        if self._presence is not None:
+            self._presence.close()
+        if self.environment is not None and running:
+            _abandoned.append(self.environment)  # closing could wait for a thread that does not exist in this process
+            self._refusal = (
+                f"This process was forked while another thread ran {', '.join(running)} on {self._path}. Do not use the cache "
+                "before forking (uWSGI: set lazy-apps), or fork with os.fork()."
+            )
+        elif self.environment is not None:
+            self.environment.close()
+        self._reset()
+        self._on_fork()
+        self.pid = 0  # last: until then, other threads wait in _leave_parent
+        if self._refusal is not None:
+            raise UnsafeFork(self._refusal)
+
+    def _leave_parent(self) -> None:
+        """In a child that was forked without Python's hooks: let go of what it has inherited. Raises UnsafeFork."""
+        if self.pid and self.pid != process_id():
+            # Any inherited lock may be held by a thread that was not inherited, so the child makes its own.
+            with _child_locks.setdefault(process_id(), threading.Lock()):
+                if self.pid and self.pid != process_id():
+                    self.after_fork(announced=False)
