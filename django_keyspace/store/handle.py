@@ -107,7 +107,7 @@ class StoreHandle:
                 try:
                     environment, lock = self._open_files()
                     self.environment, self.lock, self.begin = environment, lock, environment.begin_unchecked
-                    self._presence = lock and Presence(self._path)
+                    self._presence = None if lock is None else Presence(self._path)
                     self._identities = environment.folder.identities()
                     self.pid = process_id()
                     self._on_open()

@@ -520,3 +520,20 @@ def test_exclusive_writes_within_exclusive_writes(store_folder: Path) -> None:
         assert write([("delete", 0, b"a")]) == [True]
     assert (got(store, b"a"), got(store, b"b")) == (None, b"2")
     put(store, b"c")
+
+
+def test_a_reader_that_writers_have_overtaken_does_not_report_damage(tmp_path: Path) -> None:
+    store = Store(str(tmp_path / "overtaken"), small_options())
+    put(store, b"k")
+    environment, overtaken = store._opened(), [1, 2]
+    begin = environment.begin
+
+    class MixedSnapshot:
+        def get(self, *_: object) -> None:
+            raise lmdb.CorruptedError("Located page was wrong type")
+
+        id, abort = (lambda _: 0), (lambda _: None)
+
+    environment.begin = store.handle.begin = lambda: MixedSnapshot() if overtaken and overtaken.pop() else begin()
+    assert got(store, b"k") == b"v" and not overtaken and store.counters.damaged == 0
+    store.shutdown()

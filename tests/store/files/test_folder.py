@@ -340,17 +340,17 @@ def test_damage_that_shows_while_the_store_is_in_use(
     put(store, b"k")
     name = "set" if writes else "get"
     real = store_module.WRITES["set"] if writes else store._reads
-    failures = [lmdb.CorruptedError("bad page")]
+    failures = [lmdb.CorruptedError("bad page")] * (1 if writes else 2)  # a read confirms damage first
 
-    def fail_once(*args: Any) -> Any:
+    def fail_at_first(*args: Any) -> Any:
         if failures:
             raise failures.pop()
         return real(*args) if writes else real[name](*args)
 
     if writes:
-        monkeypatch.setitem(store_module.WRITES, "set", fail_once)
+        monkeypatch.setitem(store_module.WRITES, "set", fail_at_first)
     else:
-        monkeypatch.setattr(store, "_reads", {**real, name: fail_once})
+        monkeypatch.setattr(store, "_reads", {**real, name: fail_at_first})
     with caplog.at_level(logging.ERROR, "django_keyspace.store"):
         if writes:
             put(store, b"new", b"after")
