@@ -36,6 +36,8 @@ COMPRESSORS: Final = ("auto", "zlib")
 COMPRESS_MIN_BYTES_DEFAULT: Final = 1024
 ON_ERROR: Final = ("raise", "miss")
 
+REQUEST: Final = "request"
+"""The consistency level that clients provide themselves: see ``backend/request_reads.py``."""
 OPTIONS: Final[dict[str, str]] = {
     "durability": "'interval' (default), 'commit' or 'none': when writes reach the disk. A node uses its flag instead.",
     "max_bytes": "soft limit of the store in bytes, default 1 GiB; a cache evicts beyond it. A node uses its flag instead.",
@@ -52,8 +54,8 @@ OPTIONS: Final[dict[str, str]] = {
     "read_cache_bytes": "memory of a process for verified and decompressed records, default 16,000,000; 0 turns it off.",
     "evictable": "whether records may be evicted and cleared as a cache's, default True.",
     "on_error": "'raise' (default), or 'miss': an unreachable store reads as empty.",
-    "consistency": "'safe' (default), 'lease', 'session' or 'dirty': what a cluster's reads promise.",
-    "max_staleness_ms": "maximum age of a session or dirty read, in milliseconds; default: no limit.",
+    "consistency": "'safe' (default), 'request', 'lease', 'session' or 'dirty': what reads from nodes promise.",
+    "max_staleness_ms": "maximum age of a request, session or dirty read, in milliseconds; default: 50 for 'request', else none.",
     "leader_timeout_ms": "how long a call may search for a leader, in milliseconds; default: timeout_ms.",
     "replica": "data folder of a node on this host, or 'auto': reads come from its store. Default: 'auto' with a Unix socket.",
     "secret": "the nodes' shared secret; default: KEYSPACE_SECRET or KEYSPACE_SECRET_FILE of the environment. Nodes only.",
@@ -119,13 +121,18 @@ class Config:
         """The shared secret and TLS settings for connections to nodes."""
         return Security(self.secret, self.tls)
 
+    @property
+    def node_level(self) -> str:
+        """The consistency level of the reads that must come from a node."""
+        return "safe" if self.consistency == REQUEST else self.consistency
+
 
 _STORE_OPTIONS: Final = frozenset(field.name for field in fields(StoreOptions)) - {"lock_wait_ms"}
 _CHOICES: Final[dict[str, tuple[Any, ...]]] = {
     "serializer": SERIALIZERS,
     "compressor": (None, *COMPRESSORS),
     "on_error": ON_ERROR,
-    "consistency": LEVELS,
+    "consistency": (*LEVELS, REQUEST),
     "signed": (True, False),
     "evictable": (True, False),
 }

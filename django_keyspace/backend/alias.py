@@ -16,7 +16,7 @@ from django_keyspace.backend.values.codec import Codec
 from django_keyspace.backend.values.compression_when_full import Fullness
 from django_keyspace.client.consistency import LeveledEngine, ReadNote
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
-from django_keyspace.conf import Config, make_config
+from django_keyspace.conf import REQUEST, Config, make_config
 from django_keyspace.status_codes import Status
 from django_keyspace.store import Counters, open_store
 
@@ -72,12 +72,16 @@ class AliasState:
 
                 self.replica = replica_of(remote, config.replica, config.security, config.replica_by_default)
                 self.engine = self.safe_engine = beside = LocalReplicaEngine(remote, self.replica)
-                if config.consistency != "safe":
+                if config.node_level != "safe":
                     self.engine = leveled(beside, config.consistency, config.max_staleness_ms, self.last_read.set)
-            elif config.consistency != "safe":
+            elif config.node_level != "safe":
                 self.engine = LeveledEngine(
                     self.safe_engine, config.consistency, config.max_staleness_ms, self.last_read.set
                 )
+            if config.consistency == REQUEST:
+                from django_keyspace.backend.request_reads import RequestEngine
+
+                self.engine = RequestEngine(self.safe_engine, config, self.last_read.set)
             self.counters = Counters()
             self.codec = Codec(config, lacks_room=Fullness(remote))
         else:

@@ -47,7 +47,7 @@ from django_keyspace.backend.values.codec import Unreadable
 from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, Waiting, seconds
 from django_keyspace.build_form import BUILD_FORM
 from django_keyspace.client.consistency import LastRead
-from django_keyspace.conf import default_timeout
+from django_keyspace.conf import REQUEST, default_timeout
 from django_keyspace.exceptions import (
     ConfigurationError,
     InvalidArgument,
@@ -126,7 +126,7 @@ class KeyspaceCache(FormerBases, KeyMethods):
         self._read = runtime.engine.read
         self._write = runtime.engine.write
         self._reads_inline = runtime.engine.reads_inline
-        self._revalidates = config.is_remote and config.replica is None
+        self._revalidates = config.is_remote and config.replica is None and config.consistency != REQUEST
         self._is_remote = config.is_remote
         self._unchecked = checking.UNCHECKED_ON_NODE if config.is_remote else checking.UNCHECKED_IN_FOLDER
         self._encode = runtime.codec.encode
@@ -168,7 +168,7 @@ class KeyspaceCache(FormerBases, KeyMethods):
 
     def _plan(self, call: Call) -> Steps[Any]:
         entry_limit = (max(self._max_entries, 0), self._cull_frequency) if self._culls else None
-        return Planner(self._runtime.codec, self._database, entry_limit, self._runtime.config.consistency).steps(call)
+        return Planner(self._runtime.codec, self._database, entry_limit, self._runtime.config.node_level).steps(call)
 
     def _checked(self, call: Call, answer: Any) -> Steps[Any]:
         return checking.checked(self._database, call, answer, self._runtime.config.consistency)
@@ -768,7 +768,9 @@ class KeyspaceCache(FormerBases, KeyMethods):
             computation.starts[store] = UNKNOWN_START
             if computations.is_in_use() and self._runtime.config.evictable:
                 with contextlib.suppress(*OUTAGES):  # then no tagged value is stored
-                    computation.starts[store] = yield from tag_store.read_start(self._database)
+                    computation.starts[store] = yield from tag_store.read_start(
+                        self._database, self._runtime.config.consistency
+                    )
 
     # ------------------------------------------------------------------------------------------- several operations
 

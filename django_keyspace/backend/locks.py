@@ -171,7 +171,7 @@ class BaseLock(Lease):
             wait_s -= pause_s  # ends the wait even if a test has frozen the clock
             yield PAUSE, pause_s
             # A read needs neither the writer lock nor the log, so waiters do not slow the holder down.
-            level = self._cache._runtime.config.consistency
+            level = self._cache._runtime.config.node_level
             is_free = (yield from latest_records(self._cache._database, [self._full], level)) == [None]
 
     def _forget(self, owner: bytes) -> None:

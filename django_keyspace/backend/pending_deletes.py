@@ -24,7 +24,7 @@ from django_keyspace.backend.waiting_steps import PAUSE, apause, pauses_s
 from django_keyspace.client.embedded import Engine
 from django_keyspace.conf import Config
 from django_keyspace.exceptions import KeyspaceError, LocalError, NoConnection, UnknownOutcome
-from django_keyspace.operations import BLOCKS, Call, ops, presence_of, unwrap
+from django_keyspace.operations import BLOCKS, Call, named_keys, ops, presence_of, unwrap
 from django_keyspace.operations.range_scans import SLICE_KEYS
 from django_keyspace.operations.steps import Steppable, Steps
 from django_keyspace.store.clock import boot_ms
@@ -47,9 +47,6 @@ _RELEASE_ATTEMPTS: Final = 10
 _IN_TRANSIT_MS: Final = 50
 """A write with an unknown outcome counts as done this long after its start, although its caller waits longer."""
 _READS: Final = frozenset({"get", "get_many", "exists", "ttl"})
-_OF_ONE_KEY: Final = frozenset(
-    {"get", "exists", "ttl", "set", "touch", "delete", "remove", "incr", "incr_float", "append", "set_expiry"}
-)
 
 
 class _Claim:
@@ -190,7 +187,7 @@ class InvalidatingEngine(Steppable):
         """Return whether a pending delete may concern a record that a call uses."""
         if call[0] in ("status", "members"):
             return False
-        keys = _keys_of(call)
+        keys = named_keys(call)
         if keys is None or self._tags or self._clear in self._ranges:
             return bool(self._keys or self._ranges or self._tags)
         return not self._keys.keys().isdisjoint(keys) or any(
@@ -303,25 +300,6 @@ def _entries(pending: dict[Any, Failure], targets: list[Any]) -> dict[Any, Failu
     return {target: failure for target in targets if (failure := pending.get(target)) is not None}
 
 
-def _keys_of(call: Call) -> list[bytes] | None:
-    """Return the keys that a call uses; None if it does not name them all."""
-    name = call[0]
-    if name in BLOCKS:
-        keys = [condition[1] for _, condition in call[1]] if name == "atomic" else []
-        for inner in map(_keys_of, call[-1]):
-            if inner is None:
-                return None
-            keys += inner
-        return keys
-    if name in ("get_many", "delete_many", "cull", "invalidate"):
-        return list(call[2])
-    if name == "set_many":
-        return [key for key, _ in call[2]]
-    if name == "rename":
-        return list(call[2:])
-    return [call[2][1]] if name == "cas" else [call[2]] if name in _OF_ONE_KEY else None
-
-
 def _outdated_by(call: Call, evictable: bool) -> Iterator[bytes | Call]:
     """Yield the keys that a failed call leaves outdated, and its deletes of whole ranges.
 
@@ -336,12 +314,14 @@ def _outdated_by(call: Call, evictable: bool) -> Iterator[bytes | Call]:
         return  # it would not have changed an existing value, which may be another process's lock
     elif name in ("delete", "remove") or (name == "set" and call[4] == 0) or (name == "touch" and call[3] == 0):
         yield call[2]
-    elif name in ("delete_many", "invalidate") or (name == "set_many" and call[3] == 0):
-        yield from _keys_of(call) or ()
+    elif name == "invalidate":
+        yield from call[2]
+    elif name == "delete_many" or (name == "set_many" and call[3] == 0):
+        yield from named_keys(call) or ()
     elif not evictable or _renews(call):
         return
     elif name in ("set", "set_many", "append", "cas", "rename") or (name == "set_expiry" and call[3] == 0):
-        yield from _keys_of(call) or ()
+        yield from named_keys(call) or ()
     elif name in ("prune", "delete_range"):
         yield "delete_range", call[1], call[2], call[3] if name == "delete_range" else None, None
     elif name == "clear":

@@ -31,6 +31,7 @@ from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import Call, Expire, Value, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, unchanged
+from django_keyspace.store.tag_records import is_placeholder
 
 if TYPE_CHECKING:
     from django_keyspace.backend.interface import CacheCore
@@ -114,7 +115,7 @@ class Flight(Lease):
         """Return the value, its record, and whether it is fresh. Only this read counts in the hit ratio."""
         cache, record, left_ms = self._cache, None, None
         try:
-            (record,) = yield from latest_records(cache._database, [self._value_key], cache._runtime.config.consistency)
+            (record,) = yield from latest_records(cache._database, [self._value_key], cache._runtime.config.node_level)
             left_ms = yield from ops.ttl(cache._database, self._value_key)
         except OUTAGES as error:
             self._swallow(error)
@@ -146,7 +147,7 @@ class Flight(Lease):
                 ):
                     return False, value
                 yield PAUSE, pause_s
-                keys, level = [self._value_key, self._full], cache._runtime.config.consistency
+                keys, level = [self._value_key, self._full], cache._runtime.config.node_level
                 record, lease = yield from latest_records(cache._database, keys, level)
                 value = self._value_of(record)
                 if lease is not None:
@@ -169,7 +170,7 @@ class Flight(Lease):
                 guard = None if value is _MISSING else unchanged(key, record)
                 if guard is None and (record is None or record[1] & Flag.EVICTABLE):
                     # Share the placeholder of a caller that has outlived its lease: the first result is stored.
-                    token = record[HEADER_BYTES:] if record and _is_placeholder(record) else owner
+                    token = record[HEADER_BYTES:] if record and is_placeholder(record) else owner
                     guard = placeholder = ("value", key, _PLACEHOLDER, token)
                     marker = (_PLACEHOLDER, _PLACEHOLDER_FLAGS, token)
                     yield from self._try(("cas", database, unchanged(key, record), marker, self._placeholder_ms))
@@ -219,7 +220,3 @@ class Flight(Lease):
         if config.on_error == "raise":
             raise error
         self._cache._runtime.outages.note(config.location, error)
-
-
-def _is_placeholder(record: bytes) -> bool:
-    return record[0] == _PLACEHOLDER and bool(record[1] & Flag.LEASE)

@@ -17,7 +17,7 @@ from typing import Any, Final
 from django_keyspace.client.embedded import Engine
 from django_keyspace.operations import CHANGES, OPERATIONS
 
-_PLAIN: Final = frozenset({"at", "members", "status", "revisions_at"})
+_PLAIN: Final = frozenset({"at", "members", "status", "revisions_at", "changes"})
 _READS: Final = frozenset(OPERATIONS) - CHANGES - _PLAIN
 """Operations that have a level."""
 

@@ -13,6 +13,7 @@ from time import monotonic
 from typing import Any
 
 from django_keyspace._utils.units import checked_integer
+from django_keyspace.client import own_writes
 from django_keyspace.client.async_pool import LoopConnections
 from django_keyspace.client.cluster_calls import BlockingCluster, LoopCluster
 from django_keyspace.client.deduplication import Sessions, error_of_answer
@@ -24,7 +25,7 @@ from django_keyspace.client.sync_connection import BlockingConnection
 from django_keyspace.client.sync_pool import BlockingPool
 from django_keyspace.client.topology import Cluster
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, ProtocolError
-from django_keyspace.operations import Call
+from django_keyspace.operations import CHANGES, Call
 from django_keyspace.operations.steps import Steppable
 from django_keyspace.protocol.addresses import Endpoint, check_endpoints, parse_location
 from django_keyspace.protocol.frames import OK, NodeHello
@@ -134,6 +135,9 @@ class RemoteEngine(Steppable):
             return self.execute(name, *arguments)
         except TOO_LARGE as error:
             steps = in_parts((name, *arguments), error, self._hello)
+        finally:
+            if own_writes.by_slot and name in CHANGES:
+                own_writes.note((name, *arguments))
         return self._run(steps)
 
     def _execute(self, call: Call) -> Any:
@@ -159,6 +163,9 @@ class RemoteEngine(Steppable):
             return await self.aexecute(name, *arguments)
         except TOO_LARGE as error:
             steps = in_parts((name, *arguments), error, self._hello)
+        finally:
+            if own_writes.by_slot and name in CHANGES:
+                own_writes.note((name, *arguments))
         return await self._arun(steps)
 
     async def _aexecute(self, call: Call) -> Any:

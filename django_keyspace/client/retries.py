@@ -191,7 +191,8 @@ class Route(RetryLimits):
         self._attempt_s = attempt_s(timeout_ms)
         if request.name == "set" and type(record := request.arguments[2]) is tuple and type(record[-1]) is bytes:
             self._attempt_s = max(self._attempt_s, min(len(record[-1]) / LARGE_BYTES_PER_S, timeout_ms / 2000))
-        self._prefers_leader = prefers_leader
+        # A client's position in the list of changes is the leader's.
+        self._prefers_leader = prefers_leader or (request.name == "at" and request.arguments[3][0] == "changes")
         self._asked: set[Endpoint] = set()  # in this round
         self._told: dict[Endpoint, KeyspaceError] = {}
 

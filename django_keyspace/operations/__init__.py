@@ -192,6 +192,34 @@ def changes_data(call: Call) -> bool:
     return any(map(changes_data, call[-1])) if call[0] in BLOCKS else call[0] in CHANGES
 
 
+_OF_ONE_KEY: Final = {
+    *("get", "exists", "length", "ttl", "set", "touch", "delete", "remove"),
+    *("incr", "incr_float", "append", "set_expiry", "remove_expiry"),
+}
+
+
+def named_keys(call: Call) -> list[bytes] | None:
+    """Return the keys that an operation uses; None if it does not name them all."""
+    name = call[0]
+    if name in _OF_ONE_KEY:
+        return [call[2]]
+    if name in BLOCKS:
+        keys = [condition[1] for _, condition in call[1]] if name == "atomic" else []
+        # Beside a write, a cull evicts, and so changes no value.
+        for inner in (named_keys(each) for each in call[-1] if each[0] != "cull"):
+            if inner is None:
+                return None
+            keys += inner
+        return keys
+    if name in ("get_many", "delete_many"):
+        return list(call[2])
+    if name == "set_many":
+        return [key for key, _ in call[2]]
+    if name == "rename":
+        return list(call[2:])
+    return [call[2][1]] if name == "cas" else None
+
+
 def created_keys(call: Call) -> list[bytes]:
     """Return the keys under which a single operation creates a record if there is none."""
     keys_of = _CREATED_KEYS.get(call[0])
@@ -232,6 +260,18 @@ _OPERATIONS: Sequence[Operation] = (
         ],
         "One slice of the keys that are, after the prefix, within an edit distance of the origin: a list of "
         "(key, distance), and the last key looked at or None at the end.",
+    ),
+    _read(
+        "changes",
+        [
+            _DATABASE,
+            ("identity", arguments.check_prefix),
+            ("position", arguments.check_count),
+            ("wanted", arguments.check_wanted),
+            ("uses", arguments.check_uses),
+        ],
+        "What has changed since a position: (identity, revision, log time, keys or None for any, records). wanted has pairs of "
+        "a key and whether the client holds it; records has (index, record or None) for the others and the changed ones.",
     ),
     _read(
         "revisions_at",
@@ -476,8 +516,8 @@ _INTERNAL: Final = frozenset({"sweep", "evict", "expire_sessions"})
 
 _ALONE: Final = frozenset({"once", "at", "members"})
 """Operations that are never part of another one."""
-_NOT_INSIDE: Final = _ALONE | {"status", "revisions_at"}
-"""Operations that no batch may contain. The results of the last two differ between nodes, and would make stores diverge."""
+_NOT_INSIDE: Final = _ALONE | {"status", "revisions_at", "changes"}
+"""Operations that no batch may contain. The results of the last three differ between nodes, and would make stores diverge."""
 
 
 def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = False) -> None:

@@ -252,6 +252,24 @@ def check_counts(name: str, numbers: Any, limits: Limits) -> None:
         check_count(name, number, limits)
 
 
+def check_wanted(name: str, pairs: Any, limits: Limits) -> None:
+    """Check a list of keys, each with whether the client holds its record."""
+    check_sequence(name, pairs)
+    for pair in pairs:
+        if not isinstance(pair, list | tuple) or len(pair) != 2 or type(pair[1]) is not bool:
+            raise _fail(name, pair, "a list of (key, bool)")
+        check_key(name, pair[0], limits)
+
+
+def check_uses(name: str, uses: Any, limits: Limits) -> None:
+    """Check a client's report of the reads that it has answered itself."""
+    if not isinstance(uses, list | tuple) or len(uses) != 3:
+        raise _fail(name, uses, "(hits, misses, keys)")
+    check_integer(name, uses[0], 0, 2**40)
+    check_integer(name, uses[1], 0, 2**40)
+    check_keys(name, uses[2], limits)
+
+
 def check_level(name: str, level: Any, limits: Limits) -> None:
     """Check the consistency level of a read."""
     if type(level) is not str or level not in LEVELS:

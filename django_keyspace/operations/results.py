@@ -1,11 +1,14 @@
-"""Types of the operations' results that are dicts."""
+"""Types of the operations' results that have several parts."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal, TypedDict
 
 Role = Literal["voter", "learner", "node"]
 """A member's role. ``node`` stands for a member whose log is in etcd, where members do not vote."""
+Changes = tuple[bytes, int, int, Sequence[bytes] | None, Sequence[tuple[int, bytes | None]]]
+"""The result of ``changes``."""
 
 
 class MemberRow(TypedDict):

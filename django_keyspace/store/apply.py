@@ -83,6 +83,8 @@ def apply(context: WriteContext, call: Call) -> Any:
     """
     write = WRITES.get(call[0])
     if write is not None:
+        if context.store.changes.is_wanted:
+            context.store.changes.note(context.revision, call)
         return write(context, *call[1:])
     try:
         return READS[call[0]](context.txn, context.store, context.log_time_ms, *call[1:])

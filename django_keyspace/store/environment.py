@@ -32,6 +32,7 @@ from django_keyspace.store.files.folder import DATA_FILE, READERS_FILE, Folder, 
 from django_keyspace.store.files.page_check import LmdbFile
 from django_keyspace.store.files.recovery import MaskedTransaction, Recovery
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
+from django_keyspace.store.recent_changes import RecentChanges
 from django_keyspace.store.record import META_KEY as META_KEY
 from django_keyspace.store.retention.access_frequency import Usage
 from django_keyspace.store.revision_history import RevisionHistory
@@ -127,6 +128,7 @@ class Environment:
         readers: LMDB's table of readers.
         checkpoints: protects the last synced state.
         opening_meta: the meta record when the environment was opened.
+        changes: the keys of the latest writes.
         history: the revisions of the past; only nodes add to it.
         usage: how often records are used.
         file_bytes: pages of the file, used or free, when :meth:`used_bytes` looked last.
@@ -175,6 +177,7 @@ class Environment:
             self._close_files()
             raise
         self.begin_unchecked: Any = self.begin_read if self.recovery.is_pending else self.begin
+        self.changes = RecentChanges()
         self.history = RevisionHistory(self.opening_meta.log_ms, self.opening_meta.revision)
         self.page_bytes = int(self.lmdb.stat()["psize"])
         self.usage = Usage(folder.path, options.max_bytes, makes_file=not read_only)

@@ -16,7 +16,7 @@ import lmdb
 
 from django_keyspace.exceptions import KeyspaceError, TooStale, ValueTooLarge
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES, UNCHANGED
-from django_keyspace.operations.results import Members, StoreStatus
+from django_keyspace.operations.results import Changes, Members, StoreStatus
 from django_keyspace.store import search
 from django_keyspace.store.record import HEADER_BYTES, deadline_of, revision_of, same_signature, tag_and_deadline
 from django_keyspace.store.replies import NO_LIMIT, ReplyBudget, reply_too_large
@@ -25,6 +25,7 @@ from django_keyspace.store.tag_records import (
     CHECK_TAGS,
     PLACEHOLDER,
     RESERVED_PREFIX,
+    UNCOUNTED_KEY,
     Current,
     is_current,
     is_tagged,
@@ -324,6 +325,32 @@ def _status_and_result(read: Callable[..., Any], call: Sequence[Any]) -> tuple[s
         return error.code, str(error)
 
 
+def changes(
+    txn: Any,
+    store: Environment,
+    now_ms: int,
+    database: int,
+    identity: bytes,
+    position: int,
+    wanted: Sequence[tuple[bytes, bool]],
+    uses: tuple[int, int, Sequence[bytes]],
+) -> Changes:
+    """Return what has changed since a client's position, and the wanted records that the client lacks."""
+    usage, revision = store.usage, store.read_meta(txn).revision
+    usage.hits += uses[0]
+    usage.misses += uses[1]
+    if usage.scores is not None:
+        for key in uses[2]:
+            usage.note_read(database, key)
+    changed = store.changes.since(identity, position, revision, database)
+    outdated = set(changed or ())
+    lacking = [at for at, (key, is_held) in enumerate(wanted) if not is_held or changed is None or key in outdated]
+    records = (
+        get_many(txn, store, now_ms, database, [*(wanted[at][0] for at in lacking), UNCOUNTED_KEY]) if lacking else []
+    )
+    return store.changes.identity, revision, now_ms, changed, list(zip(lacking, records, strict=False))
+
+
 def revisions_at(txn: Any, store: Environment, now_ms: int, times_ms: Sequence[int]) -> list[int]:
     """Return, for each log time, a revision that the store had reached by then."""
     meta = store.read_meta(txn)
@@ -346,6 +373,7 @@ READS: Final[dict[str, Callable[..., Any]]] = {
     "match_regex": search.match_regex,
     "match_similar": search.match_similar,
     "status": status,
+    "changes": changes,
     "revisions_at": revisions_at,
     "at": at,
     "members": members,

@@ -27,7 +27,7 @@ def _batch(txn: Any, store: Environment, now_ms: int, calls: Sequence[Call]) -> 
 
 
 _READS: Final[dict[str, Callable[..., Any]]] = READS | {"batch": _batch}
-READABLE_HERE: Final = frozenset(_READS) - {"at", "members", "status", "revisions_at"}
+READABLE_HERE: Final = frozenset(_READS) - {"at", "members", "status", "revisions_at", "changes"}
 """Operations whose answer is the same whoever gives it."""
 
 

@@ -484,6 +484,8 @@ class Store:
                 if flags:
                     context.touched, context.needs_checkpoint = 1, False
                     context.store.checkpoints.pin(txn, txn_id, self._admission.limit_bytes)
+                if context.store.changes.is_wanted:
+                    context.store.changes.note(context.revision, (name, *arguments))
                 try:
                     result = WRITES[name](context, *arguments)
                 except KeyspaceError as error:
@@ -701,7 +703,10 @@ class Store:
         sessions = deduplication.remembered(context) if context.sessions else context.sessions
         meta = (version, flags, context.revision, log_ms, boot_ms)
         txn.put(META_KEY, pack_meta(*meta))
-        txn.commit()
+        if context.store.changes.is_wanted:
+            context.store.changes.commit(txn, context.revision, self.options.replicated)
+        else:
+            txn.commit()
         self._sessions = sessions
         # After the sessions: what a reentrant call finds between the two is not taken for current.
         self._last_commit = txn_id + 1, meta

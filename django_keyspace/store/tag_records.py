@@ -73,6 +73,11 @@ def is_tagged(record: bytes) -> bool:
     )
 
 
+def is_placeholder(record: bytes) -> bool:
+    """Return whether a record only reserves its key for single flight."""
+    return record[0] == PLACEHOLDER and bool(record[1] & _LEASE)
+
+
 def tag_keys(record: bytes) -> list[bytes]:
     """Return the keys of a tagged value's tag records. An ``OUTDATED`` or malformed value has none."""
     length = _HEAD.unpack_from(record, HEADER_BYTES)[2]

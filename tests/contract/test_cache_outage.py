@@ -143,7 +143,7 @@ def test_every_public_method_and_every_operation_is_in_the_tables() -> None:
     methods = {name for name in public_names(KeyspaceCache) - NOT_OPERATIONS if f"a{name}" in dir(KeyspaceCache)}
     assert methods - NOT_CALLS == set(ANSWERS)
     assert set(fallbacks.MISS_ANSWERS) == {*OPERATIONS, "delete_range", "invalidate"} - {
-        "status", "members", "atomic", "script", "sweep", "evict", "once", "expire_sessions", "revisions_at",
+        "status", "members", "atomic", "script", "sweep", "evict", "once", "expire_sessions", "revisions_at", "changes",
     }  # fmt: skip
 
 

@@ -11,12 +11,14 @@ from collections.abc import Collection
 from contextvars import Context
 from dataclasses import make_dataclass
 from functools import partial
+from multiprocessing import get_context
 from random import Random
 from typing import Any, NamedTuple
 
+import django
 from django.test import override_settings
 
-from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
+from django_keyspace.backend import DjangoRedisCache, KeyspaceCache, request_reads
 from django_keyspace.backend.alias import forget_runtimes
 from django_keyspace.backend.batch import METHODS as BLOCK_METHODS
 from django_keyspace.backend.tagging import computations
@@ -39,7 +41,7 @@ _FREQUENT = ["set", "set", "set_many", "add", "cas", "get", "get_or_set", "inval
 _OUTDATE_NOTHING = {"incr", "decr", "incr_float", "incr_double", "get_or_set"}
 ACTIONS = {
     "call": 50, "block": 25, "compute": 6, "compute_with_tags": 6, "memoize": 3, "move_version": 2,
-    "fill": 1, "outage": 2, "change_secret": 1, "rename_class": 1, "change_compressor": 2,
+    "write_elsewhere": 5, "fill": 1, "outage": 2, "change_secret": 1, "rename_class": 1, "change_compressor": 2,
 }  # fmt: skip
 """Methods of :class:`Run`, with their weights."""
 
@@ -64,6 +66,10 @@ class Call(NamedTuple):
         return f"{self.name}({', '.join(f'{argument!r:.50}' for argument in [*self.args, *self.kwargs.items()])})"
 
 
+def call_cache(backend: type[KeyspaceCache], location: str, params: dict[str, Any], call: Call) -> None:
+    call.on(backend(location, params))
+
+
 def outcome(function: Any, *args: Any) -> Any:
     """Return the result of a call, or the class of the error with which the cache refuses it."""
     try:
@@ -81,6 +87,7 @@ class Run:
         self.wait = stack.enter_context(asyncio.Runner()).run
         self.model = Model()
         self.may_have_zlib = False
+        self.other_process: Any = None
         choice = self.random.choice
         self.backend = choice([KeyspaceCache, TenantCache, DjangoRedisCache])
         self.params = {"KEY_PREFIX": choice(["", "site"]), "VERSION": choice([1, 7]), "TIMEOUT": HOUR}
@@ -89,6 +96,7 @@ class Run:
             "on_error": choice(["raise", "miss", "miss"]),
             "timeout_ms": 60_000,
             **choice([{}, {} if self.backend is DjangoRedisCache else {"MAX_ENTRIES": MAX_ENTRIES}]),
+            **choice([{}, {"consistency": "request", "max_staleness_ms": 600_000}]),
             **({} if node else {"max_bytes": MAX_BYTES, "durability": "none"}),
         }
         self.history = [f"{self.backend.__name__} {self.params} {self.options}"]
@@ -284,6 +292,28 @@ class Run:
         assert function.invalidate(argument)
         assert function(argument) == results[1]
         assert function.invalidate_all() == 1
+
+    def write_elsewhere(self) -> None:
+        """Let a second process write, and begin a request, which has to see that at every level."""
+        if self.node is None:
+            return
+        if self.other_process is None:
+            self.other_process = self.stack.enter_context(get_context("spawn").Pool(1, django.setup))
+        key, tag = self.random.choice(KEYS), self.random.choice(TAGS)
+        call = self.random.choice(
+            [
+                Call("set", [key, f"elsewhere {len(self.history)}"], {"tags": self.random.choice([None, [tag]])}),
+                Call("delete_many", [[key]], {}),
+                Call("invalidate_tags", [tag], {}),
+                Call("prune", [key[:2]], {}),
+            ]
+        )
+        self.history.append(f"in another process {call}")
+        self.other_process.apply(
+            call_cache, [self.backend, self.location, self.params | {"OPTIONS": self.options}, call]
+        )
+        call.on(self.model)
+        request_reads._note_request()
 
     def move_version(self) -> None:
         key, version = self.random.choice(KEYS), self.params["VERSION"]

@@ -39,7 +39,7 @@ def test_folder(seed: int) -> None:
 
 @pytest.mark.node
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(4))
 def test_node(seed: int) -> None:
     run(seed, on_node=True)
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from django_keyspace.backend.fallbacks import OUTAGES
 from django_keyspace.backend.tagging import computations
+from django_keyspace.conf import REQUEST
 from django_keyspace.operations import WRITES, Call, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.tag_records import PLACEHOLDER, Current, is_current, is_tagged, tag_keys
@@ -38,7 +39,7 @@ def checked(database: int, call: Call, answer: Any, level: str = "safe") -> Step
         level: at which the answer was read. A computation gets a safe check, or it could cache a lagging node's value.
     """
     level = call[1] if call[0] == "at" else level
-    trusts_marks = level == "safe" or computations.current() is None
+    trusts_marks = level in ("safe", REQUEST) or computations.current() is None
     keys: dict[bytes, bytes | None] = {}
 
     def is_doubtful(record: bytes) -> bool:

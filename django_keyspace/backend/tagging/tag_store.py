@@ -18,6 +18,7 @@ from typing import Final
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.backend.fallbacks import OUTAGES
 from django_keyspace.backend.tagging.computations import UNKNOWN_START, Dependencies
+from django_keyspace.conf import REQUEST
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.operations import Value, ops, value_too_large
 from django_keyspace.operations.steps import Steps
@@ -30,13 +31,17 @@ _ENTRIES_KEPT: Final = 256
 _ENTRIES_FROM: Final = HEADER_BYTES + _ENTRY_BYTES
 
 
-def read_start(database: int) -> Steps[bytes]:
-    """Return the log, as the start of a computation. Creates it if it is missing."""
-    (log,) = yield from _read(database, [LOG_KEY])
+def read_start(database: int, consistency: str) -> Steps[bytes]:
+    """Return the log, as the start of a computation. Creates it if it is missing.
+
+    At the level ``request``, the log comes from the process's copy, so no value that the computation reads there is older.
+    """
+    level = REQUEST if consistency == REQUEST else "safe"
+    (log,) = yield from _read(database, [LOG_KEY], level)
     if log is None or len(log) <= _ENTRIES_FROM:
         with contextlib.suppress(NoSpace):
             yield from ops.append(database, LOG_KEY, _bytes(secrets.token_bytes(2 * _ENTRY_BYTES)), None)
-        (log,) = yield from _read(database, [LOG_KEY])
+        (log,) = yield from _read(database, [LOG_KEY], level)
     return log or UNKNOWN_START
 
 
@@ -100,8 +105,8 @@ def _trim_log(database: int) -> Steps[None]:
         yield from ops.cas(database, unchanged(LOG_KEY, log), shorter, None)
 
 
-def _read(database: int, keys: Sequence[bytes]) -> Steps[Sequence[bytes | None]]:
-    records: Sequence[bytes | None] = (yield from ops.at("safe", 0, None, ("get_many", database, keys)))[0]
+def _read(database: int, keys: Sequence[bytes], level: str = "safe") -> Steps[Sequence[bytes | None]]:
+    records: Sequence[bytes | None] = (yield from ops.at(level, 0, None, ("get_many", database, keys)))[0]
     return records
 
 

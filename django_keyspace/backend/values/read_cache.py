@@ -1,6 +1,7 @@
 """Keeps verified and decompressed payloads in the process, so that each record is unpacked only once.
 
 The store is still asked on every read. A payload is reused only if the store has the same bytes, so it is never stale.
+The consistency level ``request`` keeps its records here too, within the same limit.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Final
 from django_keyspace.store.record import HEADER_BYTES, same_signature
 
 Address = tuple[object, bytes]
-"""The codec that has accepted a record, and the record's key."""
+"""The owner of an entry, such as the codec that has accepted the record, and the record's key."""
 Payload = bytes | memoryview
 
 _ENTRY_BYTES: Final = 700
@@ -37,6 +38,25 @@ class ReadCache:
         """Return the record that was last read at an address, if it is still held."""
         entry = self._entries.get(address)
         return None if entry is None else entry[0]
+
+    def use(self, address: Address) -> bytes | None:
+        """Like :meth:`record`, and count the entry as recently used."""
+        try:
+            self._entries.move_to_end(address)
+            return self._entries[address][0]
+        except KeyError:
+            return None
+
+    def discard(self, address: Address) -> None:
+        """Drop an entry, if it is held."""
+        if (entry := self._entries.pop(address, None)) is not None:
+            self._release(entry[2])
+
+    def forget(self, owner: object) -> None:
+        """Drop all entries of an owner."""
+        for address in list(dict.keys(self._entries)):  # in one step, unlike the iterator of an OrderedDict
+            if address[0] is owner:
+                self.discard(address)
 
     def payload(self, address: Address, record: bytes) -> Payload | None:
         """Return the payload of this record, or None if it is not held."""

@@ -1,0 +1,250 @@
+"""The consistency level ``request``: a process keeps the records that it has read, and asks the node what has changed.
+
+Every fetch is a ``changes`` operation. From one state of the store, it returns the keys written since the process's position,
+and the wanted records. So the held records always belong to one position. A safe fetch *confirms* them as of the moment at which
+it was sent. A read is served from memory if that moment is later than the start of its request, this process's last write of
+the key, and ``max_staleness_ms`` ago.
+
+No call waits for a lock, because a signal handler may use the cache at any line.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from typing import Any, Final
+
+from django.core.signals import request_started
+
+from django_keyspace._utils.process_id import process_id
+from django_keyspace.backend.values.read_cache import shared_read_cache
+from django_keyspace.client import own_writes
+from django_keyspace.client.consistency import ReadNote
+from django_keyspace.client.embedded import Engine
+from django_keyspace.client.own_writes import SLOTS, Latest, any_key, by_slot, note_now
+from django_keyspace.conf import REQUEST, Config
+from django_keyspace.exceptions import UnknownOperation, ValueTooLarge
+from django_keyspace.operations import Call, ops
+from django_keyspace.operations.steps import Steppable, Steps
+from django_keyspace.store.clock import boot_ns
+from django_keyspace.store.record import deadline_of
+from django_keyspace.store.tag_records import RESERVED_PREFIX, UNCOUNTED_KEY, is_placeholder
+
+STALENESS_MS_DEFAULT: Final = 50
+_KEYS_MAX: Final = 1_000
+"""A longer ``get_many`` goes to the node. It is also the most uses that one fetch reports."""
+_REPORT_INTERVAL_NS: Final = 200_000_000
+_OLD_NODE_RETRY_NS: Final = 600 * 10**9
+_MS: Final = 1_000_000
+_ABSENT: Final = b""
+"""Held for a key without a record."""
+
+_Records = list[bytes | None]
+
+_own_request: Final[ContextVar[int]] = ContextVar("django_keyspace_request_start", default=0)
+_latest_request: Final[Latest] = [0]
+
+
+def _note_request(environ: object = None, **details: object) -> None:
+    """Only WSGI runs receivers in the request's own context. Other reads go by the process's latest request."""
+    note_now(_latest_request)
+    if environ is None:
+        note_now(any_key)
+    else:
+        _own_request.set(boot_ns())
+
+
+class _Copy:
+    """A position in one node's list of changes. The read cache has the records under this object.
+
+    Attributes:
+        confirmed_ns: the records include every write that had finished at this moment.
+        log_offset_ms: added to the host's steady clock, it is no earlier than the node's log time.
+    """
+
+    __slots__ = ("confirmed_ns", "identity", "log_offset_ms", "node", "position")
+
+    def __init__(self, identity: bytes = b"", node: str = "") -> None:
+        self.identity, self.node = identity, node
+        self.position = self.confirmed_ns = self.log_offset_ms = 0
+
+
+class RequestEngine(Steppable):
+    """Serves ``get`` and ``get_many`` from memory where it may. All other operations pass through, and are safe.
+
+    Arguments:
+        note: takes the :data:`ReadNote` of each read.
+    """
+
+    reads_inline = False
+
+    def __init__(self, engine: Engine, config: Config, note: Callable[[ReadNote], Any]) -> None:
+        self.engine = engine
+        self.read = self.execute
+        self.write = engine.write
+        self.close = engine.close
+        self._database = config.database
+        staleness_ms = STALENESS_MS_DEFAULT if config.max_staleness_ms is None else config.max_staleness_ms
+        self._staleness_ns = staleness_ms * _MS
+        self._note = note
+        self._held = shared_read_cache(config.read_cache_bytes)
+        self._copy = _Copy()
+        self._updates = 0  # odd while the copy is being changed
+        self._locks: dict[int, threading.Lock] = {}  # by process, since a fork may copy a held one
+        self._used: set[bytes] = set()
+        self._hits = self._misses = self._report_at_ns = self._ask_from_ns = 0
+        own_writes.watch()
+        request_started.connect(_note_request)
+
+    def execute(self, name: str, *arguments: Any) -> Any:
+        """Do an operation. Raises KeyspaceError."""
+        if name == "get" and arguments[0] == self._database and (records := self._from_memory(arguments[1:2])):
+            return records[0]  # Fast path: saves the generators.
+        if name in ("get", "get_many", "at", "status"):
+            return self._run(self._steps((name, *arguments)))
+        return self.engine.execute(name, *arguments)
+
+    async def aexecute(self, name: str, *arguments: Any) -> Any:
+        """Async version of :meth:`execute`."""
+        if name in ("get", "get_many", "at", "status"):
+            return await self._arun(self._steps((name, *arguments)))
+        return await self.engine.aexecute(name, *arguments)
+
+    def _execute(self, call: Call) -> Any:
+        return self.engine.execute(*call)
+
+    async def _aexecute(self, call: Call) -> Any:
+        return await self.engine.aexecute(*call)
+
+    def _steps(self, call: Call) -> Steps[Any]:
+        if call[0] == "get" and call[1] == self._database:
+            return (yield from self._records([call[2]]))[0]
+        if call[0] == "get_many" and call[1] == self._database:
+            return (yield from self._records(call[2]))
+        if call[0] == "at" and call[1] == REQUEST:
+            return (yield from self._steps(call[4])), self._copy.position, 0, self._copy.node
+        if call[0] == "status" and (self._hits or self._misses):
+            yield from self._fetch([])  # reports them
+        return (yield call)
+
+    def _records(self, keys: Sequence[bytes]) -> Steps[Sequence[bytes | None]]:
+        if keys and len(keys) <= _KEYS_MAX and boot_ns() >= self._ask_from_ns:
+            records = self._from_memory(keys) or (yield from self._fetch(keys))
+            if records is not None:
+                return records
+        return (yield from ops.get_many(self._database, keys))
+
+    def _is_confirmed(self, copy: _Copy, keys: Sequence[bytes], now_ns: int) -> bool:
+        confirmed_ns = copy.confirmed_ns
+        began_ns = _own_request.get() or _latest_request[0]
+        if confirmed_ns <= began_ns or confirmed_ns <= any_key[0] or confirmed_ns <= now_ns - self._staleness_ns:
+            return False
+        for key in keys:  # noqa: SIM110 - a generator would double the time of a read
+            if confirmed_ns <= by_slot[hash(key) % SLOTS][0]:
+                return False
+        return True
+
+    def _from_memory(self, keys: Sequence[bytes]) -> _Records | None:
+        updates, copy, now_ns = self._updates, self._copy, boot_ns()
+        if updates & 1 or not self._is_confirmed(copy, keys, now_ns):
+            return None
+        records = self._held_records(copy, keys, now_ns)
+        if None in records or updates != self._updates:
+            return None
+        if len(self._used) < _KEYS_MAX:
+            self._used.update(keys)
+        self._note((copy.node, copy.position, (now_ns - copy.confirmed_ns) // _MS))
+        return self._counted(keys, records)
+
+    def _held_records(self, copy: _Copy, keys: Sequence[bytes], now_ns: int) -> _Records:
+        """Return each key's record or ``_ABSENT``; None if it is not held, or may have expired."""
+        log_ms, use, records = now_ns // _MS + copy.log_offset_ms, self._held.use, _Records()
+        for key in keys:
+            record = _ABSENT if key == UNCOUNTED_KEY else use((copy, key))
+            records.append(None if record and 0 < deadline_of(record)[0] <= log_ms else record)
+        return records
+
+    def _counted(self, keys: Sequence[bytes], records: _Records) -> _Records:
+        if keys and not keys[-1].startswith(RESERVED_PREFIX):
+            for record in records:
+                if record and not is_placeholder(record):
+                    self._hits += 1
+                else:
+                    self._misses += 1
+        return [record or None for record in records]
+
+    def _fetch(self, keys: Sequence[bytes]) -> Steps[_Records | None]:
+        """Ask for the changes, and for the records that are not held or have changed. Returns None if the node cannot tell."""
+        copy, sent_ns = self._copy, boot_ns()
+        position = copy.position  # before the records, which are then at least as new
+        held: _Records = self._held_records(copy, keys, sent_ns) if copy.confirmed_ns else [None] * len(keys)
+        wanted = [(key, record is not None) for key, record in zip(keys, held, strict=True)]
+        call = ("changes", self._database, copy.identity, position, wanted, self._report(sent_ns))
+        try:
+            # Once the copy is confirmed, its node need not ask a majority for each further record.
+            is_safe = not self._is_confirmed(copy, keys, sent_ns)
+            answer, _, _, node = yield from ops.at("safe" if is_safe else "dirty", 0, None, call)
+            if not is_safe and answer[0] != copy.identity:  # another node has answered
+                is_safe = True
+                answer, _, _, node = yield from ops.at("safe", 0, None, (*call[:-1], (0, 0, [])))
+        except UnknownOperation:
+            self._ask_from_ns = sent_ns + _OLD_NODE_RETRY_NS
+            self._hits = self._misses = 0
+            return None
+        except ValueTooLarge:  # a get_many is split
+            return None
+        identity, revision, log_ms, changed, found = answer
+        fetched = {keys[index]: record or _ABSENT for index, record in found}
+        lock = self._locks.get(process_id()) or self._locks.setdefault(process_id(), threading.Lock())
+        if lock.acquire(blocking=False):
+            try:
+                updated = self._update(copy, identity, revision, changed, fetched, node)
+                if updated is not None and is_safe and sent_ns > updated.confirmed_ns:
+                    updated.log_offset_ms = log_ms + 2 - sent_ns // _MS
+                    updated.confirmed_ns = sent_ns
+            finally:
+                lock.release()
+        else:
+            updated = None
+        if updated is None:  # the caller now knows a state that the copy may lag behind
+            note_now(any_key)
+        self._note((node, revision, 0))
+        return self._counted(keys, [fetched.get(key, record) for key, record in zip(keys, held, strict=True)])
+
+    def _update(
+        self,
+        asked: _Copy,
+        identity: bytes,
+        revision: int,
+        changed: Sequence[bytes] | None,
+        fetched: dict[bytes, bytes],
+        node: str,
+    ) -> _Copy | None:
+        """Move the copy to the state of an answer. Returns it, or None if another answer has replaced it meanwhile."""
+        copy = self._copy
+        if identity == copy.identity and revision < copy.position:
+            return copy  # a later answer has overtaken this one
+        if copy is not asked:
+            return None
+        was_interrupted = self._updates & 1
+        self._updates |= 1
+        if changed is None or was_interrupted:
+            self._copy = copy = _Copy(identity, node)
+            self._held.forget(asked)
+        for key in (*(changed or ()), *fetched):
+            self._held.discard((copy, key))
+        for key, record in fetched.items():
+            self._held.offer((copy, key), record, memoryview(_ABSENT))
+        copy.position = revision
+        self._updates += 1
+        return copy
+
+    def _report(self, now_ns: int) -> tuple[int, int, list[bytes]]:
+        """Return the hits, misses and used keys that the node has not been told of. It would evict keys that look idle."""
+        counts, self._hits, self._misses = (self._hits, self._misses), 0, 0
+        if now_ns < self._report_at_ns:
+            return *counts, []
+        self._report_at_ns = now_ns + _REPORT_INTERVAL_NS
+        used, self._used = self._used, set()
+        return *counts, list(used)[:_KEYS_MAX]

@@ -1,0 +1,41 @@
+"""When this process last wrote each key, so that reads at the level ``request`` see the writes of all its aliases.
+
+Keys share a fixed number of slots. A collision costs a round trip, and never gives an old value.
+"""
+
+from __future__ import annotations
+
+from heapq import heappushpop
+from typing import Final
+
+from django_keyspace.operations import MODELS_BASE, Call, named_keys
+from django_keyspace.store.clock import boot_ns
+
+Latest = list[int]
+"""The latest of several moments, as the only item of a heap: ``heappushpop`` keeps the higher of two without a lock."""
+
+SLOTS: Final = 4096
+by_slot: Final[list[Latest]] = []
+"""Empty until an alias with that level exists."""
+any_key: Final[Latest] = [0]
+
+
+def watch() -> None:
+    """Start to note writes."""
+    by_slot.extend([[0] for _ in range(SLOTS - len(by_slot))])
+
+
+def note_now(latest: Latest) -> None:
+    """Move a moment forward to now."""
+    heappushpop(latest, boot_ns())
+
+
+def note(call: Call) -> None:
+    """Note a write that has ended, with whatever outcome."""
+    try:
+        keys = named_keys(call) if type(call[1]) is not int or call[1] < MODELS_BASE else []
+        slots = None if keys is None else {hash(key) % SLOTS for key in keys}
+    except (LookupError, TypeError, ValueError):  # a malformed call
+        slots = None
+    for latest in [any_key] if slots is None else map(by_slot.__getitem__, slots):
+        note_now(latest)
