@@ -17,6 +17,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.kv.errors import warn
+from django_keyspace.kv.queries.batches import matching
 from django_keyspace.kv.queries.lookups import Condition, joined
 from django_keyspace.kv.queries.moved_objects import LISTED_ROWS_MAX, MoveTracker
 from django_keyspace.kv.queries.planner import QueryPlan, Range, make_plans, total_order
@@ -68,7 +69,6 @@ class Walk:
         self._position = 0
         self._start: bytes | None = None
         """The key that the next page begins after; None at the beginning of a range."""
-        self._passes = storage.evaluator(plan.rest) if plan.rest.children else None
         self._branches = [Walk(storage, branch, where, rows, self.moves) for branch in reversed(plan.branches)]
         self._seen: set[bytes] = set()
 
@@ -95,9 +95,7 @@ class Walk:
             # Branches overlap, and a loop over the results may move an object ahead in the index.
             found = [each for each in found if each[0] not in self._seen]
             self._seen.update(key for key, _ in found)
-        if (passes := self._passes) is None:
-            return found
-        return [each for each in found if passes(self.storage.current_data(each[1]))]
+        return matching(self.storage, self.plan.rest, found) if self.plan.rest.children else found
 
     def _next_branch(self) -> Steps[list[Found] | None]:
         while self._branches:
