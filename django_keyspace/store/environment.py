@@ -320,7 +320,14 @@ class Environment:
         """Begin a transaction for reading records."""
         if not self.recovery.is_pending:
             return self.begin_checked()
-        return self.recovery.mask(self.begin_checked())
+        txn = None
+        try:
+            txn = self.begin_checked()
+            return self.recovery.mask(txn)
+        except BaseException:
+            if txn is not None:
+                txn.abort()
+            raise
 
     def begin_checked(self) -> Any:
         """Begin a read transaction whose errors do mean damage.
@@ -329,14 +336,18 @@ class Environment:
         LMDB 1.0 refuses to mix them, but reports that as damage of the unnamed database.
         """
         for _ in range(_LOOKS_MAX):
-            txn = self.begin()
+            txn = None
             try:
+                txn = self.begin()
                 txn.get(META_KEY)
                 return txn
-            except BaseException as error:
-                is_overtaken = txn.id() < self.lmdb.info()["last_txnid"]
+            except BaseException as error:  # also one that a signal handler raises
+                if txn is None:
+                    raise
+                is_race = isinstance(error, lmdb.CorruptedError | lmdb.BadTxnError)
+                is_race = is_race and txn.id() < self.lmdb.info()["last_txnid"]
                 txn.abort()
-                if not (is_overtaken and isinstance(error, lmdb.CorruptedError | lmdb.BadTxnError)):
+                if not is_race:
                     raise
         raise lmdb.BadTxnError("writers kept overtaking this reader")
 

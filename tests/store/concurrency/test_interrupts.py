@@ -199,7 +199,7 @@ def test_a_call_at_any_line_of_another_one_is_done_and_so_is_the_other(store: St
 def test_a_time_limit_that_is_an_os_error_passes_through_at_any_line(
     store: Store, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store, "count_if_watched", lambda: None)
+    monkeypatch.setattr("django_keyspace.store.store.SLOW_S", 3600)  # the same lines run however busy the machine is
     monkeypatch.setattr(os, "fsync", lambda _: None)
     monkeypatch.setattr(checkpoint_file, "_sync_data", lambda _: None)
     monkeypatch.setattr(Environment, "sync", lambda _: None)
