@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from django.apps import AppConfig, apps
 from django.conf import settings
 from django.core.checks import WARNING, CheckMessage, Tags, Warning, register
-from django.core.exceptions import ImproperlyConfigured
 from django.db.models import signals
 
 from django_keyspace._utils.interrupts import reraise_interrupt
-from django_keyspace.aliases import alias_config, keyspace_aliases
-from django_keyspace.conf import Config
+from django_keyspace.aliases import valid_configs
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.django_internals import ModelHooks, check_own_fields, has_receiver_for
 from django_keyspace.kv.field_checks import field_problem
@@ -34,18 +32,10 @@ def _models(app_configs: Apps) -> list[type[Model]]:
     return [model for model in get_models() if app_configs is None or model._meta.app_config in app_configs]
 
 
-def _configs() -> Iterator[tuple[str, Config]]:
-    for alias in keyspace_aliases():
-        try:
-            yield alias, alias_config(alias)
-        except (KeyspaceError, ImproperlyConfigured, ImportError):
-            continue  # the checks of aliases report it
-
-
 @register(Tags.models)
 def check_key_prefixes(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage]:
     """Warn about a ``KEY_PREFIX`` on a database with objects."""
-    configs = dict(_configs())
+    configs = valid_configs()
     places = {alias: (config.location, config.database) for alias, config in configs.items()}
     used = {places.get(model._meta.using) for model in _models(app_configs)}
     return [
@@ -183,7 +173,9 @@ def check_objects_on_migrate(
 @register(Tags.models, deploy=True)
 def check_objects(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage]:
     """Ask the stores whether their objects fit the models."""
-    reachable = {alias for alias, config in _configs() if config.is_remote or os.path.isdir(config.location)}
+    reachable = {
+        alias for alias, config in valid_configs().items() if config.is_remote or os.path.isdir(config.location)
+    }
     found: list[CheckMessage] = []
     for model in _models(app_configs):
         meta = model._meta

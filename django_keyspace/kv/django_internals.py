@@ -210,6 +210,12 @@ class QuerySetBase(_DjangoQuerySet):
     def _clone(self: Any) -> Any:
         return self._with(self._query)
 
+    def fetch_mode(self: Any, mode: object) -> Any:
+        """Accept Django 6.1's default mode, which it passes when it prefetches a ``GenericForeignKey``."""
+        if mode is not getattr(models, "FETCH_ONE", None):
+            raise NotSupported("Key-value models support only the fetch mode FETCH_ONE.")
+        return self._clone()
+
     def complex_filter(self: Any, condition: Any) -> Any:
         """Filter by a ``Q`` object or a dict, for ``limit_choices_to``."""
         return self.filter(condition) if isinstance(condition, models.Q) else self.filter(**condition)

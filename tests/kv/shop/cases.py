@@ -134,6 +134,8 @@ class Tools(TestCase):
         note = Note(target=self.last)
         self.assertEqual((note.target, note.object_id), (self.last, 3))
         self.assertEqual(Note(content_type=note.content_type, object_id=3).target, self.last)
+        models.prefetch_related_objects([note := Note(content_type=note.content_type, object_id=3)], "target")
+        self.assertEqual(note._state.fields_cache["target"], self.last)
 
     def test_views_and_choices(self):
         self.assertQuerySetEqual(self.client.get("/list/?page=2").context["item_list"], ["c"], str)
