@@ -85,6 +85,12 @@ class WrongType(LocalError, TypeError):
     code = "wrong-type"
 
 
+class CommandError(LocalError, ValueError):
+    """A command on a hash, set, sorted set or list has an invalid argument, or does not fit the stored data."""
+
+    code = "command-error"
+
+
 class CannotSerialize(LocalError, TypeError):
     """The alias's serializer cannot encode the value."""
 

@@ -41,7 +41,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from django_keyspace.exceptions import InvalidArgument, UnknownOperation
-from django_keyspace.operations import arguments
+from django_keyspace.operations import arguments, collections
 
 AFTER: Final = arguments.AFTER
 BATCH_OPERATIONS_MAX: Final = arguments.BATCH_OPERATIONS_MAX
@@ -121,6 +121,7 @@ _VALUE = ("value", arguments.check_value)
 _EXPIRE = ("expire", arguments.check_expire)
 _KEPT_EXPIRE = ("expire", arguments.check_kept_expire)
 _ROWS = ("rows", arguments.check_rows)
+_COMMAND = (("command", collections.check_name), ("words", collections.check_words), ("seed", arguments.check_count))
 _RANGE = (
     _PREFIX,
     ("start_key", arguments.check_prefix),
@@ -178,6 +179,7 @@ _CREATED_KEYS: Final[dict[str, Callable[[Call], list[bytes]]]] = {
     "incr": lambda call: [] if call[4] is None else [call[2]],
     "incr_float": lambda call: [] if call[4] is None else [call[2]],
     "append": lambda call: [call[2]],
+    "collection_write": collections.created_keys,
     "cas": lambda call: [call[2][1]] if call[2][0] == "absent" and call[3] is not None else [],
 }
 """The operations that create records, and so count for ``max_bytes`` and ``MAX_ENTRIES``."""
@@ -217,6 +219,8 @@ def named_keys(call: Call) -> list[bytes] | None:
         return [key for key, _ in call[2]]
     if name == "rename":
         return list(call[2:])
+    if name in collections.OPERATIONS:
+        return collections.command_of(call).keys_of(call[3])
     return [call[2][1]] if name == "cas" else None
 
 
@@ -378,6 +382,23 @@ _OPERATIONS: Sequence[Operation] = (
         "none",
         "Remove the expiries of all keys in the database. Their number.",
         overlay="drop",
+    ),
+    Operation(
+        "collection_read",
+        (_DATABASE, *_COMMAND),
+        writes=False,
+        record_deadline="none",
+        summary="Run a command of ``collections.py`` that reads. Its reply.",
+        since=2,
+    ),
+    Operation(
+        "collection_write",
+        (_DATABASE, *_COMMAND, ("flags", arguments.check_flags), _KEPT_EXPIRE),
+        writes=True,
+        record_deadline="keep",
+        summary="Run a command of ``collections.py`` that writes. Its reply.",
+        grows=True,
+        since=2,
     ),
     _write(
         "cull",
@@ -554,7 +575,9 @@ def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = 
         else:
             check_call(argument, limits)
             _CHECKS_OF_CALL[operation.name](argument)
-    if operation.name == "once" and not internal and call[6] is not None:
+    if operation.name in collections.OPERATIONS:
+        collections.check_command(call)
+    elif operation.name == "once" and not internal and call[6] is not None:
         raise InvalidArgument("Argument 'answer' can be set only by the node itself. Nothing was changed.")
 
 

@@ -14,7 +14,9 @@ from random import getrandbits
 from typing import Any, Final, Literal
 
 from django_keyspace.exceptions import InvalidArgument, UnknownOperation
-from django_keyspace.operations.arguments import Expire, Limits, check_key, value_too_large
+from django_keyspace.operations.arguments import KEY_BYTES_MAX, Expire, Limits, check_key, value_too_large
+
+OPERATIONS: Final = frozenset({"collection_read", "collection_write"})
 
 MEMBERS_PER_CALL_MAX: Final = 20_000
 """The most members, fields or keys that the arguments of one command may name."""
@@ -148,14 +150,25 @@ def created_keys(call: Sequence[Any]) -> list[bytes]:
     return list(words[1:2] if command.keys == _TWO else words[:1]) if command.grows else []
 
 
-def check_command(call: Sequence[Any], limits: Limits) -> None:
-    """Validate the command and the words of either operation, as far as that needs no stored data."""
-    operation, _, name, words = call[:4]
-    command = _ROWS.get(name) if type(name) is str else None
-    if command is None or command.writes != (operation == "collection_write"):
-        raise UnknownOperation(f"{operation} has no command {name!r:.80}. Is the other side a newer release?")
-    if not isinstance(words, list | tuple) or not _BYTES.issuperset(map(type, words)):
-        raise InvalidArgument(f"The arguments of {name} must be a list of bytes. Nothing was changed.")
+def check_name(name: str, command: Any, limits: Limits) -> None:
+    """Check the name of a command."""
+    if type(command) is not str or command not in _ROWS:
+        raise UnknownOperation(f"There is no command {command!r:.80}. Is the other side a newer release?")
+
+
+def check_words(name: str, words: Any, limits: Limits) -> None:
+    """Check the types and sizes of a command's arguments."""
+    if not isinstance(words, list | tuple) or set(map(type, words)) != {bytes}:
+        raise InvalidArgument(f"Argument {name!r} must be a list of bytes that is not empty. Nothing was changed.")
+    if (longest := max(map(len, words))) > max(limits.value_bytes_max, KEY_BYTES_MAX):
+        raise value_too_large(longest, limits.value_bytes_max)
+
+
+def check_command(call: Sequence[Any]) -> None:
+    """Check that the arguments of either operation fit its command."""
+    command, (operation, _, name, words) = command_of(call), call[:4]
+    if command.writes != (operation == "collection_write"):
+        raise InvalidArgument(f"The operation {operation} cannot carry {name}. Nothing was changed.")
     if len(words) + 1 != command.arity and not 0 < -command.arity <= len(words) + 1:
         raise InvalidArgument(f"Wrong number of arguments for {name}. Nothing was changed.")
     options = _OPTIONS_MAX if name == "zadd" else 0
@@ -165,9 +178,3 @@ def check_command(call: Sequence[Any], limits: Limits) -> None:
         )
     for key in command.keys_of(words):
         check_key("key", key)
-    longest = max(map(len, words))
-    if longest > limits.value_bytes_max:
-        raise value_too_large(longest, limits.value_bytes_max)
-
-
-_BYTES: Final = frozenset({bytes})

@@ -39,9 +39,11 @@ from django_keyspace.operations import (
     created_keys,
     value_too_large,
 )
-from django_keyspace.store import deduplication
+from django_keyspace.store import collections, deduplication
+from django_keyspace.store.collections import pages
 from django_keyspace.store.queries import READS, end_of_prefix, range_digest
 from django_keyspace.store.record import (
+    COLLECTION_TYPES,
     HEADER_BYTES,
     Flag,
     Tag,
@@ -64,6 +66,7 @@ if TYPE_CHECKING:
 
 _EVICTABLE = int(Flag.EVICTABLE)
 _COMPRESSED = int(Flag.COMPRESSED)
+_PAGED = int(Flag.PAGED)
 _INTEGER = int(Tag.INTEGER)
 _DECIMAL = int(Flag.DECIMAL)
 _PLAIN: Final = (0, bytes(12))
@@ -127,6 +130,8 @@ def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, 
         # Most records change neither the deadline index nor, by themselves, the number of kept ones: no call for these.
         if stored is not None:
             old_flags, bucket = unpack(stored)
+            if old_flags >= _PAGED:
+                pages.free_record(context, database, key, stored)
             if (old_flags ^ flags) & _EVICTABLE or (bucket != latest and not 0 < bucket < latest):
                 bucket = replace(database, key, flags, deadline_ms, stored)
         elif deadline_ms:
@@ -213,6 +218,8 @@ def _number_at(
             return read(payload_of(live)), flags, deadline_ms, stored
         except ValueError:
             pass
+    if tag in COLLECTION_TYPES:
+        raise WrongType("The key holds a collection, which cannot be incremented. Nothing was changed.")
     wanted = "an integer" if len(accepted) == 1 else "a number"
     raise NotANumber(f"The value under the key is not {wanted}. Nothing was changed. Store a number there first.")
 
@@ -333,8 +340,10 @@ def rename(context: WriteContext, database: int, key: bytes, new_key: bytes) -> 
         target, _ = context.find(database, new_key)
         tag, flags, _, _, _, _ = unpack_header(live)
         deadline_ms = context.own_deadline(database, key, live)
-        context.drop(database, key, stored)
+        context.drop(database, key, pages.without_pages(stored))
         context.put(database, new_key, tag, flags, live[HEADER_BYTES:], deadline_ms, target)
+        if flags & _PAGED and pages.owns(context.txn, context.store, database, key, live):
+            pages.set_owner(context, database, pages.id_of(live), new_key)
     return True
 
 
@@ -360,13 +369,14 @@ def clear(context: WriteContext, database: int, everything: bool) -> int:
     context.changed = True
     if everything or not kept:
         txn.drop(handle, delete=False)
+        pages.free(context, database)
         if kept:
             context.count_kept(database, -kept)
     else:
         records = _clear_evictable(context, database)
     if context.has_overlay:
         expiry_by_name.forget_cleared(context, database)
-    if not any(txn.stat(other)["entries"] for other in store.databases.values()):
+    if not any(txn.stat(other)["entries"] for other in store.databases.values()) and not pages.has_any(txn, store):
         txn.drop(store.deadlines, delete=False)
     elif not txn.stat(handle)["entries"]:
         expiry.forget_database(context, database)
@@ -427,9 +437,12 @@ def evict(context: WriteContext, addresses: Sequence[tuple[int, bytes]]) -> int:
                 if bucket:
                     entries.append((bucket, key))
                 size_bytes = footprint(len(key) + len(stored))
-                freed_bytes += size_bytes
                 if size_bytes < page_bytes:
                     small.append(key)
+                if flags >= _PAGED:
+                    pages.free_record(context, database, key, stored)
+                    size_bytes += collections.size_of(stored) - len(stored)
+                freed_bytes += size_bytes
         cursor.close()
         expiry.forget_many(context, database, entries)
         scores += map(usage.scorer(database), keys)
@@ -518,6 +531,7 @@ WRITES: Final[dict[str, Callable[..., Any]]] = {
     "set_expiry": expiry_by_name.set_expiry,
     "remove_expiry": expiry_by_name.remove_expiry,
     "clear_expiries": expiry_by_name.clear_expiries,
+    "collection_write": collections.write,
     "cull": cull,
     "batch": batch,
     "atomic": atomic,

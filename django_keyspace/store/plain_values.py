@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from django_keyspace.exceptions import WrongType
 from django_keyspace.operations import INT64_MAX, INT64_MIN
-from django_keyspace.store.record import Flag, Tag, inflate, payload_of, unpack_header
+from django_keyspace.store.record import COLLECTION_TYPES, Flag, Tag, inflate, payload_of, unpack_header
 
 _SIGNATURE_BYTES: Final = 16
 """Of a pickle that Django's cache has signed."""
@@ -40,7 +41,10 @@ def plain_bytes(record: bytes, bytes_max: int) -> bytes:
         bytes_max: the largest value that the node takes.
     Raises:
         DamagedStore: it is not what was written.
+        WrongType: it is a collection.
     """
+    if record[0] in COLLECTION_TYPES:
+        raise WrongType(f"The key holds a {COLLECTION_TYPES[record[0]]}, not a single value.")
     flags = unpack_header(record)[1]
     data = payload_of(record)
     if flags & Flag.SIGNED:

@@ -14,11 +14,18 @@ from typing import TYPE_CHECKING, Any, Final
 
 import lmdb
 
-from django_keyspace.exceptions import KeyspaceError, TooStale, ValueTooLarge
+from django_keyspace.exceptions import KeyspaceError, TooStale, ValueTooLarge, WrongType
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES, UNCHANGED
 from django_keyspace.operations.results import Changes, Members, StoreStatus
-from django_keyspace.store import search
-from django_keyspace.store.record import HEADER_BYTES, deadline_of, revision_of, same_signature, tag_and_deadline
+from django_keyspace.store import collections, search
+from django_keyspace.store.record import (
+    COLLECTION_TYPES,
+    HEADER_BYTES,
+    deadline_of,
+    revision_of,
+    same_signature,
+    tag_and_deadline,
+)
 from django_keyspace.store.replies import NO_LIMIT, ReplyBudget, reply_too_large
 from django_keyspace.store.retention.expiry import may_have_expired
 from django_keyspace.store.tag_records import (
@@ -107,8 +114,10 @@ def exists(txn: Any, store: Environment, now_ms: int, database: int, key: bytes)
 
 
 def length(txn: Any, store: Environment, now_ms: int, database: int, key: bytes) -> int | None:
-    """Bytes of the payload as it is stored, or None."""
+    """Bytes of the payload as it is stored, or None. Raises :class:`WrongType` for a collection."""
     record = get(txn, store, now_ms, database, key)
+    if record is not None and record[0] in COLLECTION_TYPES:
+        raise WrongType("The key holds a collection, not a single value. Nothing was changed.")
     return None if record is None else len(record) - HEADER_BYTES
 
 
@@ -372,6 +381,7 @@ READS: Final[dict[str, Callable[..., Any]]] = {
     "count": count,
     "match_regex": search.match_regex,
     "match_similar": search.match_similar,
+    "collection_read": collections.read,
     "status": status,
     "changes": changes,
     "revisions_at": revisions_at,

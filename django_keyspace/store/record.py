@@ -48,9 +48,15 @@ class Tag(IntEnum):
     RAW = 19
     PLACEHOLDER = 32
     """With ``LEASE``, reserves a missing key while single flight computes its value. Without, see ``tag_records.py``."""
+    HASH = 48
+    SET = 49
+    ZSET = 50
+    LIST = 51
 
 
 NATIVE_TAGS: Final = frozenset({Tag.BYTES, Tag.TEXT, Tag.INTEGER, Tag.FLOAT, Tag.BOOLEAN})
+COLLECTION_TYPES: Final[dict[int, str]] = {Tag.HASH: "hash", Tag.SET: "set", Tag.ZSET: "zset", Tag.LIST: "list"}
+"""Redis' name of each type of collection. Their payloads are no values: see ``store/collections/collection.py``."""
 
 
 class Flag(IntFlag):
@@ -70,6 +76,8 @@ class Flag(IntFlag):
     """A lock that is held until its deadline: never chosen for eviction, but deleted by ``clear`` as evictable ones are."""
     AUTOMATIC = 64
     """With ``COMPRESSED``: the site did not ask for compression, so ``cache.length`` looks through it. 0.1.0 ignores it."""
+    PAGED = 128
+    """The record is a collection with pages, which go when it goes: see ``store/collections/pages.py``."""
 
 
 META_KEY: Final = b"\0keyspace"

@@ -22,7 +22,7 @@ NO_LIMIT: Final = 2**62
 _ITEM_BYTES: Final = 16
 """Counted for each key or record besides its length. More would drop results that fit into the exactly-once table."""
 _SMALL: Final = frozenset({str, bool, int, type(None)})
-_HARMLESS_READS: Final = frozenset({"get", "get_many", "exists", "length", "ttl", "list", "count"})
+_HARMLESS_READS: Final = frozenset({"get", "get_many", "exists", "ttl", "list", "count"})
 """Reads that cannot fail, so that skipping them does not change the outcome of an atomic block."""
 
 

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.operations import KEEP, MODELS_BASE, Expire
-from django_keyspace.store.record import Flag, deadline_of, flags_and_bucket, pack_header
+from django_keyspace.store.collections import pages
+from django_keyspace.store.record import HEADER_BYTES, Flag, deadline_of, flags_and_bucket, pack_header
 from django_keyspace.store.retention import expiry, expiry_by_name
 from django_keyspace.store.retention.expiry import BUCKET_SHIFT
 from django_keyspace.store.sequences import enters_block
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from django_keyspace.store.retention.eviction import Evictor
 
 _EVICTABLE = int(Flag.EVICTABLE)
+_PAGED = int(Flag.PAGED)
 
 
 class WriteContext:
@@ -121,6 +123,8 @@ class WriteContext:
             flags, deadline_ms = expiry_by_name.fold(self, database, key, flags, deadline_ms)
         # What replace() does for most overwrites, without the call: the same kind of record, an early entry in the index.
         old_flags, bucket = flags_and_bucket(stored) if stored is not None else (0, 0)
+        if old_flags >= _PAGED and stored is not None and not (flags & _PAGED and stored[HEADER_BYTES:] == payload):
+            pages.free_record(self, database, key, stored)
         if old_flags & flags & _EVICTABLE and deadline_ms and 0 < bucket <= (deadline_ms >> BUCKET_SHIFT) + 1:
             self.changed = True
         else:
@@ -155,10 +159,12 @@ class WriteContext:
         self.txn.delete(key, db=self.databases[database])
 
     def account_drop(self, database: int, key: bytes, stored: bytes) -> None:
-        """Account for a record that is being deleted: its entry in the deadline index goes with it."""
+        """Account for a record that is being deleted: its entry in the deadline index and its pages go with it."""
         flags, bucket = flags_and_bucket(stored)
         if not flags & _EVICTABLE:
             self.count_kept(database, -1)
+        if flags >= _PAGED:
+            pages.free_record(self, database, key, stored)
         if bucket:
             expiry.forget(self, database, key, bucket)
         self.touched += 1

@@ -71,14 +71,14 @@ def test_a_rolling_upgrade_shows_in_no_answer_and_a_downgrade_is_refused(next_re
 
         # Mixed: all go on, under a leader of either release, and nothing is written that a member cannot read.
         restart(cluster, first, next_release)
-        await_true(lambda: versions(cluster, first) == {leader: 1, second: 1, first: 2}, "they have not met")
+        await_true(lambda: versions(cluster, first) == {leader: 2, second: 2, first: 3}, "they have not met")
         assert {cluster.ask(name, "node_status")["release"] for name in cluster.nodes} == {__version__, "99.1"}
         await_refusal(cluster, first, double, f": {min(leader, second)}, {max(leader, second)}. Nothing")
         restart(cluster, leader, next_release)
         await_refusal(cluster, first, double, f": {second}. Nothing")
         await_refusal(cluster, first, ("atomic", (), (("delete", 0, b"number"), double)), "Finish the upgrade")
         assert do(cluster, "exists", 0, b"number")
-        assert "entries of version 2" not in "".join(node.errors() for node in cluster.nodes.values())
+        assert "entries of version 3" not in "".join(node.errors() for node in cluster.nodes.values())
 
         # Until then there is a way back.
         restart(cluster, leader, OURS)
@@ -87,7 +87,7 @@ def test_a_rolling_upgrade_shows_in_no_answer_and_a_downgrade_is_refused(next_re
         # The last one is upgraded.
         restart(cluster, second, next_release)
         assert do_new(cluster, *double) in (6, 12)  # whoever loses his leader asks again
-        await_log(cluster, cluster.leader().node_id, "writes entries of version 2, which all members support")
+        await_log(cluster, cluster.leader().node_id, "writes entries of version 3, which all members support")
 
         # There is no way back for a node that has to read what it cannot.
         leader = cluster.leader().node_id
@@ -98,7 +98,7 @@ def test_a_rolling_upgrade_shows_in_no_answer_and_a_downgrade_is_refused(next_re
             old.start()
         assert old.wait(END_S) == 1
         assert (
-            "has version 2, but this release supports 1. The leader runs a newer release. Upgrade this node."
+            "has version 3, but this release supports 1, 2. The leader runs a newer release. Upgrade this node."
             in old.errors()
         )
         do(cluster, "set", 0, b"others", value("go on"), None, "always")

@@ -62,6 +62,9 @@ GOOD: dict[str, list[Any]] = {
         ("absent", KEY), ["present", KEY], ("revision", KEY, 2**64 - 1), ("value", KEY, None, b""), ("value", KEY, 3, b"1"),
     ],
     "everything": [True, False],
+    "command": ["hdel", "srem"],
+    "words": [[KEY, b""], (KEY, b"m")],
+    "seed": [0, 2**63 - 1],
     "records_max": [0, 10],
     "frequency": [0, 10],
     "records": [0, 10],
@@ -112,6 +115,9 @@ BAD: dict[str, list[Any]] = {
     "origin": ["text", None, b"o" * 1025],
     "distance": [-1, 1025, 1.5, True, None],
     "with_values": [0],
+    "command": [None, b"hdel", "HDEL", "nope", "lset", "hgetall"],
+    "words": [None, [], [KEY], [b"", b"m"], [KEY, "text"], [KEY, b"x" * 1025]],
+    "seed": [-1, None],
     "limit": [-1, 2**63, None],
     "value": [None, b"x", (1, 4), (1, 4, "text"), (-1, 4, b""), (256, 0, b""), (1, 256, b""), (1, 4, b"x" * 101)],
     "expire": [-1, 1.5, True, "kept", "", ("at",), ("at", -1), ("in", 5), ("at", 1.5), DEADLINE_MS_MAX + 1, b"keep"],
@@ -168,7 +174,7 @@ NO_READ_CALLS: list[Any] = [
 ]  # fmt: skip
 
 
-USUAL = {("incr_float", "delta"): 1.5, ("at", "call"): READ_CALLS[0]}
+USUAL = {("incr_float", "delta"): 1.5, ("at", "call"): READ_CALLS[0], ("collection_read", "command"): "hget"}
 """What stands for an argument, where that depends on the operation."""
 
 
@@ -190,6 +196,8 @@ def test_arguments_are_checked(name: str, parameter: str) -> None:
         goods, bads = [2.5, -0.0], [1, float("nan"), float("inf"), "1", True]
     elif (name, parameter) == ("at", "call"):
         goods, bads = READ_CALLS, NO_READ_CALLS
+    elif (name, parameter) == ("collection_read", "command"):
+        goods, bads = ["hget", "portion"], [*goods, *bads]
     for good in goods:
         check_call((name, *arguments(name, **{parameter: good})), LIMITS, internal=True)
     for bad in bads:

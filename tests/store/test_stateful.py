@@ -38,8 +38,8 @@ from tests.store.strategies import (
 )
 
 NEVER = ("incr", 0, b"never there", 1, None, None, 0)
-ELSEWHERE = {"once", "expire_sessions"}
-"""Operations that test_sessions.py tries against a model of their own."""
+ELSEWHERE = {"once", "expire_sessions", "collection_read", "collection_write"}
+"""Operations that other tests try against a model of their own, or against Redis."""
 ABOUT_NODES = {"at", "members"}
 """Operations that no store does by itself."""
 TRIED = (

@@ -21,8 +21,8 @@ from django_keyspace.operations import OPERATIONS, Call
 from django_keyspace.protocol.arriving import LONG_BYTES, ArrivingBody
 from django_keyspace.protocol.large_frames import packed_parts
 
-ENTRY_VERSION: Final = 1
-"""The newest version that this release writes and reads. A leader writes it once all members know it."""
+ENTRY_VERSION: Final = 2
+"""The newest version that this release writes and reads. A leader writes it once all members know it. 2 adds collections."""
 ENTRY_VERSION_OLDEST: Final = 1
 """The version that a member is assumed to support until it reports a newer one."""
 _VERSIONS: Final = frozenset(range(ENTRY_VERSION_OLDEST, ENTRY_VERSION + 1))

@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.operations import OPERATIONS, Call, unwrap_once
+from django_keyspace.operations.collections import command_of
+from django_keyspace.store import collections
 from django_keyspace.store.apply import apply, is_culling_write
 from django_keyspace.store.errors import free_disk_bytes
 from django_keyspace.store.record import unpack_header
@@ -345,6 +347,8 @@ def grows(call: Call) -> bool:
         return any(grows(inner) for inner in call[-1])
     if call[0] == "once":
         return grows(unwrap_once(call))
+    if call[0] == "collection_write":
+        return command_of(call).grows
     return OPERATIONS[call[0]].grows and not (call[0] == "cas" and call[3] is None)  # releasing a lock frees space
 
 
@@ -359,6 +363,8 @@ def incoming_bytes(call: Call) -> int:
         return sum(incoming_bytes(inner) for inner in call[-1])
     if name == "once":
         return incoming_bytes(unwrap_once(call))
+    if name == "collection_write" and command_of(call).grows:
+        return collections.incoming_bytes(call[2], call[3])
     return 0
 
 

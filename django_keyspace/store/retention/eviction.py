@@ -19,6 +19,7 @@ from itertools import accumulate, islice
 from math import log2
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from django_keyspace.store.collections import size_of
 from django_keyspace.store.record import Flag, deadline_of, flags_and_revision, unpack_header
 from django_keyspace.store.retention.access_frequency import HALF_LIFE, UNKNOWN
 from django_keyspace.store.retention.expiry import bucket_of, due_entries
@@ -60,6 +61,7 @@ _FEW: Final = 8
 _NARROWINGS_MAX: Final = 12
 _GOES = int(Flag.EVICTABLE)
 _STAYS = int(Flag.LEASE)
+_PAGED = int(Flag.PAGED)
 _MOVABLE = _GOES | _STAYS
 HOST_RANDOM: Final = cast(random.Random, random)
 """The module's own generator, for those who need not be repeatable."""
@@ -242,7 +244,7 @@ class Evictor:
                     if not has_found:
                         self._places.append(address)
                     barren, has_found, self._key = 0, True, key
-                    yield address, context.store.footprint(len(key) + len(record))
+                    yield address, context.store.footprint(len(key) + size_of(record))
                     if self._looked_at >= last_row:
                         return False
             if barren >= _BARREN_MAX:
@@ -284,7 +286,7 @@ class Evictor:
             flags, revision = flags_and_revision(record)
             if flags & _MOVABLE != _GOES:
                 return None
-            score, size_bytes = score_of(key), len(key) + len(record)
+            score, size_bytes = score_of(key), len(key) + (size_of(record) if flags >= _PAGED else len(record))
             if score == UNKNOWN:
                 return _IDLE, score, revision - latest, size_bytes
             tier = _NEW if new_after < revision else _IDLE
@@ -343,7 +345,7 @@ def _expired(context: WriteContext, generator: random.Random) -> Iterator[tuple[
         _, flags, _, _, deadline_ms, record_bucket = unpack_header(record)
         is_over = record_bucket == bucket and deadline_ms <= context.log_time_ms
         if is_over and flags & _GOES and not flags & _STAYS:
-            yield (database, key), context.store.footprint(len(key) + len(record))
+            yield (database, key), context.store.footprint(len(key) + size_of(record))
 
 
 def _scan(context: WriteContext, generator: random.Random) -> Iterator[tuple[Address, int]]:
@@ -353,7 +355,7 @@ def _scan(context: WriteContext, generator: random.Random) -> Iterator[tuple[Add
             for key, record in context.txn.cursor(db=handle):
                 flags = unpack_header(record)[1]
                 if flags & _GOES and not flags & _STAYS:
-                    yield (number, key), context.store.footprint(len(key) + len(record))
+                    yield (number, key), context.store.footprint(len(key) + size_of(record))
 
 
 def _seek_at_random(cursor: Any, generator: random.Random) -> bool:

@@ -9,6 +9,8 @@ eight seconds. A record's header says in which bucket its entry stands, and the 
 
 :func:`due_entries` walks the index in order. Whoever visits an entry settles it: it deletes the expired record, or moves an
 entry that stands too early to the bucket of the record's deadline.
+
+The pages of collections lie in the same table, behind the last bucket: see ``store/collections/pages.py``.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from __future__ import annotations
 import struct
 from typing import TYPE_CHECKING, Any, Final
 
+from django_keyspace.store.collections.pages import OWNERS
 from django_keyspace.store.record import unpack_header, with_deadline
 from django_keyspace.store.retention import expiry_by_name
 
@@ -90,7 +93,7 @@ def forget_database(context: WriteContext, database: int) -> None:
     """Delete the entries of a database that was emptied."""
     cursor = context.txn.cursor(db=context.store.deadlines)
     found = cursor.first()
-    while found:
+    while found and cursor.key() < OWNERS:
         is_its = _ENTRY.unpack_from(cursor.key())[1] == database
         found = cursor.delete() and cursor.key() != b"" if is_its else cursor.next()
 

@@ -37,7 +37,7 @@ from django_keyspace.operations.steps import Steppable
 from django_keyspace.store.apply import apply
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.queries import READS, end_of_prefix
-from django_keyspace.store.record import Flag, Tag, inflate, payload_of, unpack_header
+from django_keyspace.store.record import COLLECTION_TYPES, Flag, Tag, inflate, payload_of, unpack_header
 from django_keyspace.store.replies import ReplyBudget
 from django_keyspace.store.scripting.values import decode, encode
 from django_keyspace.store.scripting.view import Condition, ViewTransaction
@@ -168,7 +168,7 @@ class ScriptDatabase(Steppable):
 
     def _lua(self, record: bytes | None) -> Any:
         """Convert a record to a Lua value."""
-        if record is None or record[0] == Tag.PLACEHOLDER:
+        if record is None or record[0] == Tag.PLACEHOLDER or record[0] in COLLECTION_TYPES:
             return None
         return _NATIVE.get(record[0], bytes)(self._payload(record))
 

@@ -14,6 +14,7 @@ from time import time_ns
 from typing import Any, Final, NamedTuple
 
 from django_keyspace.operations import OPERATIONS, Call
+from django_keyspace.operations.collections import command_of
 from django_keyspace.store.files.file_ownership import create_file
 
 SLOW_S: Final = 0.01
@@ -99,6 +100,8 @@ def describe(call: Call) -> tuple[int | None, list[bytes]]:
             keys += argument
         elif name == "pairs":
             keys += [key for key, _ in argument]
+        elif name == "words":
+            keys += command_of(call).keys_of(argument)
         elif name == "condition":
             keys.append(argument[1])
         elif name == "calls":

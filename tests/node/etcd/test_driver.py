@@ -351,11 +351,9 @@ def test_a_node_that_is_away_during_an_upgrade_can_read_the_log_later(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each node records which entry versions it reads, and that counts for an hour after it has gone."""
-    monkeypatch.setattr(entry_versions, "ENTRY_VERSION", 2)
     monkeypatch.setattr(entry_versions, "AWAY_MS", 120_000)
     fleet = make()
-    for name in ("n1", "n2"):
-        fleet[name].reads_version = 2
+    fleet["n3"].reads_version = 1
     fleet.start()
     older = fleet["n3"]
     assert fleet.leader().runtime.readers() == (1, ["n3"])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -11,12 +10,11 @@ from hypothesis import strategies as st
 
 from django_keyspace.exceptions import InvalidArgument, NotSupported
 from django_keyspace.node.raft import CHANGE, COMMANDS, NOOP, BrokenInvariant, Entry
-from django_keyspace.node.replication import entry_versions
 from django_keyspace.node.state import entries
 from django_keyspace.node.state.entries import ENTRY_VERSION, LoggedCalls, log_time_of, logged_calls, pack_calls
-from django_keyspace.operations import OPERATIONS
+from django_keyspace.operations.collections import collection_call
 from django_keyspace.protocol.large_frames import LONG_BYTES
-from tests.node.replicas import Cluster, incr, once, put, session_of, val
+from tests.node.replicas import Cluster, incr, once, put, session_of
 
 VALUES = st.recursive(
     st.none()
@@ -91,8 +89,8 @@ def test_rule_34_a_node_that_does_not_know_an_entry_stops_before_it_and_goes_on_
     cluster.settle()
     cluster.cut(old.name)
     with monkeypatch.context() as newer:
-        newer.setattr(entries, "_VERSIONS", {1, 2})
-        leader.runtime.raft.propose(b"\x02" + pack_calls(1, [incr()])[1:])
+        newer.setattr(entries, "_VERSIONS", {1, 2, 3})
+        leader.runtime.raft.propose(b"\x03" + pack_calls(1, [incr()])[1:])
         cluster.until(lambda: leader.here(b"n") == other.here(b"n") == b"2")
     cluster.cut()
     cluster.until(lambda: not old.is_up)
@@ -101,15 +99,13 @@ def test_rule_34_a_node_that_does_not_know_an_entry_stops_before_it_and_goes_on_
     old.start()
     assert not old.is_up and "Upgrade this node" in old.reason, "it skips nothing, however often it is started"
     with monkeypatch.context() as newer:
-        newer.setattr(entries, "_VERSIONS", {1, 2})
+        newer.setattr(entries, "_VERSIONS", {1, 2, 3})
         old.start()
         cluster.settle()
     assert old.here(b"n") == b"3"
 
 
-def test_rule_34_a_leader_writes_what_all_members_read(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(entries, "_VERSIONS", {1, 2})
-    monkeypatch.setattr(entry_versions, "ENTRY_VERSION", 2)
+def test_rule_34_a_leader_writes_what_all_members_read(cluster: Cluster) -> None:
     leader = cluster.leader()
     one, other = (follower.id for follower in cluster.followers())
 
@@ -125,11 +121,7 @@ def test_rule_34_a_leader_writes_what_all_members_read(cluster: Cluster, monkeyp
     assert version_of_next() == 2
 
 
-def test_rule_34_a_version_that_is_in_the_log_stays_when_a_member_is_not_met_again(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(entries, "_VERSIONS", {1, 2})
-    monkeypatch.setattr(entry_versions, "ENTRY_VERSION", 2)
+def test_rule_34_a_version_that_is_in_the_log_stays_when_a_member_is_not_met_again(cluster: Cluster) -> None:
     leader = cluster.leader()
     leader.entry_versions |= {follower.id: 2 for follower in cluster.followers()}
     leader.write(incr())
@@ -143,16 +135,11 @@ def test_rule_34_a_version_that_is_in_the_log_stays_when_a_member_is_not_met_aga
         assert successor.runtime.parts.journal.entries(index, index, 0)[0].data[0] == 2
 
 
-def test_rule_34_an_operation_that_some_member_does_not_know_is_refused_alone(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(entries, "_VERSIONS", {1, 2})
-    monkeypatch.setattr(entry_versions, "ENTRY_VERSION", 2)
-    monkeypatch.setitem(OPERATIONS, "append", replace(OPERATIONS["append"], since=2))
+def test_rule_34_an_operation_that_some_member_does_not_know_is_refused_alone(cluster: Cluster) -> None:
     leader = cluster.leader()
     one, other = (follower.id for follower in cluster.followers())
     leader.entry_versions |= {one: 2}
-    newer = ("append", 0, b"t", val(b"x"), None)
+    newer = collection_call(0, "rpush", [b"t", b"x"])
     inside = ("atomic", (), (incr(), ("batch", (newer,))))
     wrapped = once(session_of(leader.runtime.log_time_ms()), 1, newer)
     refused = leader.write(incr(), newer, inside, wrapped, incr())
@@ -163,4 +150,4 @@ def test_rule_34_an_operation_that_some_member_does_not_know_is_refused_alone(
     leader.entry_versions |= {other: 2}
     assert leader.write(newer, wrapped, inside) == [1, 2, (True, [3, [("ok", 3)]])]
     cluster.settle()
-    assert {node.here(b"t") for node in cluster.nodes.values()} == {b"xxx"}
+    assert len({node.here(b"t") for node in cluster.nodes.values()}) == 1

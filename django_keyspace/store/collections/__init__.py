@@ -1,0 +1,80 @@
+"""Hashes, sets, sorted sets and lists: the operations ``collection_read`` and ``collection_write``.
+
+``operations/collections.py`` lists the commands. Their functions change collections in memory. What they changed is written
+at the end, so a command that fails has changed nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from msgpack import UnpackException
+
+from django_keyspace.exceptions import KeyspaceError, WrongType
+from django_keyspace.operations import Expire
+from django_keyspace.store.collections import hashes, lists, pages, scans, sets, sorted_sets
+from django_keyspace.store.collections.collection import Scope, length_of, size_of
+
+if TYPE_CHECKING:
+    from django_keyspace.store.environment import Environment
+    from django_keyspace.store.write_transaction import WriteContext
+
+__all__ = ["FUNCTIONS", "incoming_bytes", "length_of", "read", "size_of", "write"]
+
+_BYTES_PER_WORD: Final = 4
+
+FUNCTIONS: Final[dict[str, Callable[[Scope, Sequence[bytes]], Any]]] = {
+    **hashes.FUNCTIONS,
+    **sets.FUNCTIONS,
+    **sorted_sets.FUNCTIONS,
+    **lists.FUNCTIONS,
+    "portion": scans.portion,
+}
+
+
+def read(txn: Any, store: Environment, now_ms: int, database: int, name: str, words: Sequence[bytes], seed: int) -> Any:
+    """Run a command that only reads."""
+    scope = Scope(txn, store, now_ms, database, seed)
+    result = _run(scope, name, words)
+    first = scope.opened.get(words[0])
+    if first is not None and first.length:
+        store.usage.hits += 1
+    else:
+        store.usage.misses += 1
+    return result
+
+
+def write(
+    context: WriteContext, database: int, name: str, words: Sequence[bytes], seed: int, flags: int, expire: Expire
+) -> Any:
+    """Run a command that writes. ``flags`` and ``expire`` are as for ``incr``."""
+    if name == "reclaim":
+        if is_lost := len(words[1]) == pages.ID_BYTES and pages.is_lost(context.txn, context.store, database, *words):
+            pages.free(context, database, words[1])
+        return int(is_lost)
+    scope = Scope(context.txn, context.store, context.log_time_ms, database, seed)
+    result = _run(scope, name, words)
+    for collection in scope.opened.values():
+        if collection.is_changed:
+            collection.save(context, flags, expire)
+    return result
+
+
+def incoming_bytes(name: str, words: Sequence[bytes]) -> int:
+    """Estimate the bytes that a command adds. A sorted set stores each member twice, and LMDB's pages are never full."""
+    return (sum(map(len, words)) + _BYTES_PER_WORD * len(words)) * (3 if name == "zadd" else 2)
+
+
+def _run(scope: Scope, name: str, words: Sequence[bytes]) -> Any:
+    try:
+        result = FUNCTIONS[name](scope, words)
+        for collection in scope.opened.values():
+            if collection.is_changed:
+                collection.pack()
+    except KeyspaceError:
+        raise
+    except (TypeError, ValueError, LookupError, UnpackException) as error:
+        # A client can store any bytes under a collection's tag. That must not stop the nodes that apply the command.
+        raise WrongType("The value under the key is not a valid collection. Nothing was changed.") from error
+    return result

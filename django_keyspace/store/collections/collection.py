@@ -1,0 +1,299 @@
+"""A collection as one command sees it: its record, its trees, and the limits of the command.
+
+The payload of the record, little-endian::
+
+    id of the pages (8 bytes), format (1), members (8), bytes of the pages (8), next page number (8), length of the first root (4)
+    the roots of the trees
+
+A hash, a set and a list have one tree. A sorted set has two: scores by member, and members in the order of their scores. A small
+collection has only roots, and so is an ordinary record.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator
+from functools import partial
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Final
+
+from msgpack import unpackb
+
+from django_keyspace._utils.checksum import crc32
+from django_keyspace.exceptions import DamagedStore, InvalidArgument, WrongType
+from django_keyspace.operations import Expire
+from django_keyspace.operations.collections import (
+    MEMBER_BYTES_MAX,
+    MEMBERS_VISITED_MAX,
+    PAGE_BYTES_READ_MAX,
+    PAGES_READ_MAX,
+    REPLY_BYTES_MAX,
+)
+from django_keyspace.store.collections import pages
+from django_keyspace.store.collections.tree import Chunk, Pages, Tree
+from django_keyspace.store.record import COLLECTION_TYPES, HEADER_BYTES, Flag, Tag, deadline_of, payload_of
+
+if TYPE_CHECKING:
+    from django_keyspace.store.environment import Environment
+    from django_keyspace.store.write_transaction import WriteContext
+
+FORMAT: Final = 1
+HASH, SET, ZSET, LIST = int(Tag.HASH), int(Tag.SET), int(Tag.ZSET), int(Tag.LIST)
+_HEAD: Final = struct.Struct("<8sBQQQI")
+_NO_ID: Final = bytes(pages.ID_BYTES)
+_NUMBER: Final = struct.Struct(">Q")
+_CHECKSUM: Final = struct.Struct("<I")
+_PAGED: Final = int(Flag.PAGED)
+_KEPT_FLAGS: Final = int(Flag.EVICTABLE)
+_ITEM_BYTES: Final = 16
+"""Counted for each item of a reply besides its length."""
+_PAGES_ALWAYS_READ: Final = 16
+"""A command on one member reads no more, and works whatever the size of values."""
+
+
+def length_of(record: bytes) -> int:
+    """Return the number of members of the collection with this record."""
+    return _head_of(record)[2]
+
+
+def size_of(record: bytes) -> int:
+    """Return the bytes of any record, including the pages of a collection."""
+    return len(record) + _head_of(record)[3] if record[1] & _PAGED else len(record)
+
+
+def _head_of(record: bytes) -> tuple[bytes, int, int, int, int, int]:
+    if record[0] not in COLLECTION_TYPES or len(record) < HEADER_BYTES + _HEAD.size:
+        return _NO_ID, 0, 0, 0, 0, 0
+    return _HEAD.unpack_from(record, HEADER_BYTES)
+
+
+def checked_page(row: bytes | None) -> bytes | None:
+    """Return the node in the row of a page, or None if the row is missing or damaged."""
+    if row is None:
+        return None
+    packed = row[_CHECKSUM.size :]
+    return packed if row.startswith(_CHECKSUM.pack(crc32(packed))) else None
+
+
+def checked_member(member: bytes) -> bytes:
+    """Return a member or field name that is about to be stored. Raises :class:`InvalidArgument` if it is too long."""
+    if len(member) > MEMBER_BYTES_MAX:
+        raise InvalidArgument(
+            f"A member or field name has {len(member):,} bytes and the limit is {MEMBER_BYTES_MAX:,}. Nothing was changed. "
+            "Store long data as the value of a hash field."
+        )
+    return member
+
+
+class Scope:
+    """The collections that one command uses, and how much it has read of them.
+
+    Arguments:
+        now_ms: the time by which keys expire.
+        seed: of the command's random choices.
+    """
+
+    _items = _reply_bytes = _pages = _page_bytes = _visited = 0
+
+    def __init__(self, txn: Any, store: Environment, now_ms: int, database: int, seed: int) -> None:
+        self.txn, self.store, self.now_ms, self.database = txn, store, now_ms, database
+        self.opened: dict[bytes, Collection] = {}
+        self._seed = seed
+
+    def open(self, key: bytes, tag: int) -> Collection:
+        """Return the collection under a key, which is empty if the key is missing. Raises :class:`WrongType`."""
+        collection = self.opened.get(key)
+        if collection is None:
+            record = self.live_record(key)
+            if record is not None and (record[0] != tag or _head_of(record)[1] != FORMAT):
+                raise WrongType(f"The value under the key is not a {_NAMES[tag]}. Nothing was changed.")
+            collection = self.opened[key] = Collection(self, key, tag, record)
+        return collection
+
+    def overwrite(self, key: bytes, tag: int) -> Collection:
+        """Return an empty collection that takes the place of whatever the key holds."""
+        collection = self.opened[key] = Collection(self, key, tag, None)
+        collection.is_changed = True
+        return collection
+
+    def live_record(self, key: bytes) -> bytes | None:
+        """Return the record of a key, unless it has expired, only reserves the key, or lacks its pages."""
+        txn, store = self.txn, self.store
+        record: bytes | None = txn.get(key, None, store.databases[self.database])
+        if record is None or 0 < deadline_of(record)[0] <= self.now_ms:
+            return None
+        if record[0] not in COLLECTION_TYPES:
+            return None if record[0] == Tag.PLACEHOLDER and record[1] & Flag.LEASE else record
+        if record[1] & _PAGED and not pages.owns(txn, store, self.database, key, record):
+            return None
+        if store.usage.scores is not None:
+            store.usage.note_read(self.database, key)
+        return record
+
+    def collect(self, chunks: Iterable[Chunk], *, values: bool = False) -> Chunk:
+        """Return the keys of chunks, and perhaps their values, and count them towards the reply."""
+        all_keys: list[bytes] = []
+        all_values: list[Any] = []
+        for keys, their_values in chunks:
+            all_keys += keys
+            size_bytes = sum(map(len, keys))
+            if values:
+                all_values += their_values
+                size_bytes += sum(map(len, their_values)) + _ITEM_BYTES * len(keys)
+            self.count_reply(len(keys), size_bytes)
+        return all_keys, all_values
+
+    def count_reply(self, items: int, size_bytes: int) -> None:
+        """Count a part of the reply. Raises :class:`InvalidArgument` at the limit."""
+        self._items += items
+        self._reply_bytes += size_bytes + _ITEM_BYTES * items
+        if self._reply_bytes > REPLY_BYTES_MAX and self._items > 1:
+            raise InvalidArgument(
+                f"The command would return or combine more than {REPLY_BYTES_MAX:,} bytes of members. Nothing was changed. "
+                "Read them in parts, with a scan or a range."
+            )
+
+    def visit(self, members: int) -> None:
+        """Count members that the command is about to handle one by one. Raises :class:`InvalidArgument` at the limit."""
+        self._visited += members
+        if self._visited > MEMBERS_VISITED_MAX:
+            raise InvalidArgument(
+                f"The command would handle {self._visited:,} members and the limit is {MEMBERS_VISITED_MAX:,}. Nothing was "
+                "changed. Use a smaller count or range, and repeat it."
+            )
+
+    def read_page(self, collection_id: bytes, number: int, is_counted: bool) -> bytes:
+        """Return the bytes of a page. Raises :class:`InvalidArgument` at the limit."""
+        row = pages.PAGES + pages.address_of(self.database, collection_id) + _NUMBER.pack(number)
+        packed = checked_page(self.txn.get(row, None, self.store.deadlines))
+        if packed is None:
+            if collection_id == _NO_ID:
+                raise LookupError("a record without pages names one")
+            raise DamagedStore(
+                "A page of the collection is missing or damaged. Nothing was changed. Check the disk, then delete the key or "
+                "restore a backup."
+            )
+        if is_counted:
+            self._pages += 1
+            self._page_bytes += len(packed)
+        if self._pages > _PAGES_ALWAYS_READ and (
+            self._pages > PAGES_READ_MAX or self._page_bytes > PAGE_BYTES_READ_MAX
+        ):
+            raise InvalidArgument(
+                f"The command would read more than {PAGES_READ_MAX:,} pages or {PAGE_BYTES_READ_MAX:,} bytes of the "
+                "collection. Nothing was changed. Work on fewer members at a time."
+            )
+        return packed
+
+    def draw(self, size: int, count: int) -> Iterator[int]:
+        """Yield random positions below ``size``: ``count`` different ones, or any ``-count`` if that is negative.
+
+        The module ``random`` may change between versions of Python, and all members of a cluster must draw the same.
+        """
+        draws = 0 if not size else -count if count < 0 else min(count, size)
+        self.visit(draws)
+        moved: dict[int, int] = {}
+        for turn in range(draws):
+            number = int.from_bytes(blake2b(b"%d %d" % (self._seed, turn), digest_size=8).digest())
+            if count < 0:
+                yield number % size
+            else:  # a Fisher-Yates shuffle that stores only what it has moved
+                at = turn + number % (size - turn)
+                yield moved.get(at, at)
+                moved[at] = moved.get(turn, turn)
+
+
+_NAMES: Final = {HASH: "hash", SET: "set", ZSET: "sorted set", LIST: "list"}
+
+
+class Collection:
+    """One collection during one command.
+
+    Attributes:
+        record: as it is stored; None if the collection is new.
+        length: the number of members. A command that changes the trees must call :meth:`changed`.
+    """
+
+    __slots__ = ("_id", "_key", "_pages", "_roots", "_scope", "_trees", "is_changed", "length", "record", "tag")
+
+    def __init__(self, scope: Scope, key: bytes, tag: int, record: bytes | None) -> None:
+        self._scope, self._key, self.tag, self.record = scope, key, tag, record
+        self._trees: list[Tree | None] = [None, None]
+        self._roots = [b"", b""]
+        self._id, self.length, page_bytes, next_page = _NO_ID, 0, 0, 0
+        if record is not None:
+            payload = payload_of(record)
+            self._id, _, self.length, page_bytes, next_page, first_bytes = _HEAD.unpack_from(payload)
+            self._roots = [payload[_HEAD.size : _HEAD.size + first_bytes], payload[_HEAD.size + first_bytes :]]
+            if not record[1] & _PAGED:
+                self._id, page_bytes, next_page = _NO_ID, 0, 0
+        self._pages = Pages(partial(scope.read_page, self._id), next_page, page_bytes)
+        self.is_changed = False
+
+    @property
+    def tree(self) -> Tree:
+        """The fields of a hash, the members of a set, the items of a list, or the scores of a sorted set by member."""
+        tree = self._trees[0]
+        return self._open_tree(0, self.tag in (HASH, ZSET)) if tree is None else tree
+
+    @property
+    def by_score(self) -> Tree:
+        """The second tree of a sorted set."""
+        tree = self._trees[1]
+        return self._open_tree(1, False) if tree is None else tree
+
+    @property
+    def has_pages(self) -> bool:
+        """Whether it is too large for its record."""
+        return self._pages.size_bytes > 0
+
+    def _open_tree(self, index: int, has_values: bool) -> Tree:
+        root = unpackb(self._roots[index]) if self._roots[index] else [[], [] if has_values else None]
+        tree = self._trees[index] = Tree(self._pages, root, self.tag != LIST)
+        return tree
+
+    def changed(self, added: int = 0) -> None:
+        """Note that the trees were changed, and by how many members. At length 0, the trees need not be emptied."""
+        self.length += added
+        self.is_changed = True
+
+    def pack(self) -> None:
+        """Prepare :meth:`save`. This may still fail, and changes nothing."""
+        for index, tree in enumerate(self._trees):
+            if tree is not None and self.length:
+                self._roots[index] = tree.pack()
+
+    def save(self, context: WriteContext, flags: int, expire: Expire) -> None:
+        """Write the record and the changed pages, or delete an empty collection."""
+        database, key, record = self._scope.database, self._key, self.record
+        stored = record or context.txn.get(key, None, context.databases[database])
+        deadline_ms = context.kept_deadline(expire, database, key, record)
+        if not self.length or 0 < deadline_ms <= context.log_time_ms:
+            if stored is not None:
+                context.drop(database, key, stored)
+            return
+        flags = (flags if record is None else record[1]) & _KEPT_FLAGS
+        collection_id, changes = _NO_ID, self._pages
+        if changes.size_bytes:
+            flags |= _PAGED
+            if record is not None and record[1] & _PAGED:
+                collection_id, stored = self._id, pages.without_pages(record)
+            else:
+                collection_id = pages.unused_id(context, database, key)
+                pages.set_owner(context, database, collection_id, key)
+            self._write_pages(context, pages.PAGES + pages.address_of(database, collection_id))
+        first, second = self._roots
+        head = _HEAD.pack(collection_id, FORMAT, self.length, changes.size_bytes, changes.next_number, len(first))
+        context.put(database, key, self.tag, flags, head + first + second, deadline_ms, stored)
+
+    def _write_pages(self, context: WriteContext, prefix: bytes) -> None:
+        txn, handle = context.txn, context.store.deadlines
+        for number, packed in self._pages.writes.items():
+            if packed is None:
+                txn.delete(prefix + _NUMBER.pack(number), db=handle)
+            else:
+                txn.put(
+                    prefix + _NUMBER.pack(number), _CHECKSUM.pack(crc32(packed)) + packed, True, True, False, handle
+                )
+                context.written_bytes += len(packed)
+        context.touched += len(self._pages.writes)

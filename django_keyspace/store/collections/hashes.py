@@ -1,0 +1,138 @@
+"""The commands on hashes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from math import isinf
+from typing import Any, Final
+
+from django_keyspace.exceptions import CommandError
+from django_keyspace.operations import INT64_MAX, INT64_MIN
+from django_keyspace.store.collections.collection import HASH, Collection, Scope, checked_member
+from django_keyspace.store.collections.scans import scan
+from django_keyspace.store.collections.words import (
+    NOT_A_FLOAT,
+    add_floats,
+    arity_error,
+    integer_of,
+    is_float,
+    syntax_error,
+)
+
+Words = Sequence[bytes]
+
+
+def _put(fields: Collection, field: bytes, value: bytes) -> int:
+    added = int(fields.tree.put(checked_member(field), value) is None)
+    fields.changed(added)
+    return added
+
+
+def hset(scope: Scope, words: Words, name: str = "hset") -> int:
+    if len(words) % 2 == 0:
+        raise arity_error(name)
+    fields = scope.open(words[0], HASH)
+    return sum(map(partial(_put, fields), words[1::2], words[2::2]))
+
+
+def hmset(scope: Scope, words: Words) -> bool:
+    hset(scope, words, "hmset")
+    return True
+
+
+def hsetnx(scope: Scope, words: Words) -> int:
+    return 0 if hexists(scope, words) else _put(scope.open(words[0], HASH), words[1], words[2])
+
+
+def hget(scope: Scope, words: Words) -> bytes | None:
+    value: bytes | None = scope.open(words[0], HASH).tree.get(words[1])
+    return value
+
+
+def hmget(scope: Scope, words: Words) -> list[bytes | None]:
+    values = []
+    for value in map(scope.open(words[0], HASH).tree.get, words[1:]):
+        scope.count_reply(1, len(value or b""))
+        values.append(value)
+    return values
+
+
+def hexists(scope: Scope, words: Words) -> int:
+    return int(hget(scope, words) is not None)
+
+
+def _all(scope: Scope, words: Words, *, values: bool) -> tuple[list[bytes], list[bytes]]:
+    fields = scope.open(words[0], HASH)
+    return scope.collect(fields.tree.chunks(0, fields.length), values=values)
+
+
+def hdel(scope: Scope, words: Words) -> int:
+    return remove_members(scope.open(words[0], HASH), words[1:])
+
+
+def remove_members(collection: Collection, members: Words) -> int:
+    """Remove fields of a hash or members of a set. Returns how many were there."""
+    removed = sum(old is not None for old in map(collection.tree.remove, members))
+    if removed:
+        collection.changed(-removed)
+    return removed
+
+
+def hincrby(scope: Scope, words: Words) -> int:
+    delta, fields = integer_of(words[2]), scope.open(words[0], HASH)
+    old = fields.tree.get(words[1])
+    total = delta if old is None else delta + integer_of(old, "hash value is not an integer")
+    if not INT64_MIN <= total <= INT64_MAX:
+        raise CommandError("increment or decrement would overflow")
+    _put(fields, words[1], b"%d" % total)
+    return total
+
+
+def hincrbyfloat(scope: Scope, words: Words) -> bytes:
+    if not is_float(words[2]):
+        raise CommandError(NOT_A_FLOAT)
+    if isinf(float(words[2])):
+        raise CommandError("value is NaN or Infinity")
+    fields = scope.open(words[0], HASH)
+    old = fields.tree.get(words[1])
+    if old is not None and not is_float(old):
+        raise CommandError("hash value is not a float")
+    total = add_floats(old or b"0", words[2])
+    _put(fields, words[1], total)
+    return total
+
+
+def random_members(tag: int, with_values: bytes | None, scope: Scope, words: Words) -> Any:
+    """Run ``HRANDFIELD``, ``SRANDMEMBER`` or ``ZRANDMEMBER``, given the option that asks for values."""
+    if with_values is None and len(words) > 2:
+        raise syntax_error()
+    count = integer_of(words[1]) if len(words) > 1 else 1
+    if [word.lower() for word in words[2:]] not in ([], [with_values]):
+        raise syntax_error()
+    collection = scope.open(words[0], tag)
+    drawn: list[Any] = []
+    for member, value in map(collection.tree.entry, scope.draw(collection.length, count)):
+        scope.count_reply(1, len(member) + (len(value) if tag == HASH and len(words) > 2 else 0))
+        drawn.append((member, value) if len(words) > 2 else member)
+    return drawn if len(words) > 1 else next(iter(drawn), None)
+
+
+FUNCTIONS: Final[dict[str, Callable[[Scope, Words], Any]]] = {
+    "hset": hset,
+    "hmset": hmset,
+    "hsetnx": hsetnx,
+    "hget": hget,
+    "hmget": hmget,
+    "hexists": hexists,
+    "hstrlen": lambda scope, words: len(hget(scope, words) or b""),
+    "hlen": lambda scope, words: scope.open(words[0], HASH).length,
+    "hkeys": lambda scope, words: _all(scope, words, values=False)[0],
+    "hvals": lambda scope, words: _all(scope, words, values=True)[1],
+    "hgetall": lambda scope, words: list(zip(*_all(scope, words, values=True), strict=True)),
+    "hdel": hdel,
+    "hincrby": hincrby,
+    "hincrbyfloat": hincrbyfloat,
+    "hrandfield": partial(random_members, HASH, b"withvalues"),
+    "hscan": partial(scan, HASH),
+}

@@ -1,0 +1,122 @@
+"""Where the pages of large collections lie, and which key owns them.
+
+They share the table of the deadline index, behind all its entries. Every store has that table, and earlier releases copy it,
+count it towards ``max_bytes`` and skip these rows, so no store needs a migration::
+
+    ff ff ff ff ff fe, database (2 bytes), id (8 bytes)                    ->  the key that owns the pages
+    ff ff ff ff ff ff, database (2 bytes), id (8 bytes), number (8 bytes)  ->  CRC-32, and a node of ``tree.py``
+
+A record with :attr:`Flag.PAGED` names the id in its payload. It counts only under the key of the owner row: an earlier release
+may have copied it without its pages. Such a release may also delete the record alone; :class:`LostPages` finds what is left.
+"""
+
+from __future__ import annotations
+
+import struct
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Final
+
+from django_keyspace.store.record import HEADER_BYTES, Flag
+
+if TYPE_CHECKING:
+    from django_keyspace.store.environment import Environment
+    from django_keyspace.store.write_transaction import WriteContext
+
+OWNERS: Final = b"\xff\xff\xff\xff\xff\xfe"
+"""Sorts after every entry of the deadline index, whose database numbers are small."""
+PAGES: Final = b"\xff\xff\xff\xff\xff\xff"
+ID_BYTES: Final = 8
+_PAGED: Final = int(Flag.PAGED)
+_DATABASE: Final = struct.Struct(">H")
+
+
+def address_of(database: int, collection_id: bytes) -> bytes:
+    """Return what follows :data:`OWNERS` and :data:`PAGES` in the keys of a collection's rows."""
+    return _DATABASE.pack(database) + collection_id
+
+
+def id_of(record: bytes) -> bytes:
+    """Return the id in a collection's record."""
+    return record[HEADER_BYTES : HEADER_BYTES + ID_BYTES]
+
+
+def owns(txn: Any, store: Environment, database: int, key: bytes, record: bytes) -> bool:
+    """Return whether the pages that a record names exist, and belong to its key."""
+    return bool(txn.get(OWNERS + _DATABASE.pack(database) + id_of(record), None, store.deadlines) == key)
+
+
+def unused_id(context: WriteContext, database: int, key: bytes) -> bytes:
+    """Return an id for new pages. It is a hash, so that a record from another store cannot lead to them."""
+    candidate = b"%d %d " % (context.revision, context.log_time_ms) + key
+    while True:
+        candidate = blake2b(candidate, digest_size=ID_BYTES).digest()
+        if context.txn.get(OWNERS + address_of(database, candidate), None, context.store.deadlines) is None:
+            return candidate
+
+
+def set_owner(context: WriteContext, database: int, collection_id: bytes, key: bytes) -> None:
+    """Give the pages of an id to a key."""
+    context.txn.put(OWNERS + address_of(database, collection_id), key, db=context.store.deadlines)
+
+
+def without_pages(record: bytes) -> bytes:
+    """Return a record's header without :attr:`Flag.PAGED`, so that replacing or dropping it frees nothing."""
+    return bytes((record[0], record[1] & ~_PAGED)) + record[2:HEADER_BYTES]
+
+
+def free_record(context: WriteContext, database: int, key: bytes, record: bytes) -> None:
+    """Delete the pages of a record that is being deleted or overwritten."""
+    if owns(context.txn, context.store, database, key, record):
+        free(context, database, id_of(record))
+
+
+def free(context: WriteContext, database: int, collection_id: bytes = b"") -> None:
+    """Delete the pages of a collection, or those of a whole database."""
+    cursor = context.txn.cursor(context.store.deadlines)
+    for kind in (OWNERS, PAGES):
+        prefix = kind + address_of(database, collection_id)
+        found = cursor.set_range(prefix)
+        while found and cursor.key().startswith(prefix):
+            found = cursor.delete()
+            context.touched += 1
+            context.changed = True
+    cursor.close()
+
+
+def has_any(txn: Any, store: Environment) -> bool:
+    """Return whether any collection of the store has pages."""
+    return bool(txn.cursor(store.deadlines).set_range(OWNERS))
+
+
+def is_lost(txn: Any, store: Environment, database: int, key: bytes, collection_id: bytes) -> bool:
+    """Return whether a key owns the pages of an id, although its record does not name them."""
+    if txn.get(OWNERS + address_of(database, collection_id), None, store.deadlines) != key:
+        return False
+    record = txn.get(key, None, store.databases[database])
+    return record is None or not record[1] & _PAGED or id_of(record) != collection_id
+
+
+class LostPages:
+    """Looks for pages without a record, a portion of the store's collections at a time."""
+
+    _OWNERS_PER_LOOK: Final = 1000
+    _FOUND_MAX: Final = 20
+
+    def __init__(self) -> None:
+        self._start = OWNERS
+
+    def find(self, txn: Any, store: Environment) -> list[tuple[int, bytes, bytes]]:
+        """Return the database, key and id of lost pages among the next collections."""
+        lost: list[tuple[int, bytes, bytes]] = []
+        cursor = txn.cursor(store.deadlines)
+        rows, self._start = cursor if cursor.set_range(self._start) else (), OWNERS
+        for seen, (row, key) in enumerate(rows):
+            if not row.startswith(OWNERS):
+                break
+            if seen == self._OWNERS_PER_LOOK or len(lost) == self._FOUND_MAX:
+                self._start = row
+                break
+            (database,), collection_id = _DATABASE.unpack_from(row, len(OWNERS)), row[-ID_BYTES:]
+            if database in store.databases and is_lost(txn, store, database, key, collection_id):
+                lost.append((database, key, collection_id))
+        return lost

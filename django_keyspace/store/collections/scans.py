@@ -1,0 +1,84 @@
+"""Reads collections in parts: ``HSCAN``, ``SSCAN``, ``ZSCAN`` and ``portion``.
+
+A cursor is the key at which to continue, written as a decimal number. So a scan keeps no state, works on any node, and returns
+each member that stays exactly once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from django_keyspace.exceptions import CommandError, WrongType
+from django_keyspace.operations import KEY_BYTES_MAX, PAGE_ROWS_MAX
+from django_keyspace.protocol.redis_patterns import Pattern
+from django_keyspace.store.collections.collection import HASH, LIST, ZSET, Collection, Scope
+from django_keyspace.store.collections.tree import separator_between
+from django_keyspace.store.collections.words import integer_of, score_text, syntax_error
+from django_keyspace.store.record import COLLECTION_TYPES, revision_of
+
+_PART_BYTES: Final = 2**20
+_COUNT_DEFAULT: Final = 100
+_CURSOR_BYTES_MAX: Final = 250
+"""Python may be set to convert integers of no more than 640 digits."""
+_CURSOR_DIGITS_MAX: Final = 640
+
+
+def scan(tag: int, scope: Scope, words: Sequence[bytes]) -> list[Any]:
+    """Run the scan of a type."""
+    start_key, collection = _key_of(words[1]), scope.open(words[0], tag)
+    if not collection.length:
+        return [b"0", []]
+    count, matches = _COUNT_DEFAULT, None
+    for at in range(2, len(words), 2):
+        option = words[at].lower() if at + 1 < len(words) else b""
+        if option == b"match":
+            if len(words[at + 1]) > KEY_BYTES_MAX:
+                raise CommandError(f"the pattern is longer than {KEY_BYTES_MAX:,} bytes")
+            matches = Pattern(words[at + 1]).matches
+        elif option != b"count" or (count := integer_of(words[at + 1])) < 1:
+            raise syntax_error()
+    # As in Redis, a small collection comes whole.
+    count = min(count, 10 * PAGE_ROWS_MAX) if collection.has_pages else collection.length
+    cursor, rows = _part(scope, collection, collection.tree.rank(start_key), count)
+    return [cursor, [word for row in rows if matches is None or matches(row[0]) for word in row]]
+
+
+def portion(scope: Scope, words: Sequence[bytes]) -> list[Any] | None:
+    """Run the command ``portion``."""
+    record = scope.live_record(words[0])
+    if record is None:
+        return None
+    if record[0] not in COLLECTION_TYPES:
+        raise WrongType("The value under the key is not a collection.")
+    collection = scope.open(words[0], record[0])
+    start = max(integer_of(words[1]), 0) if collection.tag == LIST else collection.tree.rank(_key_of(words[1]))
+    cursor, rows = _part(scope, collection, start, PAGE_ROWS_MAX)
+    step = -1 if collection.tag == ZSET else 1
+    return [COLLECTION_TYPES[record[0]], revision_of(record)[0], cursor, [word for row in rows for word in row[::step]]]
+
+
+def _part(scope: Scope, collection: Collection, start: int, count: int) -> tuple[bytes, list[tuple[bytes, ...]]]:
+    """Return the next cursor, and about ``count`` members from a position on, each with its value or score."""
+    rows: list[tuple[bytes, ...]] = []
+    tag, size_bytes = collection.tag, 0
+    for keys, values in collection.tree.chunks(start, collection.length):
+        columns = [keys, values] if tag == HASH else [keys, map(score_text, values)] if tag == ZSET else [keys]
+        for row in zip(*columns, strict=True):
+            row_bytes = sum(map(len, row))
+            if rows and (len(rows) >= count or size_bytes + row_bytes > _PART_BYTES):
+                if tag == LIST:
+                    return b"%d" % (start + len(rows)), rows
+                if len(separator := separator_between(rows[-1][0], row[0])) <= _CURSOR_BYTES_MAX:
+                    return b"%d" % int.from_bytes(b"\1" + separator), rows
+                scope.count_reply(1, row_bytes)
+            rows.append(row)
+            size_bytes += row_bytes
+    return b"0", rows
+
+
+def _key_of(cursor: bytes) -> bytes:
+    if not cursor.isdigit() or len(cursor) > _CURSOR_DIGITS_MAX:
+        raise CommandError("invalid cursor")
+    number = int(cursor)
+    return number.to_bytes((number.bit_length() + 7) // 8)[1:]

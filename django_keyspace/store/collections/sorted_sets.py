@@ -1,0 +1,287 @@
+"""The commands on sorted sets.
+
+A key of the tree ``by_score`` is a score in eight bytes that sort like the numbers, followed by the member.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from functools import partial
+from math import isnan
+from operator import add
+from typing import Any, Final
+
+from django_keyspace.exceptions import CommandError
+from django_keyspace.store.collections.collection import SET, ZSET, Collection, Scope, checked_member
+from django_keyspace.store.collections.hashes import Words, random_members
+from django_keyspace.store.collections.scans import scan
+from django_keyspace.store.collections.words import count_of, integer_of, score_of, span_of, syntax_error
+
+_DOUBLE: Final = struct.Struct(">d")
+_SCORE_BYTES: Final = _DOUBLE.size
+_SIGN: Final = 1 << 63
+_ALL_BITS: Final = (1 << 64) - 1
+_ADD_OPTIONS: Final = frozenset({b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"})
+_AGGREGATES: Final[dict[bytes, Callable[[float, float], float]]] = {b"sum": add, b"min": min, b"max": max}
+
+Span = tuple[int, int]
+"""Ranks, as the bounds of a slice."""
+
+
+def _sort_key(score: float, after: int = 0) -> bytes:
+    """Return the bytes that stand for a score; with ``after`` 1, those that follow all its members."""
+    bits = int.from_bytes(_DOUBLE.pack(score))
+    return ((bits ^ (_ALL_BITS if bits & _SIGN else _SIGN)) + after).to_bytes(_SCORE_BYTES)
+
+
+def _score_in(key: bytes) -> float:
+    bits = int.from_bytes(key[:_SCORE_BYTES])
+    score: float = _DOUBLE.unpack((bits ^ (_SIGN if bits & _SIGN else _ALL_BITS)).to_bytes(_SCORE_BYTES))[0]
+    return score
+
+
+def _set_score(members: Collection, member: bytes, score: float) -> None:
+    old = members.tree.put(checked_member(member), score)
+    if old is not None:
+        members.by_score.remove(_sort_key(old) + member)
+    members.by_score.put(_sort_key(score) + member)
+    members.changed(old is None)
+
+
+def zadd(scope: Scope, words: Words) -> int | float | None:
+    at = 1
+    while at < len(words) and words[at].lower() in _ADD_OPTIONS:
+        at += 1
+    options = {word.lower() for word in words[1:at]}
+    if at == len(words) or (len(words) - at) % 2:
+        raise syntax_error()
+    if b"nx" in options and b"xx" in options:
+        raise CommandError("XX and NX options at the same time are not compatible")
+    if len(options & {b"nx", b"gt", b"lt"}) > 1:
+        raise CommandError("GT, LT, and/or NX options at the same time are not compatible")
+    if b"incr" in options and len(words) - at > 2:
+        raise CommandError("INCR option supports a single increment-element pair")
+    scores = list(map(score_of, words[at::2]))
+    members, counted, result = scope.open(words[0], ZSET), 0, None
+    for member, score in zip(words[at + 1 :: 2], scores, strict=True):
+        old = members.tree.get(member)
+        if (b"xx" if old is None else b"nx") in options:
+            continue
+        if old is not None:
+            if b"incr" in options and isnan(score := score + old):
+                raise CommandError("resulting score is not a number (NaN)")
+            if (b"gt" in options and score <= old) or (b"lt" in options and score >= old):
+                continue
+        result = score
+        if score != old:
+            _set_score(members, member, score)
+            counted += old is None or b"ch" in options
+    return result if b"incr" in options else counted
+
+
+def zrem(scope: Scope, words: Words) -> int:
+    members = scope.open(words[0], ZSET)
+    length = members.length
+    for member in words[1:]:
+        if (score := members.tree.remove(member)) is not None:
+            members.by_score.remove(_sort_key(score) + member)
+            members.changed(-1)
+    return length - members.length
+
+
+def zrank(backward: bool, scope: Scope, words: Words) -> int | None:
+    members = scope.open(words[0], ZSET)
+    score = members.tree.get(words[1])
+    if score is None:
+        return None
+    rank = members.by_score.rank(_sort_key(score) + words[1])
+    return members.length - 1 - rank if backward else rank
+
+
+# ----------------------------------------------------------------------------------------------------- ranges
+
+
+def _by_rank(scope: Scope, key: bytes, low: bytes, high: bytes) -> Span:
+    return span_of(integer_of(low), integer_of(high), scope.open(key, ZSET).length)
+
+
+def _by_score(scope: Scope, key: bytes, low: bytes, high: bytes) -> Span:
+    least, most = (score_of(word.removeprefix(b"("), "min or max is not a float") for word in (low, high))
+    rank = scope.open(key, ZSET).by_score.rank
+    start = rank(_sort_key(least, low.startswith(b"(")))
+    return start, max(start, rank(_sort_key(most, not high.startswith(b"("))))
+
+
+def _by_lex(scope: Scope, key: bytes, low: bytes, high: bytes) -> Span:
+    """As in Redis, the result makes sense only if all members have the same score."""
+    if not all(word in (b"-", b"+") or word.startswith((b"(", b"[")) for word in (low, high)):
+        raise CommandError("min or max not valid string range item")
+    members = scope.open(key, ZSET)
+
+    def rank(word: bytes, follows: bytes) -> int:
+        if word in (b"-", b"+"):
+            return 0 if word == b"-" else members.length
+        return members.tree.rank(word[1:] + b"\0" if word.startswith(follows) else word[1:])
+
+    start = rank(low, b"(")
+    return start, max(start, rank(high, b"["))
+
+
+_Finder = Callable[[Scope, bytes, bytes, bytes], Span]
+_FINDERS: Final[dict[bytes, _Finder]] = {b"byscore": _by_score, b"bylex": _by_lex}
+
+
+def _read(scope: Scope, members: Collection, span: Span, backward: bool, with_scores: bool) -> list[Any]:
+    keys, _ = scope.collect(members.by_score.chunks(*span, backward=backward))
+    if with_scores:
+        return [(key[_SCORE_BYTES:], _score_in(key)) for key in keys]
+    return [key[_SCORE_BYTES:] for key in keys]
+
+
+def zrange(find: _Finder | None, backward: bool | None, scope: Scope, words: Words) -> list[Any]:
+    """Run any command that reads a range. ``find`` and ``backward`` are None where options choose them."""
+    with_scores, offset, count, at = False, 0, -1, 3
+    while at < len(words):
+        option, at = words[at].lower(), at + 1
+        if option == b"withscores":
+            with_scores = True
+        elif option == b"limit" and at + 2 <= len(words):
+            offset, count, at = integer_of(words[at]), integer_of(words[at + 1]), at + 2
+        elif option == b"rev" and backward is None:
+            backward = True
+        elif option in _FINDERS and find is None:
+            find = _FINDERS[option]
+        else:
+            raise syntax_error()
+    if find is None or find is _by_rank:
+        if count != -1:
+            raise CommandError("syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
+        start, stop = _by_rank(scope, *words[:3])
+        members = scope.open(words[0], ZSET)
+        span = (members.length - stop, members.length - start) if backward else (start, stop)
+        return _read(scope, members, span, bool(backward), with_scores)
+    if with_scores and find is _by_lex:
+        raise CommandError("syntax error, WITHSCORES not supported in combination with BYLEX")
+    start, stop = find(scope, words[0], words[2], words[1]) if backward else find(scope, *words[:3])
+    size = 0 if offset < 0 else stop - start - offset if count < 0 else min(stop - start - offset, count)
+    start = stop - offset - size if backward else start + offset
+    return _read(scope, scope.open(words[0], ZSET), (start, start + size), bool(backward), with_scores)
+
+
+def zcount(find: _Finder, scope: Scope, words: Words) -> int:
+    start, stop = find(scope, *words)
+    return stop - start
+
+
+def _remove(scope: Scope, members: Collection, start: int, stop: int) -> int:
+    if start == stop:
+        return 0
+    if stop - start < members.length:
+        scope.visit(stop - start)
+        for keys, _ in members.by_score.chunks(start, stop):
+            for key in keys:
+                members.tree.remove(key[_SCORE_BYTES:])
+        members.by_score.cut(start, stop)
+    members.changed(start - stop)
+    return stop - start
+
+
+def zremrange(find: _Finder, scope: Scope, words: Words) -> int:
+    span = find(scope, *words)
+    return _remove(scope, scope.open(words[0], ZSET), *span)
+
+
+def zpop(backward: bool, scope: Scope, words: Words) -> list[Any]:
+    if len(words) > 2:
+        raise syntax_error()
+    count = count_of(words[1]) if len(words) > 1 else 1
+    members = scope.open(words[0], ZSET)
+    span = (max(members.length - count, 0), members.length) if backward else (0, min(count, members.length))
+    pairs = _read(scope, members, span, backward, True)
+    _remove(scope, members, *span)
+    return pairs if len(words) > 1 or not pairs else list(pairs[0])
+
+
+# ----------------------------------------------------------------------------------------------------- several keys
+
+
+def _combine(name: str, scope: Scope, words: Words) -> int:
+    """Run ``ZUNIONSTORE`` or ``ZINTERSTORE``. A plain set counts as one whose scores are 1."""
+    number = integer_of(words[1])
+    if number < 1:
+        raise CommandError(f"at least 1 input key is needed for '{name}' command")
+    if number > len(words) - 2:
+        raise syntax_error()
+    records = [(key, scope.live_record(key)) for key in words[2 : 2 + number]]
+    sources = [scope.open(key, SET if record and record[0] == SET else ZSET) for key, record in records]
+    weights, aggregate = _combining_options(words[2 + number :], number)
+    scores: dict[bytes, float] = {}
+    # Smallest first, as in Redis: the order of additions can change a sum.
+    for turn, (source, weight) in enumerate(
+        sorted(zip(sources, weights, strict=True), key=lambda pair: pair[0].length)
+    ):
+        if name == "zinterstore" and turn:
+            scope.visit(len(scores))
+            rows = [(member, value) for member in scores if (value := source.tree.get(member)) is not None]
+            scores = {member: scores[member] for member, _ in rows}
+        else:
+            scope.visit(source.length)
+            chunks = source.tree.chunks(0, source.length)
+            rows = [row for keys, values in chunks for row in zip(keys, values or keys, strict=True)]
+        for member, value in rows:
+            score = weight if source.tag == SET else weight * value
+            if name == "zunionstore" and isnan(score):
+                score = 0.0
+            score = aggregate(scores[member], score) if member in scores else score
+            scores[member] = 0.0 if isnan(score) else score + 0.0
+    scope.count_reply(len(scores), sum(map(len, scores)))
+    target = scope.overwrite(words[0], ZSET)
+    for member in sorted(scores):
+        target.tree.put(member, scores[member])
+    target.by_score.insert(0, sorted(_sort_key(score) + member for member, score in scores.items()))
+    target.changed(len(scores))
+    return len(scores)
+
+
+def _combining_options(words: Words, number: int) -> tuple[list[float], Callable[[float, float], float]]:
+    weights, aggregate, at = [1.0] * number, _AGGREGATES[b"sum"], 0
+    while at < len(words):
+        option, at = words[at].lower(), at + 1
+        if option == b"weights" and at + number <= len(words):
+            weights = [score_of(word, "weight value is not a float") for word in words[at : at + number]]
+            at += number
+        elif option == b"aggregate" and at < len(words) and words[at].lower() in _AGGREGATES:
+            aggregate, at = _AGGREGATES[words[at].lower()], at + 1
+        else:
+            raise syntax_error()
+    return weights, aggregate
+
+
+FUNCTIONS: Final[dict[str, Callable[[Scope, Words], Any]]] = {
+    "zadd": zadd,
+    "zincrby": lambda scope, words: zadd(scope, (words[0], b"incr", *words[1:])),
+    "zrem": zrem,
+    "zcard": lambda scope, words: scope.open(words[0], ZSET).length,
+    "zscore": lambda scope, words: scope.open(words[0], ZSET).tree.get(words[1]),
+    "zmscore": lambda scope, words: list(map(scope.open(words[0], ZSET).tree.get, words[1:])),
+    "zrank": partial(zrank, False),
+    "zrevrank": partial(zrank, True),
+    "zcount": partial(zcount, _by_score),
+    "zlexcount": partial(zcount, _by_lex),
+    "zrange": partial(zrange, None, None),
+    "zrevrange": partial(zrange, _by_rank, True),
+    "zrangebyscore": partial(zrange, _by_score, False),
+    "zrevrangebyscore": partial(zrange, _by_score, True),
+    "zrangebylex": partial(zrange, _by_lex, False),
+    "zrevrangebylex": partial(zrange, _by_lex, True),
+    "zremrangebyrank": partial(zremrange, _by_rank),
+    "zremrangebyscore": partial(zremrange, _by_score),
+    "zremrangebylex": partial(zremrange, _by_lex),
+    "zpopmin": partial(zpop, False),
+    "zpopmax": partial(zpop, True),
+    "zrandmember": partial(random_members, ZSET, b"withscores"),
+    "zscan": partial(scan, ZSET),
+    "zunionstore": partial(_combine, "zunionstore"),
+    "zinterstore": partial(_combine, "zinterstore"),
+}

@@ -1,0 +1,294 @@
+"""A B-tree whose branches count the entries below them, so that it finds an entry by its key or by its position.
+
+A node is a list, stored as MessagePack::
+
+    leaf      [keys, values or None]
+    branch    [separators, page numbers, counts]      the first separator is not used
+
+A command changes nodes in memory, without regard to their size. :meth:`Tree.pack` then splits the large ones and merges the
+sparse ones. The result depends only on the stored bytes and the command, so all members of a cluster store the same pages.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator
+from itertools import accumulate
+from os.path import commonprefix
+from typing import Any, Final
+
+from msgpack import Packer, unpackb
+
+PAGE_BYTES: Final = 1700
+"""With its key, a page this large still shares an LMDB page with another."""
+_SPARSE_BYTES: Final = PAGE_BYTES // 4
+_BRANCH: Final = 3
+"""The length of a branch node."""
+
+Node = list[Any]
+Chunk = tuple[list[bytes], Any]
+"""Consecutive keys, and their values or None."""
+_Piece = tuple[bytes, int, bytes]
+"""A node that fits into a page: its separator, its number of entries and its bytes."""
+
+
+class Pages:
+    """The pages of one collection, with the changes of one command.
+
+    Arguments:
+        read: returns the bytes of a stored page. Its second argument is False if the page is only being freed.
+        next_number: of the next new page.
+        size_bytes: of all pages.
+
+    Attributes:
+        nodes: the pages that were read, by number.
+        dirty: the numbers of those that were changed and are not packed yet.
+        writes: the new bytes of pages, or None for freed ones.
+    """
+
+    __slots__ = ("dirty", "next_number", "nodes", "read", "size_bytes", "sizes", "writes")
+
+    def __init__(self, read: Callable[[int, bool], bytes], next_number: int, size_bytes: int) -> None:
+        self.read, self.next_number, self.size_bytes = read, next_number, size_bytes
+        self.nodes: dict[int, Node] = {}
+        self.sizes: dict[int, int] = {}
+        self.dirty: set[int] = set()
+        self.writes: dict[int, bytes | None] = {}
+
+    def load(self, number: int) -> Node:
+        """Return the node of a page."""
+        node = self.nodes.get(number)
+        if node is None:
+            packed = self.writes.get(number) or self.read(number, True)
+            self.sizes[number] = len(packed)
+            node = self.nodes[number] = unpackb(packed)
+        return node
+
+    def write(self, number: int, packed: bytes | None) -> None:
+        """Replace a page that was loaded, or free it."""
+        self.size_bytes += len(packed or b"") - self.sizes.get(number, 0)
+        self.sizes[number], self.writes[number] = len(packed or b""), packed
+        self.nodes.pop(number, None)
+        self.dirty.discard(number)
+
+    def add(self, packed: bytes) -> int:
+        """Add a page, and return its number."""
+        self.next_number += 1
+        self.write(self.next_number - 1, packed)
+        return self.next_number - 1
+
+    def free_subtree(self, number: int) -> None:
+        """Free a page and all below it, without decoding leaves."""
+        node = self.nodes.get(number)
+        if node is None:
+            packed = self.read(number, False)
+            self.sizes[number] = len(packed)
+            node = unpackb(packed) if packed[0] == 0x90 + _BRANCH else []  # MessagePack's header of a list
+        for child in node[1] if len(node) == _BRANCH else ():
+            self.free_subtree(child)
+        self.write(number, None)
+
+
+class Tree:
+    """A sequence of entries. If they are sorted by key, the methods that take a key work too.
+
+    Without values, an entry's key stands for its value.
+    """
+
+    __slots__ = ("_is_sorted", "_pages", "_root")
+
+    def __init__(self, pages: Pages, root: Node, is_sorted: bool) -> None:
+        self._pages, self._root, self._is_sorted = pages, root, is_sorted
+
+    def __len__(self) -> int:
+        return _count(self._root)
+
+    # ------------------------------------------------------------------------------------------------- by key
+
+    def get(self, key: bytes) -> Any:
+        """Return the value of a key, or None."""
+        node, load = self._root, self._pages.load
+        while len(node) == _BRANCH:
+            node = load(node[1][bisect_right(node[0], key, 1) - 1])
+        keys, values = node
+        at = bisect_left(keys, key)
+        return (values or keys)[at] if at < len(keys) and keys[at] == key else None
+
+    def rank(self, key: bytes) -> int:
+        """Return the number of smaller keys."""
+        node, before = self._root, 0
+        while len(node) == _BRANCH:
+            at = bisect_right(node[0], key, 1) - 1
+            before += sum(node[2][:at])
+            node = self._pages.load(node[1][at])
+        return before + bisect_left(node[0], key)
+
+    def put(self, key: bytes, value: Any = None) -> Any:
+        """Add or replace an entry. Returns its old value, or None."""
+        (keys, values), path = self._descend(key)
+        at = bisect_left(keys, key)
+        if at == len(keys) or keys[at] != key:
+            keys.insert(at, key)
+            if values is not None:
+                values.insert(at, value)
+            self._note(path, 1)
+            return None
+        if values is None:
+            return key
+        old, values[at] = values[at], value
+        if old != value:
+            self._note(path, 0)
+        return old
+
+    def remove(self, key: bytes) -> Any:
+        """Remove an entry. Returns its value, or None."""
+        (keys, values), path = self._descend(key)
+        at = bisect_left(keys, key)
+        if at == len(keys) or keys[at] != key:
+            return None
+        del keys[at]
+        self._note(path, -1)
+        return key if values is None else values.pop(at)
+
+    def _descend(self, key: bytes) -> tuple[Node, list[tuple[Node, int]]]:
+        node, path, load = self._root, [], self._pages.load
+        while len(node) == _BRANCH:
+            at = bisect_right(node[0], key, 1) - 1
+            path.append((node, at))
+            node = load(node[1][at])
+        return node, path
+
+    def _note(self, path: list[tuple[Node, int]], added: int) -> None:
+        for branch, at in path:
+            branch[2][at] += added
+            self._pages.dirty.add(branch[1][at])
+
+    # ------------------------------------------------------------------------------------------------- by position
+
+    def chunks(self, start: int, stop: int, *, backward: bool = False) -> Iterator[Chunk]:
+        """Yield the entries from ``start`` up to ``stop``, leaf by leaf. Backward, each leaf's entries are reversed too."""
+        while start < stop:
+            (keys, values), at, _ = self._seek(stop - 1 if backward else start)
+            if backward:
+                part = slice(at, at - (stop - start) if at >= stop - start else None, -1)
+                stop -= at + 1
+            else:
+                part = slice(at, at + stop - start)
+                start += len(keys) - at
+            yield keys[part], values and values[part]
+
+    def entry(self, position: int) -> tuple[bytes, Any]:
+        """Return the key and value at a position."""
+        (keys, values), at, _ = self._seek(position)
+        return keys[at], (values or keys)[at]
+
+    def insert(self, position: int, keys: list[bytes]) -> None:
+        """Insert entries without values."""
+        leaf, at, path = self._seek(position)
+        leaf[0][at:at] = keys
+        self._note(path, len(keys))
+
+    def cut(self, start: int, stop: int) -> None:
+        """Remove the entries from ``start`` up to ``stop``."""
+        if start < stop:
+            self._cut(self._root, start, stop)
+
+    def _cut(self, node: Node, start: int, stop: int) -> None:
+        if len(node) != _BRANCH:
+            for column in filter(None, node):
+                del column[start:stop]
+            return
+        _, children, counts = node
+        ends = list(accumulate(counts))
+        for at in range(bisect_left(ends, stop), bisect_right(ends, start) - 1, -1):
+            begin = ends[at] - counts[at]
+            low, high = max(start - begin, 0), min(stop - begin, counts[at])
+            if high - low == counts[at] and len(children) > 1:
+                self._pages.free_subtree(children[at])
+                for column in node:
+                    del column[at]
+            elif low < high:
+                self._cut(self._pages.load(children[at]), low, high)
+                self._note([(node, at)], low - high)
+
+    def _seek(self, position: int) -> tuple[Node, int, list[tuple[Node, int]]]:
+        """Return the leaf with a position, the place in that leaf, and the way to it. The end is in the last leaf."""
+        node, path = self._root, []
+        while len(node) == _BRANCH:
+            at = 0
+            if position >= node[2][0]:
+                ends = list(accumulate(node[2]))
+                at = bisect_right(ends, position, 0, len(ends) - 1)
+                position -= ends[at] - node[2][at]
+            path.append((node, at))
+            node = self._pages.load(node[1][at])
+        return node, position, path
+
+    # ------------------------------------------------------------------------------------------------- storing
+
+    def pack(self) -> bytes:
+        """Hand the changed nodes to :class:`Pages`, and return the bytes of the root. The tree must not be empty."""
+        pages, root, pack = self._pages, self._root, Packer(buf_size=4 * PAGE_BYTES).pack
+        while True:
+            pieces = self._pieces(root, pack)
+            if len(pieces) > 1:
+                separators, counts, packed = zip(*pieces, strict=True)
+                root = [list(separators), list(map(pages.add, packed)), list(counts)]
+            elif len(root) == _BRANCH and len(root[1]) == 1:
+                (number,) = root[1]
+                root = pages.load(number)
+                pages.write(number, None)
+            else:
+                return pieces[0][2]
+
+    def _pieces(self, node: Node, pack: Callable[[Node], bytes]) -> list[_Piece]:
+        """Store the changed nodes below a node, and return the node itself in pieces that fit into pages."""
+        if len(node) == _BRANCH:
+            for number in sorted(self._pages.dirty.intersection(node[1])):
+                if number in self._pages.dirty:  # not merged into its neighbour meanwhile
+                    self._store_child(node, number, pack)
+        return self._split(node, b"", pack) if node[0] else []
+
+    def _store_child(self, branch: Node, number: int, pack: Callable[[Node], bytes]) -> None:
+        pages, (separators, children, counts) = self._pages, branch
+        at, node = children.index(number), pages.nodes[number]
+        pieces = self._pieces(node, pack)
+        if len(pieces) == 1 and len(pieces[0][2]) < min(_SPARSE_BYTES, pages.sizes[number]) and len(children) > 1:
+            at = max(at - 1, 0)
+            left, right = pages.load(children[at]), pages.load(children[at + 1])
+            if len(right) == _BRANCH:
+                right[0][0] = separators[at + 1]
+            pages.write(children[at + 1], None)
+            del separators[at + 1], children[at + 1], counts[at + 1]
+            joined = [None if one is None else one + other for one, other in zip(left, right, strict=True)]
+            pieces = self._pieces(joined, pack)
+        if not pieces:
+            pages.write(children[at], None)
+            del separators[at], children[at], counts[at]
+            return
+        _, counts[at], packed = pieces[0]
+        pages.write(children[at], packed)
+        for separator, count, packed in pieces[1:]:
+            at += 1
+            separators.insert(at, separator)
+            children.insert(at, pages.add(packed))
+            counts.insert(at, count)
+
+    def _split(self, node: Node, separator: bytes, pack: Callable[[Node], bytes]) -> list[_Piece]:
+        packed, keys, is_branch = pack(node), node[0], len(node) == _BRANCH
+        if len(packed) <= PAGE_BYTES or len(keys) < (4 if is_branch else 2):
+            return [(separator, _count(node), packed)]
+        del packed
+        half = len(keys) // 2
+        middle = keys[half] if is_branch else separator_between(keys[half - 1], keys[half]) if self._is_sorted else b""
+        left, right = ([column and column[part] for column in node] for part in (slice(half), slice(half, None)))
+        return self._split(left, separator, pack) + self._split(right, middle, pack)
+
+
+def separator_between(low: bytes, high: bytes) -> bytes:
+    """Return the shortest beginning of ``high`` that sorts after ``low``."""
+    return high[: len(commonprefix((low, high))) + 1]  # noqa: RUF071
+
+
+def _count(node: Node) -> int:
+    return sum(node[2]) if len(node) == _BRANCH else len(node[0])

@@ -1,0 +1,91 @@
+"""Reads and writes numbers and ranges as Redis does. Errors are :class:`CommandError`, with Redis' text."""
+
+from __future__ import annotations
+
+import re
+from decimal import Decimal
+from fractions import Fraction
+from math import isfinite, isinf
+from typing import Final
+
+from django_keyspace.exceptions import CommandError
+from django_keyspace.store.plain_values import is_integer
+
+NOT_A_FLOAT: Final = "value is not a valid float"
+NOT_FINITE: Final = "increment would produce NaN or Infinity"
+_FLOAT: Final = re.compile(
+    rb"[+-]?(?:(?:\d{1,400}(?:\.\d{0,400})?|\.\d{1,400})(?:e[+-]?\d{1,3})?|(inf|infinity))", re.IGNORECASE
+).fullmatch
+
+
+def syntax_error() -> CommandError:
+    """Return the error for unknown or conflicting options."""
+    return CommandError("syntax error")
+
+
+def arity_error(name: str) -> CommandError:
+    """Return the error for a wrong number of arguments."""
+    return CommandError(f"wrong number of arguments for '{name}' command")
+
+
+def integer_of(word: bytes, message: str = "value is not an integer or out of range") -> int:
+    """Parse a 64-bit integer."""
+    if not is_integer(word):
+        raise CommandError(message)
+    return int(word)
+
+
+def count_of(word: bytes) -> int:
+    """Parse an integer that must not be negative."""
+    message = "value is out of range, must be positive"
+    if (count := integer_of(word, message)) < 0:
+        raise CommandError(message)
+    return count
+
+
+def span_of(first: int, last: int, length: int) -> tuple[int, int]:
+    """Convert inclusive indexes, which count from the end if negative, to the bounds of a slice."""
+    start = min(max(first + length if first < 0 else first, 0), length)
+    return start, max(min((last + length if last < 0 else last) + 1, length), start)
+
+
+def score_of(word: bytes, message: str = NOT_A_FLOAT) -> float:
+    """Parse a score, which may be infinite."""
+    found = _FLOAT(word)
+    if found is None or (isinf(score := float(word)) and not found[1]):
+        raise CommandError(message)
+    return score + 0.0  # no negative zero
+
+
+def score_text(score: float) -> bytes:
+    """Format a score with the fewest digits that give the same float, and a whole number without a fraction."""
+    return repr(score).removesuffix(".0").encode()
+
+
+def is_float(word: bytes) -> bool:
+    """Return whether a word is a decimal number or an infinity."""
+    return _FLOAT(word) is not None
+
+
+def add_floats(*terms: bytes) -> bytes:
+    """Add decimal numbers as Redis does on x86: in 80-bit floats, printed with up to 17 places. So 0.1 + 0.2 is 0.3."""
+    if not all(map(_FLOAT, terms)):
+        raise CommandError(NOT_A_FLOAT)
+    if not isfinite(sum(map(float, terms))):
+        raise CommandError(NOT_FINITE)
+    total = _extended(sum((_extended(Fraction(term.decode())) for term in terms), Fraction()))
+    return float_text(f"{round(total * 10**17)}e-17")
+
+
+def _extended(number: Fraction) -> Fraction:
+    """Round to 64 significant bits."""
+    unit = Fraction(2) ** (number.numerator.bit_length() - number.denominator.bit_length() - 64)
+    if abs(number) >= unit * 2**64:
+        unit *= 2
+    return round(number / unit) * unit
+
+
+def float_text(number: str) -> bytes:
+    """Format a number without an exponent and without trailing zeros."""
+    text = f"{Decimal(number):f}" if "e" in number else number
+    return (text.rstrip("0").removesuffix(".") if "." in text else text).encode()
