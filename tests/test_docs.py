@@ -277,7 +277,15 @@ def outage_rows() -> dict[str, tuple[str, str]]:
 
 
 def test_every_operation_says_what_an_outage_makes_of_it() -> None:
-    internal = {"cull", "sweep", "evict", "once", "expire_sessions", "revisions_at", "changes"} | operations.collections.OPERATIONS
+    internal = {
+        "cull",
+        "sweep",
+        "evict",
+        "once",
+        "expire_sessions",
+        "revisions_at",
+        "changes",
+    } | operations.collections.OPERATIONS
     assert set(outage_rows()) == set(operations.OPERATIONS) - internal
     raising = {name for name, (_, answer) in outage_rows().items() if answer == "the error"}
     assert raising == set(operations.OPERATIONS) - set(MISS_ANSWERS) - internal

@@ -14,6 +14,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.store.collections.pages import LostPages
 from django_keyspace.store.concurrency.background_thread import BackgroundThread
 from django_keyspace.store.concurrency.long_readers import ReaderWatch
 from django_keyspace.store.stats.fill_history import History
@@ -59,6 +60,7 @@ class Maintenance(BackgroundThread):
         self._idle_ticks = self._ticks = 0
         self.readers = ReaderWatch(store.path)
         self._history = History(store)
+        self._lost_pages = LostPages()
         self._next_reader_check = monotonic() + _READER_CHECK_S
         self._next_sessions_check = monotonic() + _SESSIONS_CHECK_S
         self._next_touch = monotonic()
@@ -109,6 +111,7 @@ class Maintenance(BackgroundThread):
             store.fit_to_disk()
             self._keep_durable()
             self._sweep()
+            self._free_lost_pages()
             if monotonic() >= self._next_sessions_check:
                 self._next_sessions_check = monotonic() + _SESSIONS_CHECK_S
                 self.expire_sessions()
@@ -156,6 +159,17 @@ class Maintenance(BackgroundThread):
             ended = self._store.due_sessions(SESSIONS_AT_A_TIME)
             if self.is_stopping or not ended or not self._store.write("expire_sessions", ended):
                 return
+
+    def _free_lost_pages(self) -> None:
+        """Free the pages of collections whose records a process of an earlier release has deleted."""
+        with self._store._inside("look for lost pages") as environment:
+            if environment is None:
+                return
+            with environment.begin_checked() as txn:
+                calls = self._lost_pages.find(txn, environment)
+        for call in calls:
+            if not self.is_stopping:
+                self._store.write(*call)
 
     def _sweep(self) -> None:
         for _ in range(_SWEEPS_PER_TICK_MAX):

@@ -30,7 +30,7 @@ import lmdb
 from django_keyspace._utils.process_id import process_id
 from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
 from django_keyspace.operations import Call
-from django_keyspace.store import clock, deduplication
+from django_keyspace.store import clock, collections, deduplication
 from django_keyspace.store.apply import WRITES, apply
 from django_keyspace.store.concurrency.exclusive_writes import ExclusiveWrites
 from django_keyspace.store.concurrency.exit_guard import exit_guard
@@ -92,6 +92,8 @@ def _single_bytes(name: str, arguments: Sequence[Any]) -> int:
         name, arguments = arguments[4][0], arguments[4][1:]
     if name in _WITH_VALUE:
         return 0 if arguments[2] is None else len(arguments[2][2])
+    if name == "collection_write":
+        return collections.incoming_bytes(arguments[1], arguments[2])
     return 0 if name in _WITHOUT_VALUE else 2**63
 
 

@@ -6,7 +6,6 @@ import os
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
@@ -14,6 +13,7 @@ from django_keyspace.node.raft import Config
 from django_keyspace.node.replication.driver import RaftDriver
 from django_keyspace.node.replication.parts import Parts
 from django_keyspace.node.runtime_settings import RuntimeSettings
+from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.store import StoreOptions, clock, deduplication
@@ -105,10 +105,17 @@ def settings_of(plan: Plan) -> RuntimeSettings:
     )
 
 
+class _AllUpgraded(dict[str, int]):
+    """Says of every member that it reads this release's entries."""
+
+    def get(self, member: str, default: Any = None) -> int:
+        return ENTRY_VERSION
+
+
 class SimLinks:
     """See ``interfaces.Links``."""
 
-    entry_versions: Mapping[str, int] = MappingProxyType({})
+    entry_versions: Mapping[str, int] = _AllUpgraded()
 
     def __init__(self, cluster: SimCluster, node: SimNode) -> None:
         self._cluster = cluster

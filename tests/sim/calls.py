@@ -39,6 +39,8 @@ def footprint(call: Sequence[Any]) -> tuple[set[model.Address], set[model.Addres
         return {(database, key) for key, _ in call[2]}, set()
     if name == "cas":
         return {(database, call[2][1])}, set()
+    if name in ("collection_read", "collection_write"):
+        return {(database, call[3][0])}, set()
     if name == "rename":
         return {(database, call[2]), (database, call[3])}, set()
     return {(database, call[2])}, set()
@@ -65,6 +67,7 @@ _DERIVED: Final = {
     "append": (model.BYTES, model.TEXT, model.RAW),
     "incr": (model.INTEGER,),
     "incr_float": (model.FLOAT,),
+    "collection_write": (model.LIST,),
 }
 _VALUE_AT: Final = {"set": 3, "append": 3, "cas": 3}
 

@@ -23,7 +23,7 @@ Address = tuple[int, bytes]
 Value = tuple[int, int, bytes]
 """``(tag, flags, payload)``."""
 
-BYTES, TEXT, INTEGER, FLOAT, RAW = 1, 2, 3, 4, 19
+BYTES, TEXT, INTEGER, FLOAT, RAW, LIST = 1, 2, 3, 4, 19, 51
 _EVICTABLE, OVERLAID, _DECIMAL = 4, 8, 16
 _INT64: Final = 1 << 63
 _HEADER: Final = struct.Struct("<BBIQQI")
@@ -119,6 +119,8 @@ def seen(call: Sequence[Any], result: Any) -> Any:
         return result[0], _maybe(result[1])
     if name == "list" and call[7]:
         return tuple((key, record_value(record)) for key, record in result[0]), result[1]
+    if name == "collection_read":
+        return tuple(result)
     if name == "once":
         return seen(call[5], result)
     if name == "batch":
@@ -485,14 +487,40 @@ def _once(run: _Run, session: bytes, sequence: int, lowest: int, again: bool, ca
     return run.do(call)
 
 
+def _collection(
+    run: _Run, database: int, name: str, words: Sequence[bytes], seed: int, flags: int = 0, expire: Any = None
+) -> Any:
+    """Some commands on lists. The model's payload is the items, one to a line."""
+    address = database, words[0]
+    old = run.live(address)
+    if old is not None and old[0] != LIST:
+        raise Refusal("wrong-type")
+    before = [] if old is None else old[2].split(b"\n")
+    if name == "lrange" and tuple(words[1:]) == (b"0", b"-1"):
+        return tuple(before)
+    if name == "rpush":
+        items, result = [*before, *words[1:]], len(before) + len(words) - 1
+    elif name == "lpop" and len(words) == 1:
+        items, result = before[1:], before[0] if before else None
+    elif name == "ltrim" and words[2] == b"-1":
+        items, result = before[int(words[1]) :], True
+    else:
+        raise NotModelled(f"no model of the command {name}")
+    if items:
+        run.put_kept(address, (LIST, flags if old is None else old[1], b"\n".join(items)), expire, old)
+    else:
+        run.drop(address)
+    return result
+
+
 OPERATIONS: Final[dict[str, Callable[..., Any]]] = {
     "get": _get, "get_many": _get_many, "exists": _exists, "length": _length, "ttl": _ttl, "list": _list,
     "count": _count, "set": _set, "set_many": _set_many, "touch": _touch, "delete": _delete,
     "delete_many": _delete_many, "incr": _incr, "incr_float": _incr_float, "append": _append, "cas": _cas,
     "remove": _remove, "rename": _rename, "prune": _prune, "clear": _clear, "evict": _evict,
     "set_expiry": _set_expiry, "remove_expiry": _remove_expiry, "clear_expiries": _clear_expiries,
-    "batch": _batch, "atomic": _atomic, "once": _once,
+    "batch": _batch, "atomic": _atomic, "once": _once, "collection_read": _collection, "collection_write": _collection,
 }  # fmt: skip
 
-READS: Final = frozenset({"get", "get_many", "exists", "length", "ttl", "list", "count"})
+READS: Final = frozenset({"get", "get_many", "exists", "length", "ttl", "list", "count", "collection_read"})
 """The modelled operations that only read."""

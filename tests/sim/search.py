@@ -495,5 +495,7 @@ def _has_deadline(call: Sequence[Any]) -> bool:
         return any(_has_deadline(part) for part in call[-1])
     if name == "once":
         return _has_deadline(call[5])
+    if name == "collection_write":
+        return call[6] not in (None, "keep")
     expire = {"set": 4, "set_many": 3, "touch": 3, "incr": 5, "incr_float": 5, "append": 4, "cas": 4}.get(name)
     return expire is not None and call[expire] not in (None, "keep")

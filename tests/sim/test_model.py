@@ -10,6 +10,7 @@ import pytest
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import OPERATIONS
+from django_keyspace.operations.collections import collection_call
 from django_keyspace.store import Store, open_store
 from tests.sim import calls, model, toy
 from tests.sim.history import freeze
@@ -93,6 +94,17 @@ def test_the_model_answers_like_a_store(store: Store, seed: int) -> None:
             stored = store.read("get", 0, key)
             value = None if stored is None else model.record_value(stored)
             assert cells.get((0, key), model.EMPTY).value == value
+
+
+def test_the_model_of_lists_answers_like_a_store(store: Store) -> None:
+    random, cell = Random(0), model.EMPTY
+    for number in range(200):
+        commands = [("rpush", b"%700d" % number), ("lpop",), ("ltrim", b"-3", b"-1"), ("lrange", b"0", b"-1")]
+        name, *words = random.choices(commands, (4, 2, 1, 2))[0]
+        call = collection_call(0, name, (b"q", *words))
+        (way,) = model.outcomes(lambda key, cell=cell: cell, [], call)
+        assert done(store, call) == (way.word, way.result)
+        cell = way.changes.get((0, b"q"), cell)
 
 
 def test_every_write_is_modelled_or_named_here() -> None:

@@ -1,8 +1,8 @@
 """What clients ask for: operations of every kind over few keys, so that they meet.
 
 Keys by their first letter: ``k`` and ``p`` anything, ``c`` counters (only ever added to), ``a`` an account of appended
-numbers (only ever appended to), ``t`` values with timeouts, ``e`` what may be evicted, ``n`` large values that may not. Every
-value is written once.
+numbers (only ever appended to), ``t`` values with timeouts, ``e`` what may be evicted, ``n`` large values that may not,
+``q`` a list whose items fill several pages. Every value is written once.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from random import Random
 
 from django_keyspace.operations import Call
+from django_keyspace.operations.collections import collection_call
 from django_keyspace.store.record import Flag, Tag
 from tests.sim.profiles import Plan
 
@@ -21,6 +22,7 @@ ACCOUNT = b"a0"
 TIMED = (b"t0", b"t1", b"t2")
 EVICTABLE = tuple(b"e%02d" % number for number in range(80))
 BULKY = tuple(b"n%02d" % number for number in range(14))
+QUEUE = b"q0"
 PREFIX = b"p"
 LEVELS = ("safe", "safe", "lease", "session", "dirty")
 
@@ -53,7 +55,7 @@ class Workload:
             (6, self._set), (1, self._presence), (3, self._incr), (1, self._script), (2, self._append), (2, self._cas),
             (1, self._remove), (1, self._delete), (1, self._rename), (1, self._set_many), (0.4, self._prune), (0.7, self._batch),
             (0.7, self._atomic), (2, self._timed), (10, self._get), (2, self._get_many), (2, self._get_timed),
-            (0.4, self._refused), (0.3, self._kept_large), (1, self._get_counter),
+            (0.4, self._refused), (0.3, self._kept_large), (1, self._get_counter), (3, self._change_queue), (1, self._get_queue),
         ]  # fmt: skip
         if plan.timed:
             makers += [(15, self._timed), (40, self._get_timed)]
@@ -153,6 +155,14 @@ class Workload:
     def _kept_large(self) -> Wish:
         """A result that the session's table has to keep by itself."""
         return Wish("write", ("cas", 0, ("present", b"p1"), self.value(600), None))
+
+    def _change_queue(self) -> Wish:
+        push = ("rpush", self.value(700)[2], self.value(700)[2])
+        name, *words = self._random.choice((push, push, ("lpop",), ("ltrim", b"-5", b"-1")))
+        return Wish("write", collection_call(0, name, (QUEUE, *words)))
+
+    def _get_queue(self) -> Wish:
+        return Wish("safe", collection_call(0, "lrange", (QUEUE, b"0", b"-1")))
 
     def _get(self) -> Wish:
         return Wish(self._random.choice(LEVELS), ("get", 0, self._key()))

@@ -41,7 +41,6 @@ FORMAT: Final = 1
 HASH, SET, ZSET, LIST = int(Tag.HASH), int(Tag.SET), int(Tag.ZSET), int(Tag.LIST)
 _HEAD: Final = struct.Struct("<8sBQQQI")
 _NO_ID: Final = bytes(pages.ID_BYTES)
-_NUMBER: Final = struct.Struct(">Q")
 _CHECKSUM: Final = struct.Struct("<I")
 _PAGED: Final = int(Flag.PAGED)
 _KEPT_FLAGS: Final = int(Flag.EVICTABLE)
@@ -59,6 +58,13 @@ def length_of(record: bytes) -> int:
 def size_of(record: bytes) -> int:
     """Return the bytes of any record, including the pages of a collection."""
     return len(record) + _head_of(record)[3] if record[1] & _PAGED else len(record)
+
+
+def roots_of(record: bytes) -> list[bytes]:
+    """Return the bytes of both roots; the second is empty unless it is a sorted set. Raises :class:`DamagedStore`."""
+    payload = payload_of(record)
+    end = _HEAD.size + _HEAD.unpack_from(payload)[-1]
+    return [payload[_HEAD.size : end], payload[end:]]
 
 
 def _head_of(record: bytes) -> tuple[bytes, int, int, int, int, int]:
@@ -164,7 +170,7 @@ class Scope:
 
     def read_page(self, collection_id: bytes, number: int, is_counted: bool) -> bytes:
         """Return the bytes of a page. Raises :class:`InvalidArgument` at the limit."""
-        row = pages.PAGES + pages.address_of(self.database, collection_id) + _NUMBER.pack(number)
+        row = pages.row_of(pages.address_of(self.database, collection_id), number)
         packed = checked_page(self.txn.get(row, None, self.store.deadlines))
         if packed is None:
             if collection_id == _NO_ID:
@@ -222,9 +228,8 @@ class Collection:
         self._roots = [b"", b""]
         self._id, self.length, page_bytes, next_page = _NO_ID, 0, 0, 0
         if record is not None:
-            payload = payload_of(record)
-            self._id, _, self.length, page_bytes, next_page, first_bytes = _HEAD.unpack_from(payload)
-            self._roots = [payload[_HEAD.size : _HEAD.size + first_bytes], payload[_HEAD.size + first_bytes :]]
+            self._id, _, self.length, page_bytes, next_page, _ = _HEAD.unpack_from(record, HEADER_BYTES)
+            self._roots = roots_of(record)
             if not record[1] & _PAGED:
                 self._id, page_bytes, next_page = _NO_ID, 0, 0
         self._pages = Pages(partial(scope.read_page, self._id), next_page, page_bytes)
@@ -281,19 +286,18 @@ class Collection:
             else:
                 collection_id = pages.unused_id(context, database, key)
                 pages.set_owner(context, database, collection_id, key)
-            self._write_pages(context, pages.PAGES + pages.address_of(database, collection_id))
+            self._write_pages(context, pages.address_of(database, collection_id))
         first, second = self._roots
         head = _HEAD.pack(collection_id, FORMAT, self.length, changes.size_bytes, changes.next_number, len(first))
         context.put(database, key, self.tag, flags, head + first + second, deadline_ms, stored)
 
-    def _write_pages(self, context: WriteContext, prefix: bytes) -> None:
+    def _write_pages(self, context: WriteContext, address: bytes) -> None:
         txn, handle = context.txn, context.store.deadlines
         for number, packed in self._pages.writes.items():
+            row = pages.row_of(address, number)
             if packed is None:
-                txn.delete(prefix + _NUMBER.pack(number), db=handle)
+                txn.delete(row, db=handle)
             else:
-                txn.put(
-                    prefix + _NUMBER.pack(number), _CHECKSUM.pack(crc32(packed)) + packed, True, True, False, handle
-                )
+                txn.put(row, _CHECKSUM.pack(crc32(packed)) + packed, True, True, False, handle)
                 context.written_bytes += len(packed)
         context.touched += len(self._pages.writes)

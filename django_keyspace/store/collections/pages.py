@@ -16,6 +16,8 @@ import struct
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
+from django_keyspace.operations import Call
+from django_keyspace.operations.collections import collection_call
 from django_keyspace.store.record import HEADER_BYTES, Flag
 
 if TYPE_CHECKING:
@@ -26,6 +28,7 @@ OWNERS: Final = b"\xff\xff\xff\xff\xff\xfe"
 """Sorts after every entry of the deadline index, whose database numbers are small."""
 PAGES: Final = b"\xff\xff\xff\xff\xff\xff"
 ID_BYTES: Final = 8
+ADDRESS_BYTES: Final = 2 + ID_BYTES
 _PAGED: Final = int(Flag.PAGED)
 _DATABASE: Final = struct.Struct(">H")
 
@@ -33,6 +36,11 @@ _DATABASE: Final = struct.Struct(">H")
 def address_of(database: int, collection_id: bytes) -> bytes:
     """Return what follows :data:`OWNERS` and :data:`PAGES` in the keys of a collection's rows."""
     return _DATABASE.pack(database) + collection_id
+
+
+def row_of(address: bytes, number: int) -> bytes:
+    """Return the key of a page's row."""
+    return PAGES + address + number.to_bytes(8)
 
 
 def id_of(record: bytes) -> bytes:
@@ -99,15 +107,15 @@ def is_lost(txn: Any, store: Environment, database: int, key: bytes, collection_
 class LostPages:
     """Looks for pages without a record, a portion of the store's collections at a time."""
 
-    _OWNERS_PER_LOOK: Final = 1000
-    _FOUND_MAX: Final = 20
+    _OWNERS_PER_LOOK: Final = 250
+    _FOUND_MAX: Final = 50
 
     def __init__(self) -> None:
         self._start = OWNERS
 
-    def find(self, txn: Any, store: Environment) -> list[tuple[int, bytes, bytes]]:
-        """Return the database, key and id of lost pages among the next collections."""
-        lost: list[tuple[int, bytes, bytes]] = []
+    def find(self, txn: Any, store: Environment) -> list[Call]:
+        """Return the operations that free the lost pages among the next collections."""
+        lost: list[Call] = []
         cursor = txn.cursor(store.deadlines)
         rows, self._start = cursor if cursor.set_range(self._start) else (), OWNERS
         for seen, (row, key) in enumerate(rows):
@@ -118,5 +126,5 @@ class LostPages:
                 break
             (database,), collection_id = _DATABASE.unpack_from(row, len(OWNERS)), row[-ID_BYTES:]
             if database in store.databases and is_lost(txn, store, database, key, collection_id):
-                lost.append((database, key, collection_id))
+                lost.append(collection_call(database, "reclaim", (key, collection_id)))
         return lost

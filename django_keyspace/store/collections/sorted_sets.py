@@ -29,7 +29,7 @@ Span = tuple[int, int]
 """Ranks, as the bounds of a slice."""
 
 
-def _sort_key(score: float, after: int = 0) -> bytes:
+def sort_key(score: float, after: int = 0) -> bytes:
     """Return the bytes that stand for a score; with ``after`` 1, those that follow all its members."""
     bits = int.from_bytes(_DOUBLE.pack(score))
     return ((bits ^ (_ALL_BITS if bits & _SIGN else _SIGN)) + after).to_bytes(_SCORE_BYTES)
@@ -44,8 +44,8 @@ def _score_in(key: bytes) -> float:
 def _set_score(members: Collection, member: bytes, score: float) -> None:
     old = members.tree.put(checked_member(member), score)
     if old is not None:
-        members.by_score.remove(_sort_key(old) + member)
-    members.by_score.put(_sort_key(score) + member)
+        members.by_score.remove(sort_key(old) + member)
+    members.by_score.put(sort_key(score) + member)
     members.changed(old is None)
 
 
@@ -85,7 +85,7 @@ def zrem(scope: Scope, words: Words) -> int:
     length = members.length
     for member in words[1:]:
         if (score := members.tree.remove(member)) is not None:
-            members.by_score.remove(_sort_key(score) + member)
+            members.by_score.remove(sort_key(score) + member)
             members.changed(-1)
     return length - members.length
 
@@ -95,7 +95,7 @@ def zrank(backward: bool, scope: Scope, words: Words) -> int | None:
     score = members.tree.get(words[1])
     if score is None:
         return None
-    rank = members.by_score.rank(_sort_key(score) + words[1])
+    rank = members.by_score.rank(sort_key(score) + words[1])
     return members.length - 1 - rank if backward else rank
 
 
@@ -109,8 +109,8 @@ def _by_rank(scope: Scope, key: bytes, low: bytes, high: bytes) -> Span:
 def _by_score(scope: Scope, key: bytes, low: bytes, high: bytes) -> Span:
     least, most = (score_of(word.removeprefix(b"("), "min or max is not a float") for word in (low, high))
     rank = scope.open(key, ZSET).by_score.rank
-    start = rank(_sort_key(least, low.startswith(b"(")))
-    return start, max(start, rank(_sort_key(most, not high.startswith(b"("))))
+    start = rank(sort_key(least, low.startswith(b"(")))
+    return start, max(start, rank(sort_key(most, not high.startswith(b"("))))
 
 
 def _by_lex(scope: Scope, key: bytes, low: bytes, high: bytes) -> Span:
@@ -239,7 +239,7 @@ def _combine(name: str, scope: Scope, words: Words) -> int:
     target = scope.overwrite(words[0], ZSET)
     for member in sorted(scores):
         target.tree.put(member, scores[member])
-    target.by_score.insert(0, sorted(_sort_key(score) + member for member, score in scores.items()))
+    target.by_score.insert(0, sorted(sort_key(score) + member for member, score in scores.items()))
     target.changed(len(scores))
     return len(scores)
 

@@ -275,12 +275,14 @@ class Tree:
             counts.insert(at, count)
 
     def _split(self, node: Node, separator: bytes, pack: Callable[[Node], bytes]) -> list[_Piece]:
-        packed, keys, is_branch = pack(node), node[0], len(node) == _BRANCH
-        if len(packed) <= PAGE_BYTES or len(keys) < (4 if is_branch else 2):
+        packed, keys = pack(node), node[0]
+        if len(packed) <= PAGE_BYTES or len(keys) < (4 if is_branch(node) else 2):
             return [(separator, _count(node), packed)]
         del packed
         half = len(keys) // 2
-        middle = keys[half] if is_branch else separator_between(keys[half - 1], keys[half]) if self._is_sorted else b""
+        middle = keys[half] if self._is_sorted else b""
+        if self._is_sorted and not is_branch(node):
+            middle = separator_between(keys[half - 1], middle)
         left, right = ([column and column[part] for column in node] for part in (slice(half), slice(half, None)))
         return self._split(left, separator, pack) + self._split(right, middle, pack)
 
@@ -288,6 +290,11 @@ class Tree:
 def separator_between(low: bytes, high: bytes) -> bytes:
     """Return the shortest beginning of ``high`` that sorts after ``low``."""
     return high[: len(commonprefix((low, high))) + 1]  # noqa: RUF071
+
+
+def is_branch(node: Node) -> bool:
+    """Return whether a node has children."""
+    return len(node) == _BRANCH
 
 
 def _count(node: Node) -> int:

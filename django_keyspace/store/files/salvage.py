@@ -17,6 +17,7 @@ from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import ConfigurationError, DamagedStore, StorageError
 from django_keyspace.operations import DATABASES_DEFAULT, KEY_BYTES_MAX, MODELS_BASE
 from django_keyspace.store import clock
+from django_keyspace.store.collections.salvage import SalvagedCollections
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.errors import advice, explain
 from django_keyspace.store.files.damaged_file import ALL_KEYS, DamagedFile, KeyRange, entries_of
@@ -120,6 +121,8 @@ class _Salvage:
         if not self._trees and not is_current:
             self._gaps = {0: [ALL_KEYS], MODELS_BASE: [ALL_KEYS]}
         self._report = Report()
+        self._pages_tree = catalogue.get(b"deadlines\0") or catalogue.get(b"deadlines", b"")
+        self._collections = SalvagedCollections()
 
     def into(self, folder: Folder, map_bytes: int) -> Report:
         """Make the new store."""
@@ -131,17 +134,19 @@ class _Salvage:
             linked = self._write(environment, self._linked())
             if any(self._gaps.values()):
                 report.unlinked = self._write(environment, self._unlinked())
+            incomplete = self._copy_pages(environment) if self._collections else 0
             with environment.begin(write=True) as txn:
                 revision = clock.revision_floor()
                 skip_blocks(WriteContext(txn, environment, 0, revision), _SKIPPED_BLOCKS)
                 environment.write_meta(txn, environment.read_meta(txn)._replace(revision=revision))
                 report.records = sum(environment.kept_records(txn, number) for number in range(databases))
-        saved = linked + report.unlinked
+        saved = linked + report.unlinked - incomplete
+        report.unlinked = min(report.unlinked, saved)
         if saved:
             folder.mark_keeps_records()
         report.model_records = saved - report.records
         report.unreadable = max(sum(map(entries_of, self._trees.values())) - saved - report.evictable, 0)
-        report.exact = self._is_synced and not any(self._gaps.values())
+        report.exact = self._is_synced and not any(self._gaps.values()) and not incomplete
         return report
 
     def _linked(self) -> Iterator[Found]:
@@ -180,11 +185,29 @@ class _Salvage:
                     stored, _ = context.find(database, key)
                     if stored is None or revision_of(stored)[0] < context.revision:
                         context.put(database, key, tag, flags, record[HEADER_BYTES:], deadline_ms, stored)
+                        self._collections.note(database, key, record)
                     if has_more := context.written_bytes > _COMMIT_BYTES:
                         break
                 environment.change_kept_records(txn, context.kept)
                 added += sum(context.kept.values())
         return added
+
+    def _copy_pages(self, environment: Environment) -> int:
+        """Copy the pages of collections. Return how many collections were incomplete, and so are left out."""
+        rows = self._file.rows(self._pages_tree, []) if entries_of(self._pages_tree) else ()
+        pages, has_more = self._collections.intact_pages(rows), True
+        while has_more:
+            with environment.begin(write=True) as txn:
+                written_bytes, has_more = 0, False
+                for row, data in pages:
+                    txn.put(row, data, db=environment.deadlines)
+                    if has_more := (written_bytes := written_bytes + len(data)) > _COMMIT_BYTES:
+                        break
+        with environment.begin(write=True) as txn:
+            context = WriteContext(txn, environment, 0, 0)
+            incomplete = self._collections.settle(context)
+            environment.change_kept_records(txn, context.kept)
+        return incomplete
 
 
 def _is_intact(key: bytes, record: bytes) -> bool:

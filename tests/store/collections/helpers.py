@@ -10,7 +10,7 @@ from django_keyspace.operations import check_call
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.store import Store
 from django_keyspace.store.collections import length_of, pages, size_of
-from django_keyspace.store.collections.collection import LIST, Collection, Scope, checked_page
+from django_keyspace.store.collections.collection import LIST, checked_page, roots_of
 from django_keyspace.store.record import COLLECTION_TYPES, Flag
 from tests.store.helpers import EVICTABLE
 
@@ -65,8 +65,7 @@ def check_pages(store: Store) -> int:
                 if record[0] not in COLLECTION_TYPES:
                     continue
                 address, sizes = pages.address_of(database, pages.id_of(record)), []
-                roots = Collection(Scope(txn, environment, 0, database, 0), key, record[0], record)._roots
-                for root in filter(None, roots):
+                for root in filter(None, roots_of(record)):
                     keys = walk(unpackb(root), pages.PAGES + address, 1, sizes)
                     assert len(keys) == length_of(record)
                     assert record[0] == LIST or keys == sorted(set(keys))

@@ -1,0 +1,92 @@
+"""Copies the pages of salvaged collections, and drops the collections that are incomplete."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
+
+from msgpack import unpackb
+
+from django_keyspace.store.collections import pages
+from django_keyspace.store.collections.collection import LIST, ZSET, checked_page, length_of, roots_of, size_of
+from django_keyspace.store.collections.sorted_sets import sort_key
+from django_keyspace.store.collections.tree import Node, is_branch
+from django_keyspace.store.record import Flag
+
+if TYPE_CHECKING:
+    from django_keyspace.store.write_transaction import WriteContext
+
+
+class SalvagedCollections:
+    """The collections with pages among the records of a salvage."""
+
+    def __init__(self) -> None:
+        self._keys: dict[bytes, tuple[int, bytes]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._keys)
+
+    def note(self, database: int, key: bytes, record: bytes) -> None:
+        """Note a record that the new store has."""
+        if record[1] & Flag.PAGED:
+            self._keys[pages.address_of(database, pages.id_of(record)) + key] = database, key
+
+    def intact_pages(self, rows: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of the old store's table that are undamaged pages of these collections."""
+        wanted = {pages.PAGES + name[: pages.ADDRESS_BYTES] for name in self._keys}
+        for row, data in rows:
+            if data and row[: len(pages.PAGES) + pages.ADDRESS_BYTES] in wanted and checked_page(data):
+                yield row, data
+
+    def settle(self, context: WriteContext) -> int:
+        """Give whole collections their pages, and delete the others. Returns how many records were deleted."""
+        dropped, owned = 0, set()
+        for name, (database, key) in self._keys.items():
+            address = name[: pages.ADDRESS_BYTES]
+            record = context.txn.get(key, None, context.databases[database])
+            if record is None or not record[1] & Flag.PAGED or not address.endswith(pages.id_of(record)):
+                continue  # a later record has replaced it
+            if address not in owned and _is_whole(context, address, record):
+                pages.set_owner(context, database, pages.id_of(record), key)
+                owned.add(address)
+            else:
+                context.drop(database, key, record)
+                dropped += 1
+        for name, (database, _) in self._keys.items():
+            if name[: pages.ADDRESS_BYTES] not in owned:
+                pages.free(context, database, name[: pages.ADDRESS_BYTES][-pages.ID_BYTES :])
+        return dropped
+
+
+def _is_whole(context: WriteContext, address: bytes, record: bytes) -> bool:
+    """Return whether all pages are there and fit together. After a power cut, they may be from different times."""
+    sizes: dict[int, int] = {}
+
+    def leaves(node: Node, count: int, low: bytes, high: bytes | None) -> Iterator[Node]:
+        if not is_branch(node):
+            is_placed = record[0] == LIST or (low <= node[0][0] and (high is None or node[0][-1] < high))
+            if len(node[0]) != count or not is_placed:
+                raise LookupError
+            yield node
+            return
+        if sum(node[2]) != count:
+            raise LookupError
+        for start, end, number, below in zip([low, *node[0][1:]], [*node[0][1:], high], *node[1:], strict=True):
+            packed = checked_page(context.txn.get(pages.row_of(address, number), None, context.store.deadlines))
+            if packed is None or number in sizes:
+                raise LookupError
+            sizes[number] = len(packed)
+            yield from leaves(unpackb(packed), below, start, end)
+
+    trees = [leaves(unpackb(root), length_of(record), b"", None) for root in roots_of(record) if root]
+    try:
+        sums = {sum(_fingerprint(leaf) if record[0] == ZSET else 0 for leaf in tree) for tree in trees}
+    except LookupError:
+        return False
+    return len(sums) == 1 and len(record) + sum(sizes.values()) == size_of(record)
+
+
+def _fingerprint(leaf: Node) -> int:
+    """Return a number whose sum over all leaves is the same for both trees of a sorted set."""
+    keys, scores = leaf
+    return sum(map(hash, keys if scores is None else map(bytes.__add__, map(sort_key, scores), keys)))
