@@ -19,7 +19,7 @@ from django_keyspace.node.server.interfaces import Service
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.protocol.frames import ClientHello
 from django_keyspace.store.redis.errors import error_reply
-from django_keyspace.store.redis.protocol import ErrorReply, Request, RequestReader, encode
+from django_keyspace.store.redis.protocol import ErrorReply, Request, RequestReader, encode, encode_in_parts
 from django_keyspace.store.redis.session import Listener, Session
 from django_keyspace.store.redis.table import Context
 
@@ -104,15 +104,19 @@ class RedisConnection(BaseConnection):
         self._in_flight_bytes -= size_bytes
         version = self._session.version
         try:
-            data = encode(error_reply(reply) if isinstance(reply, Exception) else reply, version)
-            if len(data) > OUTPUT_BYTES_HIGH and not self._runner.has_written:
-                self._service.outputs.require_room(len(data))
+            parts = encode_in_parts(error_reply(reply) if isinstance(reply, Exception) else reply, version)
+            reply_bytes = sum(map(len, parts))
+            if reply_bytes <= OUTPUT_BYTES_HIGH:
+                parts = [b"".join(parts)]
+            elif not self._runner.has_written:
+                self._service.outputs.require_room(reply_bytes)
         except (TypeError, ValueError, MemoryError, Overloaded) as error:
-            data = encode(error_reply(error), version)
-        slot.append(data)
+            parts = [encode(error_reply(error), version)]
+        slot += parts
         replies = self._replies
         while replies and replies[0]:
-            self._put(replies.popleft()[0])
+            for part in replies.popleft():
+                self._put(part)
 
     def _has_backlog(self) -> bool:
         return bool(self._backlog)

@@ -71,8 +71,13 @@ class StepRunner:
             job.done(end.value)
         except Exception as error:
             job.done(error)
+            error.__traceback__ = error.__context__ = None
         else:
             return True
+        finally:
+            # A traceback refers to the frames that refer to it, and would keep a refused reply until a garbage collection.
+            if isinstance(result, KeyspaceError):
+                result.__traceback__ = None
         return False
 
     def _submit(self, job: _Job) -> None:

@@ -47,11 +47,13 @@ class Estimate:
     Attributes:
         reply_bytes: the size of the reply.
         copied_bytes: the size of the stored records that are written again. LMDB holds them in memory until the commit.
+        has_decompressed: whether any of these sizes is that of a decompressed value.
         written: the size of each record that the call writes; 0 if it deletes the record.
     """
 
     def __init__(self, limit_bytes: int, pending: Mapping[Address, Estimate], decompresses: bool) -> None:
         self.reply_bytes = self.copied_bytes = 0
+        self.has_decompressed = False
         self.written: dict[Address, int] = {}
         self._limit_bytes = limit_bytes
         self._pending = pending
@@ -130,7 +132,7 @@ class Estimate:
         if address not in self._stored:
             record = txn.get(key, b"", store.databases[database])
             if record and self._decompresses and unpack_header(record)[1] & Flag.COMPRESSED:
-                record = plain_bytes(record, store.limits.value_bytes_max)
+                record, self.has_decompressed = plain_bytes(record, store.limits.value_bytes_max), True
             self._stored[address] = len(record)
         return self._stored[address]
 
@@ -160,7 +162,8 @@ class WriteAdmission:
         log, refusal = self._service.log, estimate.refusal()
         # A retry may have been applied already, and only the log can tell.
         if refusal is not None and not is_retry(call):
-            log.require_leader()  # a follower's copy may be out of date
+            if not estimate.has_decompressed:  # the leader would not count that for a forwarded call
+                log.require_leader()  # a follower's copy may be out of date
             raise refusal
         if estimate.reply_bytes > OUTPUT_BYTES_HIGH:
             self._service.outputs.require_room(estimate.reply_bytes + log.pending_bytes)

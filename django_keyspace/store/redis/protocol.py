@@ -233,7 +233,14 @@ def encode(reply: Any, version: int) -> bytes:
     if isinstance(reply, Mapping):
         parts = [encode(part, version) for pair in reply.items() for part in pair]
         return (b"*%d\r\n" % len(parts) if version == 2 else b"%%%d\r\n" % len(reply)) + b"".join(parts)
-    return b"".join([b"*%d\r\n" % len(reply), *[encode(part, version) for part in reply]])
+    return b"".join(encode_in_parts(list(reply), version))
+
+
+def encode_in_parts(reply: Any, version: int) -> list[bytes]:
+    """Like :func:`encode`, but do not join the items of a list: that would be another copy of a large reply."""
+    if type(reply) is not list:
+        return [encode(reply, version)]
+    return [b"*%d\r\n" % len(reply), *[encode(part, version) for part in reply]]
 
 
 def _one_line(text: str) -> bytes:
