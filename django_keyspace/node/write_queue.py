@@ -90,14 +90,18 @@ class WriteQueue:
         self.calls += len(proposal.calls)
         self.bytes += proposal.size_bytes
 
-    def take(self) -> list[Proposal]:
-        """Remove the next group from the queue and return it. Its writes stay counted until they are answered."""
+    def take(self, bytes_max: int = BYTES_MAX) -> list[Proposal]:
+        """Remove the next group from the queue and return it. Its writes stay counted until they are answered.
+
+        Arguments:
+            bytes_max: a lower limit for this group, unless a single proposal is larger.
+        """
         group: list[Proposal] = []
         calls = size_bytes = 0
-        waiting = self._waiting
+        waiting, bytes_max = self._waiting, min(bytes_max, self._group_bytes_max)
         while waiting and calls < self._group_calls_max:
             proposal = waiting[0]
-            if group and size_bytes + proposal.size_bytes > self._group_bytes_max:
+            if group and size_bytes + proposal.size_bytes > bytes_max:
                 break
             group.append(waiting.popleft())
             calls += len(proposal.calls)

@@ -28,9 +28,9 @@ from django_keyspace.store.errors import DAMAGE, explain
 from django_keyspace.store.maintenance import SESSIONS_AT_A_TIME, SWEEP_RECORDS
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
 from django_keyspace.store.queries import READS
-from django_keyspace.store.replies import drop_excess, size_of
+from django_keyspace.store.replies import NO_LIMIT, drop_excess, size_of
 from django_keyspace.store.retention import expiry
-from django_keyspace.store.retention.capacity import grows
+from django_keyspace.store.retention.capacity import grows, incoming_bytes
 from django_keyspace.store.retention.eviction import Address
 from django_keyspace.store.store import ATTEMPTS_MAX, Store
 from django_keyspace.store.write_transaction import WriteContext
@@ -103,7 +103,7 @@ class ReplicatedStore(Store):
         self._boot_ms = boot_ms
         self._ended = ""  # why it is not to be opened again
         super().__init__(path, options)
-        self.limit_bytes = options.max_bytes
+        self.limit_bytes = self._refuse_bytes = options.max_bytes
 
     def _reset(self) -> None:
         super()._reset()
@@ -245,29 +245,43 @@ class ReplicatedStore(Store):
         """
         if not self._admission.needs_plan(calls):
             return [], None
+        if self._refuse_bytes < self.options.max_bytes and 2 * sum(map(incoming_bytes, calls)) > self._refuse_bytes:
+            # Besides its place in the store, such a write takes pages that LMDB cannot reuse yet, and a journal file.
+            return [], NoSpace(
+                f"The cluster has room for {self._refuse_bytes:,} bytes of data, and a single write may take only half of that. "
+                "Nothing was written. Store less at a time, or free disk space on the members: see keyspace_status."
+            )
         evict, refusal = self.look(
             "plan",
-            lambda txn, environment: self._admission.plan(self._seen(txn, environment, log_ms), calls, generator),
+            lambda txn, environment: self._admission.plan(
+                self._seen(txn, environment, log_ms), calls, generator, self._refuse_bytes
+            ),
         )
-        if refusal is not None and self.limit_bytes < self.options.max_bytes:
+        if refusal is not None and self._refuse_bytes < self.options.max_bytes:
             refusal = NoSpace(
-                f"The disk of {self.path} has room for {self.limit_bytes:,} bytes of data, less than max_bytes, and nothing more "
-                "may be evicted. Nothing was written. Delete records, or make room on the disk."
+                f"The cluster has room for {self._refuse_bytes:,} bytes of data, less than max_bytes, and nothing more may be "
+                "evicted. Nothing was written. Delete records, or free disk space on the members: see keyspace_status."
             )
         return evict, refusal
 
-    def limit_to(self, size_bytes: int) -> None:
+    @property
+    def window_bytes(self) -> int:
+        """How many bytes of writes may be in the log before they are applied. :meth:`plan` cannot evict for those."""
+        return self.limit_bytes >> 3 if self.limit_bytes < self.options.max_bytes else NO_LIMIT
+
+    def limit_to(self, size_bytes: int, refuse_bytes: int = 0) -> None:
         """Have :meth:`plan` keep the data to fewer bytes than ``max_bytes``, or to ``max_bytes`` again.
 
         Arguments:
-            size_bytes: what the disk has room for. Changes of less than a sixteenth are left alone.
+            size_bytes: records are evicted above this size. Changes of less than a sixteenth are ignored.
+            refuse_bytes: writes are refused above this size, or above ``size_bytes`` if that is larger.
         """
         most = self.options.max_bytes
         limit_bytes = max(min(size_bytes, most), MAP_BYTES_LEAST // 2)
-        if limit_bytes == self.limit_bytes or (limit_bytes < most and abs(limit_bytes - self.limit_bytes) < most >> 4):
-            return
-        self.limit_bytes = limit_bytes
-        self._admission.limit_to(limit_bytes)
+        if abs(limit_bytes - self.limit_bytes) > (limit_bytes >> 4 if limit_bytes < most else 0):
+            self.limit_bytes = limit_bytes
+            self._admission.limit_to(limit_bytes)
+        self._refuse_bytes = max(min(refuse_bytes, most), self.limit_bytes)
 
     def settle_culls(self, calls: Sequence[Call], log_ms: int) -> Sequence[Call]:
         """Decide what a ``cull`` among operations that are about to be logged deletes: see ``Admission.settle_culls``."""

@@ -56,6 +56,7 @@ class PeerHello:
         last_start: the last start of the other side that it has seen; empty if it has seen none.
         host: the name of its machine: for messages only.
         moved_from: the address that its cluster knows it by, if the node was moved without the cluster; None if not.
+        reads_room: whether it understands reports of disk space. Releases up to 0.2.0 close the link when they get one.
         version: the version of the peer protocol.
         nonce: its part of the handshake, None if it has no secret.
         proof: shows that it knows the secret.
@@ -80,6 +81,7 @@ class PeerHello:
     nonce: bytes | None = None
     proof: bytes | None = None
     more_proofs: tuple[bytes, ...] = ()
+    reads_room: bool = True
 
     @property
     def name(self) -> str:
@@ -135,6 +137,7 @@ class PeerHello:
             hello_field(fields, "nonce", bytes, None),
             hello_field(fields, "proof", bytes, None),
             hello_field(fields, "more_proofs", tuple, ()),
+            hello_field(fields, "reads_room", bool, False),
         )
 
 

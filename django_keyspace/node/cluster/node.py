@@ -27,7 +27,9 @@ from django_keyspace.node.identity import address_of, addresses_of, name_of
 from django_keyspace.node.io.clock import HostClock
 from django_keyspace.node.io.scheduler import LoopScheduler
 from django_keyspace.node.journal import JournalWriter
+from django_keyspace.node.journal.journal import SEGMENT_BYTES
 from django_keyspace.node.raft import Membership, Role
+from django_keyspace.node.replication.disk_space import segment_bytes_for
 from django_keyspace.node.replication.driver import RaftDriver
 from django_keyspace.node.replication.parts import Parts
 from django_keyspace.node.replication.served_member import ServedMember
@@ -240,7 +242,15 @@ class ClusterNode(ServedMember):
         remedy = f"move {folder.path} away and run:\n  {rejoin_command(self.config, known)}"
         self.machine = Machine.open(folder.disk, self.config.store_options(), boot_id(), self._random)
         try:
-            self.journal, snapshots = open_state(folder.disk, self.machine, identity.bootstrap, remedy=remedy)
+            # The first file is created before DiskSpace measures the volume, and would take much of a small one.
+            size_bytes = SEGMENT_BYTES if identity.bootstrap is None else segment_bytes_for(folder.disk.free_bytes())
+            self.journal, snapshots = open_state(
+                folder.disk,
+                self.machine,
+                identity.bootstrap,
+                remedy=remedy,
+                segment_bytes=min(size_bytes, SEGMENT_BYTES),
+            )
         except BaseException:
             self.machine.close(clean=False)
             raise

@@ -42,6 +42,7 @@ from django_keyspace.node.cluster.settings_agreement import require_same_store
 from django_keyspace.node.identity import addresses_of, name_of
 from django_keyspace.node.raft import AppendRequest, BadMessage, Membership
 from django_keyspace.node.raft.messages import code_of
+from django_keyspace.node.replication.member_room import ROOM
 from django_keyspace.node.replication.peer_messages import RAFT
 from django_keyspace.node.replication.snapshots import CHUNK
 
@@ -141,7 +142,7 @@ class Peers:
     def send(self, to: str, frame: tuple[Any, ...]) -> None:
         """Send a frame, or drop it: see :meth:`Links.send`."""
         link = self._dialled.get(to) or self._accepted.get(to)
-        if link is not None:
+        if link is not None and (frame[0] != ROOM or link.peer.reads_room):
             link.send(frame, kind_of(frame))
 
     # Beginning and end

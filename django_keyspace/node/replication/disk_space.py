@@ -32,8 +32,15 @@ SNAPSHOT_SHARE: Final = 4
 SNAPSHOT_BYTES_LEAST: Final = _MIB // 4
 SEGMENTS_PER_SNAPSHOT: Final = 4
 SEGMENT_BYTES_LEAST: Final = _MIB
+RESERVE_BYTES: Final = 4 * _MIB
+"""A member that runs full leaves this much free, so that it can receive the snapshot of a cleared store."""
 SPARE_SEGMENTS: Final = 4
 """So many files of the journal have to find room beside the next snapshot; otherwise the disk counts as nearly full."""
+
+
+def segment_bytes_for(volume_bytes: int) -> int:
+    """Return the largest size of the journal's files that suits a volume."""
+    return max(volume_bytes // (VOLUME_SHARE * SNAPSHOT_SHARE * SEGMENTS_PER_SNAPSHOT), SEGMENT_BYTES_LEAST)
 
 
 class Room(NamedTuple):
@@ -43,11 +50,20 @@ class Room(NamedTuple):
         is_short: there is hardly room for another snapshot, or none.
         keep_free_bytes: what the journal has to leave for the next snapshot.
         store_bytes_max: how large the store may become, so that the next snapshots find room as well.
+        store_bytes: how large the store is.
+        volume_bytes: the free space, and what the node has taken.
     """
 
     is_short: bool
     keep_free_bytes: int
     store_bytes_max: int
+    store_bytes: int
+    volume_bytes: int
+
+    @property
+    def steady_bytes_max(self) -> int:
+        """Like :attr:`store_bytes_max`, without the dips that a burst of writes causes."""
+        return max(self.store_bytes_max, self.volume_bytes * 3 // (4 * VOLUME_SHARE))
 
 
 class StoreSpace:
@@ -58,6 +74,7 @@ class StoreSpace:
 
     Attributes:
         journal_bytes_max: what a journal may take besides.
+        first_room: the space when the node started.
     """
 
     journal_bytes_max = 0
@@ -66,7 +83,10 @@ class StoreSpace:
         self._machine = parts.machine
         self._snapshots = parts.snapshots
         self._log = RateLimitedLog(logger)
-        self._max_bytes = min(parts.machine.store.options.max_bytes, self._volume_bytes() // VOLUME_SHARE)
+        volume_bytes = self._volume_bytes()
+        share_bytes = volume_bytes // VOLUME_SHARE
+        self._max_bytes = min(parts.machine.store.options.max_bytes, share_bytes)
+        self.first_room = Room(False, 0, share_bytes, parts.machine.store.copy_bytes(), volume_bytes)
         parts.machine.store.limit_to(self._max_bytes)
 
     def _journal_bytes(self) -> int:
@@ -97,25 +117,30 @@ class StoreSpace:
         if is_short or (makes_snapshot and all_bytes > 4 * self._machine.store.options.max_bytes):
             snapshots.keep_newest()
             free_bytes = snapshots.disk.free_bytes()
-        # Where there is no room for a snapshot in any case, keeping some free would only stop the node earlier.
-        keep_free_bytes = needed_bytes if free_bytes >= needed_bytes else 0
+        keep_free_bytes = needed_bytes
+        if free_bytes < needed_bytes:  # no snapshot of this store fits in any case, but one of a smaller store may come
+            keep_free_bytes = RESERVE_BYTES if needed_bytes > RESERVE_BYTES else 0
         others_bytes = (
             snapshots.size_of(snapshots.kept[:-1]) + self._journal_bytes() - self.journal_bytes_max - spare_bytes
         )
         left_bytes = free_bytes + others_bytes - needed_bytes
         # What the store grows by, it and both snapshots grow by. When it shrinks, only the next snapshot does.
         change_bytes = left_bytes // 4 if left_bytes > 0 else left_bytes
-        return Room(is_short, keep_free_bytes, needed_bytes + change_bytes)
+        return Room(is_short, keep_free_bytes, needed_bytes + change_bytes, needed_bytes, self._volume_bytes())
 
     def limit_store(self, room: Room) -> None:
         """Have this node, when it leads, keep the store to what its disk has room for."""
+        self._machine.store.limit_to(room.store_bytes_max)
+        self.warn_if_small(room)
+
+    def warn_if_small(self, room: Room) -> None:
+        """Log a warning if the disk has no room for a store of ``max_bytes``."""
         store = self._machine.store
-        store.limit_to(room.store_bytes_max)
-        if store.limit_bytes < store.options.max_bytes:
+        if room.store_bytes_max < store.options.max_bytes:
             self._log.say(
                 logging.WARNING,
                 ("limit",),
-                f"The disk of {store.path} has room for a store of {store.limit_bytes:,} bytes, and max_bytes is "
+                f"The disk of {store.path} has room for a store of {max(room.store_bytes_max, 0):,} bytes, and max_bytes is "
                 f"{store.options.max_bytes:,}: records are evicted earlier. Make room for five times max_bytes, or start the "
                 "nodes with a smaller --max-bytes.",
             )

@@ -244,7 +244,7 @@ class RaftDriver(LogDriver):
         if kind != RAFT:
             raise BadMessage(f"{sender} sent a frame of the unknown kind {kind!r:.40}.")
         message = core_message(sender, frame)
-        if self.is_full and needs_room(message):
+        if needs_room(message) and (self.is_full or self._keeper.holds_back_entries(self._applier.is_busy)):
             return  # as if it were lost
         self.raft.step(message)
         if isinstance(message, consensus.Heartbeat) and message.term >= self.raft.term:
@@ -331,6 +331,7 @@ class RaftDriver(LogDriver):
         if now == self._was:
             return
         led, self._was = self._was[0] is Role.LEADER, now
+        self._keeper.report_room()  # before a new leader takes its first writes
         if led:
             logger.info("Node %s is no longer the leader (term %d)", self.node, self.raft.term)
             self._lead_no_more(self.not_leader())

@@ -64,14 +64,16 @@ class EntryBuilder:
         proposals = self._proposals
         if not proposals.is_waiting or not self._gathering.is_due():
             return
+        window_bytes = self._machine.store.window_bytes
         while (
             proposals.is_waiting
             and not proposals.is_packing
             and not self._barrier.is_held
             and proposals.entries < self._settings.entries_max
+            and proposals.bytes - proposals.waiting_bytes < window_bytes
             and self._core.takes_entries
         ):
-            group = proposals.take()
+            group = proposals.take(window_bytes)
             self._pack(Group(group), calls_of(group), may_wait=True)
 
     def pack_alone(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:

@@ -14,6 +14,7 @@ from django_keyspace.exceptions import DiskFailed, KeyspaceError, StorageError
 from django_keyspace.node.io.interfaces import Handle
 from django_keyspace.node.raft import BadMessage, Refused, SnapshotRequest, from_wire, to_wire
 from django_keyspace.node.replication.disk_space import DiskSpace, Room
+from django_keyspace.node.replication.member_room import ROOM, MemberRoom, Report
 from django_keyspace.node.replication.parts import Parts
 from django_keyspace.node.state.snapshot_files import Snapshot
 from django_keyspace.node.state.snapshot_transfer import (
@@ -38,7 +39,7 @@ JITTER: Final = 0.25
 BEGIN: Final = "begin"
 CHUNK: Final = "chunk"
 ACK: Final = "ack"
-KINDS: Final = frozenset({BEGIN, CHUNK, ACK})
+KINDS: Final = frozenset({BEGIN, CHUNK, ACK, ROOM})
 """First words of the frames between keepers."""
 
 
@@ -77,6 +78,10 @@ class SnapshotKeeper:
         share = 1 + JITTER * parts.random.random()
         self._entries_max = int(settings.snapshot_entries * share)
         self._space = DiskSpace(parts)
+        self._room = self._space.first_room
+        self._members = MemberRoom(core, parts)
+        # The largest store that the log may still lead through. After a start, the files are the only hint.
+        self._peak_bytes = parts.snapshots.size_of(parts.snapshots.kept) + sum(parts.journal.file_sizes)
         self._bytes_max = int(self._space.snapshot_bytes * share)
         self._cluster = cluster
         self._core = core
@@ -92,8 +97,9 @@ class SnapshotKeeper:
         self._sendings: dict[str, _Sending] = {}
         self._counter = 0
         self._timer: Handle | None = None
-        self._is_making = self._is_measuring = self._is_disk_short = False
+        self._is_making = self._is_measuring = self._drops_history = False
         self._was_short = False
+        self._has_received = False  # since the last look: a full member tries one installation in that time
         self.is_installing = False
         self.applied_bytes = 0
 
@@ -106,11 +112,20 @@ class SnapshotKeeper:
 
     def look(self) -> None:
         """Make a snapshot if enough has happened since the last one."""
-        latest = self._snapshots.latest
+        latest, self._has_received = self._snapshots.latest, False
         entries = self._machine.applied_index - (latest.place if latest is not None else 0)
-        if entries >= self._entries_max or (entries and self.applied_bytes >= self._bytes_max):
+        store_bytes = self._room.store_bytes
+        if (
+            4 * store_bytes < 3 * self._peak_bytes
+            and not self._is_making
+            and self._members.awaits_snapshot(store_bytes)
+        ):
+            # The store has shrunk, for example by clear(). The member could not get there through the entries in between.
+            self._peak_bytes, self._drops_history = store_bytes, True
             self.make()
-        elif entries and self._is_disk_short and self._space.is_journal_long:
+        elif entries >= self._entries_max or (entries and self.applied_bytes >= self._bytes_max):
+            self.make()
+        elif entries and self._room.is_short and self._space.is_journal_long:
             if self._core.is_full or self.applied_bytes >= self._journal.segment_bytes:
                 self.make()
         if not self._is_making and not self._is_measuring and not self.is_installing:
@@ -127,16 +142,34 @@ class SnapshotKeeper:
         if isinstance(room, Exception):
             self._not_possible("Could not check the free disk space", room)
             return
-        self._is_disk_short = room.is_short
+        self._room, self._peak_bytes = room, max(self._peak_bytes, room.store_bytes)
         self._journal.keep_free_bytes = room.keep_free_bytes
-        self._space.limit_store(room)
-        if self._is_making or room.is_short:
+        self._space.warn_if_small(room)
+        self.report_room()
+        if self._is_making or room.is_short or self._drops_history:
             self._compact()
+
+    def report_room(self) -> None:
+        """Tell the voters how much room this member has, and limit the store to the room of the cluster."""
+        self._members.send(Report(self._room.steady_bytes_max, self._core.is_full or self.is_short_of_room))
+        self._limit_store()
+
+    def _limit_store(self) -> None:
+        if not self.is_installing:
+            own_bytes = min(self._room.store_bytes_max, self._machine.store.options.max_bytes)
+            self._machine.store.limit_to(*self._members.limits(own_bytes, self._room.store_bytes))
 
     @property
     def is_behind(self) -> bool:
         """Whether writes have to wait for the snapshot that is being made, or the journal would take too much of the disk."""
         return self._is_making and self._space.is_journal_full
+
+    def holds_back_entries(self, is_applying: bool) -> bool:
+        """Return whether a follower with a small disk has to catch up with its snapshots before it takes more entries."""
+        room = self._room
+        if not (self._is_making or is_applying) or room.store_bytes_max >= self._machine.store.options.max_bytes:
+            return False
+        return room.is_short or self._space.is_journal_full
 
     def make(self) -> None:
         """Make a snapshot of the store as it is in a moment, unless one is being made."""
@@ -147,7 +180,11 @@ class SnapshotKeeper:
 
     def _prepared(self, room: Room | Exception) -> None:
         self._measured(room)
-        self._is_making = not isinstance(room, Exception) and not self.is_installing and self._copy()
+        # On a full member, a hopeless attempt would take the space that a snapshot from the leader needs.
+        may_copy = not isinstance(room, Exception) and not (
+            self._core.is_full and room.keep_free_bytes < room.store_bytes
+        )
+        self._is_making = may_copy and not self.is_installing and self._copy()
 
     def _copy(self) -> bool:
         """Begin to copy the store into a file. Returns: whether that is possible just now."""
@@ -166,12 +203,15 @@ class SnapshotKeeper:
             logger.info("Could not create a snapshot: %s", error)
             return False
         self.applied_bytes = 0
+        drops_history = self._drops_history
 
         def write() -> Room:
             try:
                 self._snapshots.build(snapshot, self._space.pieces_of(copy))
             finally:
                 copy.__exit__(None, None, None)
+            if drops_history:
+                self._snapshots.keep_newest()
             return self._space.look()
 
         self._scheduler.in_thread(THREAD, write, lambda result: self._made(snapshot, result))
@@ -183,6 +223,9 @@ class SnapshotKeeper:
             self._not_possible("Could not create a snapshot", room)
             return
         self._measured(room)
+        if self._drops_history and self._core.may_log:
+            # Compaction needs a durable commit index, and only an entry makes it durable.
+            self._core.propose_held([("sweep", 0)], 0, lambda results: None)
         journal, meta = self._journal, snapshot.meta
 
         def note() -> None:
@@ -197,12 +240,14 @@ class SnapshotKeeper:
         if self.is_installing:
             return
         journal, index = self._journal, self._snapshots.compactable_index
-        if not self._is_disk_short:
+        if not self._room.is_short and not self._drops_history:
             tail = self._machine.applied_index - self._settings.tail_entries
             index = min(index, max(tail, journal.tail_index(self._space.snapshot_bytes)))
         if index >= journal.first_index() and index <= min(journal.hard_state().commit, journal.snapshot().index):
             journal.forget(index)
             self._write(journal.compact, lambda: None)
+        if not self._is_making and index < journal.first_index():
+            self._drops_history = False
 
     def _write(self, work: Callable[[], None], then: Callable[[], None]) -> None:
         """Do something on the disk thread, and go on on the loop's."""
@@ -328,6 +373,10 @@ class SnapshotKeeper:
         if kind == ACK:
             self._on_ack(peer, SnapshotAck(*_checked(fields, (int, int, str, str))))
             return
+        if kind == ROOM:
+            self._members.receive(peer, Report(*_checked(fields, (int, bool))))
+            self._limit_store()
+            return
         message: SnapshotBegin | SnapshotChunk
         if kind == BEGIN:
             request = from_wire(fields[0]) if fields else None
@@ -339,7 +388,7 @@ class SnapshotKeeper:
             self._requests = {message.transfer: request}
         else:
             message = SnapshotChunk(*_checked(fields, (int, int, bytes, int)))
-        if self.is_installing or self._core.is_full:
+        if self.is_installing or (self._core.is_full and self._has_received):
             return  # as if it were lost: it comes again
         receiver, applied = self._receiver, self._machine.applied_index
 
@@ -361,6 +410,7 @@ class SnapshotKeeper:
             latest = self._snapshots.latest
             if latest is not None and latest.place > request.snapshot.index:
                 request = request._replace(snapshot=latest.meta)
+            self._has_received = True
             self._core.step(request)
         self._links.send(peer, (ACK, *ack))
 

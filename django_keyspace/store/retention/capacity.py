@@ -157,7 +157,7 @@ class Admission:
         return sum(map(incoming_bytes, calls)) >= self.room_bytes
 
     def plan(
-        self, context: WriteContext, calls: Sequence[Call], generator: Random
+        self, context: WriteContext, calls: Sequence[Call], generator: Random, refuse_bytes: int
     ) -> tuple[list[Address], NoSpace | None]:
         """Return what :meth:`admit` would do, by a transaction that only reads: for the leader of a log, who has it logged.
 
@@ -168,6 +168,7 @@ class Admission:
             context: a transaction that sees what was applied so far, at the log time of the operations.
             calls: the operations.
             generator: draws the samples.
+            refuse_bytes: the fill above which operations are refused; not below the limit.
         Returns:
             The addresses for an ``evict`` before the operations, and as :meth:`admit`.
         """
@@ -189,7 +190,7 @@ class Admission:
             chosen, has_more = self._choose(context, used, incoming, generator)
             self._planned_ms = now_ms
             self._planned_revision = context.store.read_meta(context.txn).revision
-        return list(chosen), self._judge(context, used - sum(chosen.values()), incoming, self._limit, has_more)
+        return list(chosen), self._judge(context, used - sum(chosen.values()), incoming, refuse_bytes, has_more)
 
     def _is_on_its_way(self, context: WriteContext, address: Address) -> bool:
         """Return whether what was planned to be evicted is still the record that it was."""

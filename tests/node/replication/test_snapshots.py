@@ -135,7 +135,7 @@ def test_a_snapshot_behind_the_beginning_of_the_log_is_not_noted(
     monkeypatch.setattr(journal, "first_index", lambda: 10**6)
     place = leader.machine.applied_index
     leader.runtime._keeper._made(
-        snapshot_keeper.Snapshot(place, 1, leader.runtime.raft.membership), Room(False, 0, 2**40)
+        snapshot_keeper.Snapshot(place, 1, leader.runtime.raft.membership), Room(False, 0, 2**40, 0, 2**40)
     )
     small.run(100)
     assert noted == []
