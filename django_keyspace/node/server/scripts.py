@@ -16,12 +16,12 @@ from typing import Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoConnection, NoSpace
 from django_keyspace.node.commit_log import ReplicatedLog, View
-from django_keyspace.node.redis.isolation import RedisDatabase
-from django_keyspace.node.redis.scripts import LIBRARY
 from django_keyspace.node.script_barrier import Hold
 from django_keyspace.node.write_queue import Done
 from django_keyspace.operations import Call, is_retry, unwrap_once
 from django_keyspace.store import Store
+from django_keyspace.store.redis.isolation import RedisDatabase
+from django_keyspace.store.redis.scripts import LIBRARY
 from django_keyspace.store.retention.capacity import incoming_bytes
 from django_keyspace.store.retention.clearing import delete_evictable
 from django_keyspace.store.scripting import ScriptRunner, Source, read_sources, script_call

@@ -1,4 +1,4 @@
--- The environment of scripts that Redis clients send. The node runs the commands: see node/redis/isolation.py.
+-- The environment of scripts that Redis clients send. The node runs the commands: see store/redis/isolation.py.
 
 local server = ...
 local library = {}
