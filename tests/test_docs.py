@@ -33,6 +33,7 @@ from django.test import modify_settings, override_settings
 
 from django_keyspace import exceptions, operations
 from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend.collections.methods import CollectionMethods
 from django_keyspace.backend.fallbacks import MISS_ANSWERS
 from django_keyspace.conf import OPTIONS, Config, make_config
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
@@ -194,7 +195,7 @@ def signature_text(method: Any) -> str:
 
 
 def public_methods() -> dict[str, Any]:
-    names = [name for name in dir(KeyspaceCache) if not name.startswith("_")]
+    names = [name for name in dir(KeyspaceCache) if not name.startswith("_") and name not in vars(CollectionMethods)]
     return {name: getattr(KeyspaceCache, name) for name in names if callable(getattr(KeyspaceCache, name))}
 
 
@@ -214,6 +215,11 @@ def test_every_method_is_documented_with_its_arguments() -> None:
             assert signature_text(methods[f"a{name}"]) == arguments
         else:
             assert not twins[name].startswith("a") or twins[name] == "async with", name
+
+
+def test_every_method_on_collections_is_listed() -> None:
+    listed = {name for cells in table_rows(read("docs/collections.md"), "Type") for name in codes(cells[1])}
+    assert listed | {f"a{name}" for name in listed} == {name for name in vars(CollectionMethods) if name[0] != "_"}
 
 
 def test_every_property_is_documented() -> None:
@@ -277,15 +283,7 @@ def outage_rows() -> dict[str, tuple[str, str]]:
 
 
 def test_every_operation_says_what_an_outage_makes_of_it() -> None:
-    internal = {
-        "cull",
-        "sweep",
-        "evict",
-        "once",
-        "expire_sessions",
-        "revisions_at",
-        "changes",
-    } | operations.collections.OPERATIONS
+    internal = {"cull", "sweep", "evict", "once", "expire_sessions", "revisions_at", "changes"}
     assert set(outage_rows()) == set(operations.OPERATIONS) - internal
     raising = {name for name, (_, answer) in outage_rows().items() if answer == "the error"}
     assert raising == set(operations.OPERATIONS) - set(MISS_ANSWERS) - internal

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from inspect import isgeneratorfunction
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from django_keyspace.backend.collections.methods import METHOD_NAMES
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, KeyspaceError, NotSupported, error_from_code
 from django_keyspace.operations import BATCH_OPERATIONS_MAX, Call
 from django_keyspace.status_codes import Status, status_of_error
@@ -26,6 +27,7 @@ METHODS: Final = frozenset(
     | {"ttl", "pttl", "expire", "expire_at", "persist"}
     | {"set_expiry", "remove_expiry", "clear_expiries"}
     | {"dirty_get", "dirty_count", "exists", "replace", "seize", "get_bulk", "set_bulk", "remove_bulk"}
+    | (METHOD_NAMES - {"sscan"})
 )
 """The cache's methods that a batch offers: those that are one operation each."""
 

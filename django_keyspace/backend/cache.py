@@ -26,10 +26,10 @@ from django_keyspace._utils.units import checked_int64, checked_integer
 from django_keyspace.backend.alias import AliasState, get_runtime
 from django_keyspace.backend.arguments import KeyMatcher, checked_float, checked_limit, parse_glob, search_word
 from django_keyspace.backend.batch import Atomic, Batch
+from django_keyspace.backend.collections.methods import CollectionMethods
 from django_keyspace.backend.django_redis.unsupported import REPLACED
 from django_keyspace.backend.fallbacks import MISS_ANSWERS, OUTAGES
 from django_keyspace.backend.former_bases import FormerBases
-from django_keyspace.backend.keys import KeyMethods
 from django_keyspace.backend.locks import WAIT_S_DEFAULT, Lock
 from django_keyspace.backend.memoize import Memoize
 from django_keyspace.backend.overridden_methods import adapt, show_async_calls
@@ -75,7 +75,7 @@ _MISSING: Final = object()
 
 
 @show_async_calls
-class KeyspaceCache(FormerBases, KeyMethods):
+class KeyspaceCache(FormerBases, CollectionMethods):
     """A Django cache backend.
 
     Arguments:

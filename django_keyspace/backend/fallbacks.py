@@ -68,6 +68,8 @@ MISS_ANSWERS: Final[dict[str, Callable[[tuple[Any, ...], KeyspaceError], Any]]] 
     "remove_expiry": _answer(0),
     "clear_expiries": _answer(0),
     "cull": _answer(0),
+    "collection_read": _answer(None),
+    "collection_write": _answer(None),
     "invalidate": _answer(False),
     "batch": lambda arguments, error: [(error.code, str(error))] * len(arguments[0]),
 }

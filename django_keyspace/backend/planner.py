@@ -29,7 +29,9 @@ from django_keyspace.store.tag_records import PLACEHOLDER, UNCOUNTED_KEY, Curren
 
 _UPDATES: Final = frozenset({"incr", "incr_float", "append"})
 PLANNED: Final = (
-    _UPDATES | BLOCKS | {"set", "set_many", "cas", "touch", "rename", "ttl", "script", "delete_range", "invalidate"}
+    _UPDATES
+    | BLOCKS
+    | {"set", "set_many", "cas", "touch", "rename", "ttl", "script", "delete_range", "invalidate", "collection_write"}
 )
 """All other operations go to the store as they are."""
 _CAS_ATTEMPTS_MAX: Final = 100

@@ -30,7 +30,7 @@ from django_keyspace.backend.waiting_steps import ENCODE, MAKE, PAUSE, pauses_s
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import Call, Expire, Value, ops
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, unchanged
+from django_keyspace.store.record import COLLECTION_TYPES, HEADER_BYTES, Flag, Tag, unchanged
 from django_keyspace.store.tag_records import is_placeholder
 
 if TYPE_CHECKING:
@@ -168,7 +168,7 @@ class Flight(Lease):
             value = self._value_of(record)
             if value is _MISSING or record == stale_record:
                 guard = None if value is _MISSING else unchanged(key, record)
-                if guard is None and (record is None or record[1] & Flag.EVICTABLE):
+                if guard is None and (record is None or _is_replaceable(record)):
                     # Share the placeholder of a caller that has outlived its lease: the first result is stored.
                     token = record[HEADER_BYTES:] if record and is_placeholder(record) else owner
                     guard = placeholder = ("value", key, _PLACEHOLDER, token)
@@ -220,3 +220,7 @@ class Flight(Lease):
         if config.on_error == "raise":
             raise error
         self._cache._runtime.outages.note(config.location, error)
+
+
+def _is_replaceable(record: bytes) -> bool:
+    return bool(record[1] & Flag.EVICTABLE) and record[0] not in COLLECTION_TYPES

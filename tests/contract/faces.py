@@ -12,6 +12,7 @@ from django_keyspace.backend.batch import Batch
 
 NO_TWIN = frozenset({"batch", "atomic", "lock", "memoize", "last_status", "last_read", "shutdown"})
 """Public names that have no a-twin: the first four make objects with both faces, the others wait for nothing."""
+ITERATORS = ("iter_keys", "sscan_iter")
 
 
 class Face:
@@ -35,8 +36,8 @@ class Face:
 
     def __getattr__(self, name: str) -> Any:
         self._note(name)
-        if name == "iter_keys":
-            return lambda *args, **kwargs: list(self.cache.iter_keys(*args, **kwargs))
+        if name in ITERATORS:
+            return lambda *args, **kwargs: list(getattr(self.cache, name)(*args, **kwargs))
         return getattr(self.cache, name)
 
     @property
@@ -94,14 +95,14 @@ class AsyncFace(Face):
         self._note(name)
         if name in NO_TWIN:
             return getattr(self.cache, name)
-        if name == "iter_keys":
-            return self._iter_keys
+        if name in ITERATORS:
+            return lambda *args, **kwargs: self._listed(getattr(self.cache, f"a{name}")(*args, **kwargs))
         method: Callable[..., Any] = getattr(self.cache, f"a{name}")
         return lambda *args, **kwargs: self._runner.run(self._noting(method(*args, **kwargs)))
 
-    def _iter_keys(self, *args: Any, **kwargs: Any) -> list[str]:
-        async def collect() -> list[str]:
-            return [key async for key in self.cache.aiter_keys(*args, **kwargs)]
+    def _listed(self, iterator: Any) -> list[Any]:
+        async def collect() -> list[Any]:
+            return [item async for item in iterator]
 
         return self._runner.run(collect())
 

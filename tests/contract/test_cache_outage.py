@@ -15,7 +15,7 @@ from django_keyspace.backend import KeyspaceCache, fallbacks
 from django_keyspace.exceptions import MissingKey, NoConnection, NoSpace, StorageError, UnknownOutcome
 from django_keyspace.operations import OPERATIONS
 from django_keyspace.status_codes import Status
-from tests.contract.faces import AsyncFace, Face
+from tests.contract.faces import ITERATORS, AsyncFace, Face
 from tests.contract.public_api import NOT_OPERATIONS, public_names
 
 pytestmark = pytest.mark.contract
@@ -84,6 +84,24 @@ ANSWERS: dict[str, tuple[tuple[Any, ...], Any]] = {
     "match_similar": (("k",), []),
     "invalidate_tags": (("t",), False),
     "tags_of": (("k",), []),
+    **dict.fromkeys(["hlen", "scard", "zcard", "llen"], (("k",), 0)),
+    **dict.fromkeys(
+        ["hdel", "sadd", "srem", "zrem", "lpush", "rpush", "sdiffstore", "sinterstore", "sunionstore"], (("k", "l"), 0)
+    ),
+    **dict.fromkeys(["hset", "zcount", "zremrangebyscore", "zremrangebyrank", "lrem"], (("k", 0, 1), 0)),
+    **dict.fromkeys(["hsetnx", "smove", "lset", "ltrim"], (("k", 0, 1), False)),
+    **dict.fromkeys(["hexists", "sismember"], (("k", 1), False)),
+    **dict.fromkeys(["spop", "srandmember", "zpopmin", "zpopmax", "lpop", "rpop"], (("k",), None)),
+    **dict.fromkeys(["hget", "hincrby", "zscore", "zrank", "lindex", "lpos", "lmove"], (("k", 1), None)),
+    **dict.fromkeys(["zincrby", "zrevrank"], (("k", 1, True), None)),
+    **dict.fromkeys(["smembers", "sdiff", "sinter", "sunion", "sscan"], (("k",), set())),
+    **dict.fromkeys(["hkeys", "hvals", "sscan_iter"], (("k",), [])),
+    **dict.fromkeys(["zrange", "zrevrange", "zrangebyscore", "zrevrangebyscore", "lrange"], (("k", 0, 1), [])),
+    "hmget": (("k", ["f"]), [None]),
+    "hgetall": (("k",), {}),
+    "smismember": (("k", 1), [False]),
+    "zadd": (("k", {"a": 1}), 0),
+    "linsert": (("k", "before", 1, 2), 0),
     "script": (("f",), RAISES),
     "load_script": (("x = 1",), RAISES),
     "status": ((), RAISES),
@@ -144,7 +162,6 @@ def test_every_public_method_and_every_operation_is_in_the_tables() -> None:
     assert methods - NOT_CALLS == set(ANSWERS)
     assert set(fallbacks.MISS_ANSWERS) == {*OPERATIONS, "delete_range", "invalidate"} - {
         "status", "members", "atomic", "script", "sweep", "evict", "once", "expire_sessions", "revisions_at", "changes",
-        "collection_read", "collection_write",
     }  # fmt: skip
 
 
@@ -157,7 +174,7 @@ def test_errors_are_raised_by_default(broken: Callable[..., Face], method: str, 
         return
     with pytest.raises(type(error)):
         getattr(face, method)(*ANSWERS[method][0])
-    if method not in ("iter_keys",):
+    if method not in ITERATORS:
         assert face.status_of_last_call is Status.NOSERVICE
 
 
@@ -172,7 +189,7 @@ def test_an_outage_is_a_miss_if_so_configured(broken: Callable[..., Face], metho
             getattr(face, method)(*args)
     else:
         assert getattr(face, method)(*args) == wanted
-    if method not in ("close", "iter_keys"):
+    if method not in ("close", *ITERATORS):
         assert face.status_of_last_call is Status.NOSERVICE
 
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.backend import KeyspaceCache, pending_deletes
+from django_keyspace.backend.collections.methods import CollectionMethods
 from django_keyspace.backend.planner import Planner
 from django_keyspace.backend.tagging import tag_store
 from tests.contract.public_api import public_names
@@ -22,6 +23,7 @@ EXEMPT = {
     "only shows when time passes; tests/store/test_stateful.py has a clock": "set_expiry remove_expiry clear_expiries",
     "lists keys like keys() and match_regex(), without reading values": "iter_keys match_similar",
     "runs Lua on stored bytes, without the alias's serializer": "script load_script",
+    "has a model of its own in test_collections.py": " ".join(vars(CollectionMethods)),
     "holds no value and never degrades to a miss": "lock",
 }
 

@@ -17,6 +17,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.arguments import KeyMatcher
 from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.backend.collections.methods import METHOD_NAMES
 from django_keyspace.backend.django_redis.client import Client
 from django_keyspace.backend.django_redis.errors import as_redis_error, redis_errors
 from django_keyspace.backend.django_redis.lock import DjangoRedisLock
@@ -28,6 +29,7 @@ from django_keyspace.backend.settings import runs_checks
 from django_keyspace.backend.timeouts import Timeout, duration_ms
 from django_keyspace.backend.twins import twins
 from django_keyspace.exceptions import (
+    CommandError,
     ConfigurationError,
     InvalidArgument,
     KeyspaceError,
@@ -35,6 +37,7 @@ from django_keyspace.exceptions import (
     NotANumber,
     NotSupported,
     NumberOverflow,
+    WrongType,
 )
 from django_keyspace.operations import INT64_MAX, INT64_MIN, ops
 from django_keyspace.operations.range_scans import RangeScan
@@ -432,6 +435,33 @@ class DjangoRedisCache(KeyspaceCache):
 
     delete_pattern, adelete_pattern = _methods(_redis_delete_pattern)
 
+    def sscan_iter(
+        self,
+        key: object,
+        match: str | None = None,
+        count: int | None = 10,
+        version: Version = None,
+        client: object = None,
+    ) -> Iterator[Any]:
+        """Yield the members of a set, or the text members that match a Redis pattern."""
+        self._check_client(client)
+        with redis_errors():
+            yield from super().sscan_iter(key, match, count, version)
+
+    async def asscan_iter(
+        self,
+        key: object,
+        match: str | None = None,
+        count: int | None = 10,
+        version: Version = None,
+        client: object = None,
+    ) -> AsyncIterator[Any]:
+        """Async version of :meth:`sscan_iter`."""
+        self._check_client(client)
+        with redis_errors():
+            async for member in super().asscan_iter(key, match, count, version):
+                yield member
+
     def _pattern(self, pattern: str, version: Version) -> Pattern:
         """Return the pattern for stored keys. As in django-redis, it passes through ``KEY_FUNCTION``."""
         if self._makes_keys:
@@ -483,3 +513,25 @@ class DjangoRedisCache(KeyspaceCache):
         """
         self._check_client(client)
         return DjangoRedisLock(self, self._key(key, version), timeout, sleep, blocking, blocking_timeout, thread_local)
+
+
+def _add_collection_method(name: str) -> None:
+    """Give an inherited method django-redis' argument ``client``, its errors, and its result during an ignored outage."""
+    inherited = getattr(KeyspaceCache, f"_{name}")
+
+    @functools.wraps(inherited)
+    def steps(self: DjangoRedisCache, /, *args: Any, client: object = None, **kwargs: Any) -> Steps[Any]:
+        self._check_client(client)
+        try:
+            return (yield from inherited(self, *args, **kwargs))
+        except (WrongType, CommandError, NotANumber, NumberOverflow) as error:
+            raise as_redis_error(error, "ResponseError") from None
+
+    steps.__name__ = f"_redis_{name}"
+    method, amethod = _methods(steps)
+    setattr(DjangoRedisCache, name, method)
+    setattr(DjangoRedisCache, f"a{name}", amethod)
+
+
+for _name in METHOD_NAMES:
+    _add_collection_method(_name)

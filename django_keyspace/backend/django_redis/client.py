@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
+from django_keyspace.backend.collections.encoding import encode_item
 from django_keyspace.exceptions import NotSupported
 
 if TYPE_CHECKING:
@@ -58,7 +59,22 @@ class Client:
         """Return the name under which the Redis client finds a cache key."""
         return self._backend._with_prefix(prefix)._key(key, version).decode()
 
+    def encode(self, value: object, *, allow_int: bool = True) -> bytes:
+        """Return the bytes that the cache stores for a hash value or a list item. ``allow_int`` has no effect."""
+        return encode_item(self._backend._runtime.codec, value)
+
+    def decode(self, value: bytes | str | int) -> Any:
+        """Return the object for a member or an item that the Redis client has read, or None if it is unreadable.
+
+        Raises:
+            NotSupported: it is a bare pickle, whose signature cannot be checked.
+        """
+        data = value if isinstance(value, bytes) else str(value).encode()
+        if data[:1] == b"\x80" and data[-1:] == b".":
+            raise NotSupported("This cache loads only pickles that it has signed. Read the key with cache.get().")
+        return self._backend._item(data)
+
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_") or not hasattr(type(self._backend), name):
-            raise AttributeError(f"cache.client has no {name}. It has get_client, make_key and the cache's methods.")
+            raise AttributeError(f"cache.client has no {name}. Use get_client() or the cache's methods.")
         return getattr(self._backend, name)

@@ -1,8 +1,9 @@
 """A connection for redis-py that runs Redis' commands in this process, against an alias's folder, node or cluster."""
 
+# mypy: disable-error-code="no-untyped-call"
+
 from __future__ import annotations
 
-import itertools
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -16,15 +17,18 @@ from django_keyspace.exceptions import (
     AuthenticationFailed,
     KeyspaceError,
     LocalError,
+    NoSpace,
     TransportError,
     UnknownOutcome,
+    ValueTooLarge,
     error_from_code,
 )
 from django_keyspace.operations import BLOCKS, RUNS, WRITES, Call, Limits, check_call
 from django_keyspace.operations.steps import Steps, run_steps
+from django_keyspace.store.collections.words import score_text
 from django_keyspace.store.redis.errors import error_reply
 from django_keyspace.store.redis.isolation import RedisDatabase
-from django_keyspace.store.redis.protocol import NULL_ARRAY, ErrorReply, Request, Status, Verbatim
+from django_keyspace.store.redis.protocol import NULL_ARRAY, ErrorReply, MapReply, Request, Status, Verbatim, flattened
 from django_keyspace.store.redis.scripts import LIBRARY
 from django_keyspace.store.redis.session import SUBSCRIPTIONS, Listener, Session
 from django_keyspace.store.redis.table import Context
@@ -134,7 +138,9 @@ class InProcessConnection(redis.Connection):
             return None
         if kind in (Status, Verbatim, str):
             return self._converted((reply if kind is str else reply.text).encode(errors="replace"), decodes)
-        items = itertools.chain.from_iterable(reply.items()) if isinstance(reply, Mapping) else reply
+        if kind is float:
+            return self._converted(score_text(reply), decodes)
+        items = flattened(MapReply(reply.items()) if isinstance(reply, Mapping) else reply)
         return [self._converted(item, decodes) for item in items]
 
     def _run(self, session: Session, request: Request) -> object:
@@ -175,7 +181,9 @@ class InProcessConnection(redis.Connection):
         except _LOST:
             raise
         except KeyspaceError as error:
-            if isinstance(error, LocalError) and session.kind_of(requests[0]) == "read":  # too large a reply
+            # A node of 0.2.0 reports too large a reply after it has applied the writes.
+            may_have_written = isinstance(error, ValueTooLarge) and session.kind_of(requests[0]) == "write"
+            if isinstance(error, LocalError | NoSpace) and not may_have_written:
                 return [self._run(session, request) for request in requests]
             answers = [(error.code, str(error))] * len(waiting)
         for (index, (steps, _)), (word, result) in zip(waiting.items(), answers, strict=True):

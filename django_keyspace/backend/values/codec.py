@@ -40,7 +40,16 @@ from django_keyspace.backend.values.read_cache import Payload, clear_read_caches
 from django_keyspace.conf import COMPRESS_MIN_BYTES_DEFAULT, Config
 from django_keyspace.exceptions import CannotSerialize, DamagedStore
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
-from django_keyspace.store.record import HEADER_BYTES, NATIVE_TAGS, Flag, Tag, content_of, deadline_of, inflate
+from django_keyspace.store.record import (
+    COLLECTION_TYPES,
+    HEADER_BYTES,
+    NATIVE_TAGS,
+    Flag,
+    Tag,
+    content_of,
+    deadline_of,
+    inflate,
+)
 from django_keyspace.store.record import SIGNATURE_BYTES as SIGNATURE_BYTES
 from django_keyspace.store.tag_records import PLACEHOLDER, Current, inner_record
 
@@ -387,10 +396,10 @@ class Codec:
         return record if record[1] & _SIGNED or deadline_of(record)[0] else None
 
     def counts_as_missing(self, record: bytes | None) -> bool:
-        """Return True if there is no record, or an evictable one that this alias cannot read."""
+        """Return True if there is no record, or an evictable value that this alias cannot read."""
         if record is None:
             return True
-        if record[1] & _EVICTABLE:
+        if record[1] & _EVICTABLE and record[0] not in COLLECTION_TYPES:
             try:
                 self.decode(record)
             except Unreadable:

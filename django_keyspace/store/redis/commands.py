@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from django_keyspace.store.redis import information, keys, scripts, strings, transactions
+from django_keyspace.store.redis import collections, information, keys, scripts, strings, transactions
 from django_keyspace.store.redis.table import COMMANDS, Command
 
-__all__ = ["COMMANDS", "find_command", "information", "keys", "scripts", "strings", "transactions"]
+__all__ = ["COMMANDS", "collections", "find_command", "information", "keys", "scripts", "strings", "transactions"]
 
 
 def find_command(name: bytes) -> Command | None:

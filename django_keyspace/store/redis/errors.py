@@ -6,6 +6,7 @@ import logging
 from typing import Final
 
 from django_keyspace.exceptions import (
+    CommandError,
     KeyspaceError,
     LeadershipLost,
     NoLeader,
@@ -21,7 +22,7 @@ from django_keyspace.store.redis.protocol import ErrorReply
 
 NOT_AN_INTEGER: Final = "ERR value is not an integer or out of range"
 OVERFLOW: Final = "ERR increment or decrement would overflow"
-VALUE_ERRORS: Final = (NotANumber, NumberOverflow, WrongType)
+VALUE_ERRORS: Final = (CommandError, NotANumber, NumberOverflow, WrongType)
 """Errors that depend on a stored value. As in Redis, they fail one command and not its transaction."""
 
 logger = logging.getLogger("django_keyspace.node")

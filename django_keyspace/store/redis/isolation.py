@@ -41,13 +41,16 @@ class RedisDatabase(OriginalsDatabase):
         self._flags = flags
         if not all(self._holds(number, (kind.decode(), *rest)) for number, (kind, *rest) in conditions):
             return None
-        return read_budget().collect(map(self.command, requests))
+        return read_budget().collect(self._command(request, keeps_types=True) for request in requests)
 
     def command(self, request: list[bytes]) -> object:
         """Run a command, and return its reply or its error as a Lua value.
 
         Errors that Redis would not have, such as a key that is too long, are raised.
         """
+        return self._command(request, keeps_types=False)
+
+    def _command(self, request: list[bytes], *, keeps_types: bool) -> object:
         row = find_command(request[0])
         try:
             if row is None:
@@ -57,7 +60,7 @@ class RedisDatabase(OriginalsDatabase):
                 raise ErrorReply("ERR Wrong number of args calling Redis command from script")
             if row.kind in ("session", "server", "control"):
                 raise ErrorReply("ERR This Redis command is not allowed from script")
-            return reply_to_lua(self._run(row.steps(self._command_context, request[1:])))
+            return reply_to_lua(self._run(row.steps(self._command_context, request[1:])), keeps_types)
         except (ErrorReply, *VALUE_ERRORS) as error:
             return reply_to_lua(error_reply(error))
 

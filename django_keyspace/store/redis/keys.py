@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from hashlib import blake2b
 from threading import Lock
-from typing import Final
+from typing import Any, Final
 
 from django_keyspace.exceptions import ValueTooLarge
 from django_keyspace.operations import AFTER, DEADLINE_MS_MAX, INT64_MIN, KEY_BYTES_MAX, PAGE_ROWS_MAX, ops
@@ -15,7 +15,8 @@ from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import count_keys
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.redis_patterns import Pattern
-from django_keyspace.store.record import HEADER_BYTES, deadline_of
+from django_keyspace.store.collections import size_of
+from django_keyspace.store.record import COLLECTION_TYPES, deadline_of
 from django_keyspace.store.redis.protocol import OK, ErrorReply, Status
 from django_keyspace.store.redis.table import (
     ALL_KEYS,
@@ -58,7 +59,12 @@ command("touch", -2, "read", ALL_KEYS)(exists)
 
 @command("type", 2, "read", ONE_KEY)
 def type_(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    return Status("string" if (yield from ops.exists(context.database, arguments[0])) else "none")
+    record = yield from ops.get(context.database, arguments[0])
+    return Status("none" if record is None else _type_of(record))
+
+
+def _type_of(record: bytes) -> str:
+    return COLLECTION_TYPES.get(record[0], "string")
 
 
 @command("rename", 3, "write", (1, 2, 1))
@@ -113,7 +119,8 @@ for _name in ("expire", "pexpire", "expireat", "pexpireat"):
 
 @command("persist", 2, "write", ONE_KEY)
 def persist(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    record = yield from context.swap(arguments[0], ("touch", context.database, arguments[0], None))
+    database, key = context.database, arguments[0]
+    _, (record, _) = yield from ops.atomic((), (("get", database, key), ("touch", database, key, None)))
     return int(record is not None and deadline_of(record)[0] != 0)
 
 
@@ -184,25 +191,29 @@ def scan(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     cursor, *options = arguments
     if not cursor.isdigit() or len(cursor) > 20 or len(options) % 2:
         raise ErrorReply("ERR invalid cursor") if not len(options) % 2 else syntax_error()
-    pattern, rows, is_of_type = ANY, ROWS_DEFAULT, True
+    pattern, rows, wanted = ANY, ROWS_DEFAULT, None
     for word, option in zip(map(bytes.upper, options[::2]), options[1::2], strict=True):
         if word == b"MATCH":
             pattern = _pattern(option)
         elif word == b"COUNT":
             rows = integer_of(option)
         elif word == b"TYPE":
-            is_of_type = option.lower() == b"string"
+            wanted = option.lower().decode("latin-1")
         else:
             raise syntax_error()
     if rows < 1:
         raise syntax_error()
     start = _cursors.key(int(cursor)) if int(cursor) else b""
     skip = AFTER if start else False
-    keys, more = yield from ops.list_page(
-        context.database, pattern.prefix, start, skip, True, min(rows, PAGE_ROWS_MAX), False
+    page: list[Any]
+    page, more = yield from ops.list_page(
+        context.database, pattern.prefix, start, skip, True, min(rows, PAGE_ROWS_MAX), wanted is not None
     )
+    keys = page if wanted is None else [key for key, _ in page]
     place = _cursors.put(keys[-1]) if more and keys else 0
-    return [b"%d" % place, pattern.filter(keys) if is_of_type else []]
+    if wanted is not None:
+        keys = [key for key, record in page if _type_of(record) == wanted]
+    return [b"%d" % place, pattern.filter(keys)]
 
 
 @command("keys", 2, "multistep")
@@ -244,5 +255,7 @@ def memory(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     """``MEMORY USAGE``: the stored size of a record."""
     if arguments[0].upper() != b"USAGE" or len(arguments) not in (2, 4):
         raise ErrorReply("ERR unknown subcommand or wrong number of arguments for 'memory'. Use MEMORY USAGE key.")
-    length = yield from ops.length(context.database, arguments[1])
-    return None if length is None else length + HEADER_BYTES + len(arguments[1])
+    record = yield from ops.get(context.database, arguments[1])
+    if record is None:
+        return None
+    return len(arguments[1]) + (size_of(record) if record[0] in COLLECTION_TYPES else len(record))

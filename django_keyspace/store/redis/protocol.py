@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from django_keyspace.exceptions import ProtocolError
+from django_keyspace.store.collections.words import score_text
 
 INLINE_BYTES_MAX: Final = 64 * 1024
 ARGUMENTS_MAX: Final = 1024 * 1024
@@ -44,6 +45,23 @@ class Verbatim:
     """A RESP3 verbatim string, which is a bulk string in RESP2."""
 
     text: str
+
+
+class SetReply(list[Any]):
+    """A RESP3 set, which is an array in RESP2."""
+
+
+class PairsReply(list[Any]):
+    """An array of pairs in RESP3, and one flat array in RESP2."""
+
+
+class MapReply(PairsReply):
+    """Pairs that are a map in RESP3."""
+
+
+def flattened(reply: Sequence[Any]) -> Sequence[Any]:
+    """Return the items of an array as RESP2 has them."""
+    return [item for pair in reply for item in pair] if isinstance(reply, PairsReply) else reply
 
 
 class NullArray:
@@ -230,10 +248,15 @@ def encode(reply: Any, version: int) -> bytes:
         return encode(text, 2) if version == 2 else b"=%d\r\ntxt:%b\r\n" % (len(text) + 4, text)
     if kind is NullArray:
         return b"*-1\r\n" if version == 2 else b"_\r\n"
+    if kind is float:
+        return encode(score_text(reply), 2) if version == 2 else b",%b\r\n" % score_text(reply)
     if isinstance(reply, Mapping):
-        parts = [encode(part, version) for pair in reply.items() for part in pair]
-        return (b"*%d\r\n" % len(parts) if version == 2 else b"%%%d\r\n" % len(reply)) + b"".join(parts)
-    return b"".join(encode_in_parts(list(reply), version))
+        reply, kind = MapReply(reply.items()), MapReply
+    parts = flattened(reply) if version == 2 or kind is MapReply else reply
+    head = b"*%d\r\n" % len(parts)
+    if version == 3 and kind in (MapReply, SetReply):
+        head = b"%b%d\r\n" % (b"%" if kind is MapReply else b"~", len(reply))
+    return b"".join([head, *[encode(part, version) for part in parts]])
 
 
 def encode_in_parts(reply: Any, version: int) -> list[bytes]:

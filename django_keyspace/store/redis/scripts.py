@@ -8,7 +8,17 @@ from hashlib import sha1
 from typing import TYPE_CHECKING, Final
 
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.redis.protocol import OK, ErrorReply, Status
+from django_keyspace.store.collections.words import score_text
+from django_keyspace.store.redis.protocol import (
+    NULL_ARRAY,
+    OK,
+    ErrorReply,
+    MapReply,
+    PairsReply,
+    SetReply,
+    Status,
+    flattened,
+)
 from django_keyspace.store.redis.table import (
     command,
 )
@@ -21,6 +31,7 @@ if TYPE_CHECKING:
 SCRIPTS_MAX: Final = 1_000
 SCRIPT_BYTES_MAX: Final = 100_000
 LIBRARY: Final = "redis"
+_ARRAYS: Final = {kind.__name__.encode(): kind for kind in (SetReply, PairsReply, MapReply)}
 
 
 class ScriptCache:
@@ -73,12 +84,22 @@ def evalsha(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     return reply_from_lua(script_result(answer, text=False))
 
 
-def reply_to_lua(reply: object) -> object:
-    """Convert a reply to the Lua value that ``redis.pcall`` returns."""
+def reply_to_lua(reply: object, keeps_types: bool = False) -> object:
+    """Convert a reply to the Lua value that ``redis.pcall`` returns.
+
+    Arguments:
+        keeps_types: mark the types of RESP3 for :func:`reply_from_lua`, instead of converting them to those of RESP2.
+    """
     if isinstance(reply, Status | ErrorReply):
         return {"ok" if isinstance(reply, Status) else "err": reply.text}
-    if isinstance(reply, list):
-        return [reply_to_lua(item) for item in reply]
+    if isinstance(reply, float):
+        return {"double": score_text(reply)} if keeps_types else score_text(reply)
+    if isinstance(reply, list | tuple):
+        if keeps_types and isinstance(reply, SetReply | PairsReply):
+            return [{"array": type(reply).__name__}, *(reply_to_lua(item, True) for item in reply)]
+        return [reply_to_lua(item, keeps_types) for item in flattened(reply)]
+    if reply is NULL_ARRAY:
+        return {"null": ""} if keeps_types else False
     return False if reply is None else reply
 
 
@@ -86,7 +107,11 @@ def reply_from_lua(value: object) -> object:
     """Convert a Lua value to a reply: the reverse of :func:`reply_to_lua`."""
     if isinstance(value, dict) and value:
         ((field, text),) = value.items()
+        if field in (b"double", b"null"):
+            return float(text) if text else NULL_ARRAY
         return (Status if field == b"ok" else ErrorReply)(text.decode(errors="replace"))
+    if isinstance(value, list) and value and isinstance(value[0], dict) and b"array" in value[0]:
+        return _ARRAYS[value[0][b"array"]](map(reply_from_lua, value[1:]))
     if isinstance(value, list | dict):
         return [reply_from_lua(item) for item in value]
     return None if value is False else value

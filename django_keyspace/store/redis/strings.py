@@ -7,9 +7,10 @@ from functools import partial
 from typing import Final
 
 from django_keyspace.exceptions import NotANumber, WrongType
-from django_keyspace.operations import DEADLINE_MS_MAX, INT64_MAX, INT64_MIN, KEEP, Expire, Value, ops
+from django_keyspace.operations import DEADLINE_MS_MAX, INT64_MAX, INT64_MIN, KEEP, Call, Expire, Value, ops
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import Flag, unchanged, unpack_header
+from django_keyspace.store.collections.words import add_floats, float_text
+from django_keyspace.store.record import COLLECTION_TYPES, Flag, unchanged, unpack_header
 from django_keyspace.store.redis.errors import OVERFLOW, VALUE_ERRORS
 from django_keyspace.store.redis.protocol import OK, ErrorReply
 from django_keyspace.store.redis.table import (
@@ -23,8 +24,6 @@ from django_keyspace.store.redis.table import (
 )
 from django_keyspace.store.redis.values import (
     EVICTABLE,
-    add_floats,
-    float_text,
     float_value,
     integer_of,
     piece_of,
@@ -43,7 +42,8 @@ def get(context: Context, arguments: Sequence[bytes]) -> Steps[bytes | None]:
 @command("mget", -2, "read", ALL_KEYS)
 def mget(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     records = yield from ops.get_many(context.database, tuple(arguments))
-    return context.reply_budget().collect(map(context.data_of, records))
+    strings = (None if record and record[0] in COLLECTION_TYPES else record for record in records)
+    return context.reply_budget().collect(map(context.data_of, strings))
 
 
 @command("strlen", 2, "read", ONE_KEY)
@@ -83,6 +83,12 @@ def _options(words: Sequence[bytes], *allowed: bytes) -> tuple[set[bytes], tuple
     return names, expiry
 
 
+def _swap_string(context: Context, key: bytes, write: Call) -> Steps[bytes | None]:
+    """Apply a write, and return the string that the key had before. For a collection, ``length`` fails and undoes it."""
+    _, results = yield from ops.atomic((), (("length", context.database, key), ("get", context.database, key), write))
+    return context.data_of(results[1])
+
+
 @command("set", -3, "write", ONE_KEY)
 def set_(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     key, data, *words = arguments
@@ -91,7 +97,7 @@ def set_(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     presence = "absent" if b"NX" in options else "present" if b"XX" in options else "always"
     call = ("set", context.database, key, value_of(data, context.flags), expire, presence)
     if b"GET" in options:
-        return context.data_of((yield from context.swap(key, call)))
+        return (yield from _swap_string(context, key, call))
     return OK if (yield call) else None
 
 
@@ -139,7 +145,7 @@ def msetnx(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 @command("getdel", 2, "write", ONE_KEY)
 def getdel(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    return context.data_of((yield from ops.remove(context.database, arguments[0])))
+    return (yield from _swap_string(context, arguments[0], ("delete", context.database, arguments[0])))
 
 
 @command("getex", -2, "change", ONE_KEY)
@@ -151,10 +157,10 @@ def getex(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     try:
         expire = expire_of(*expiry, "getex") if expiry else None
     except ErrorReply:
-        if (yield from ops.exists(context.database, key)):  # Redis checks the key before the expiry
+        if (yield from ops.length(context.database, key)) is not None:  # Redis checks the key before the expiry
             raise
         return None
-    return context.data_of((yield from context.swap(key, ("touch", context.database, key, expire))))
+    return (yield from _swap_string(context, key, ("touch", context.database, key, expire)))
 
 
 # --- Commands that modify a value

@@ -10,8 +10,7 @@ from dataclasses import dataclass
 from types import GeneratorType
 from typing import Final, Literal, TypeVar
 
-from django_keyspace.exceptions import error_from_code
-from django_keyspace.operations import Call, Limits, ops
+from django_keyspace.operations import Limits, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import frame_bytes_max_for
 from django_keyspace.store.record import Tag
@@ -80,15 +79,6 @@ class Context:
         if not self.is_isolated:
             raise NeedsIsolation
         record: bytes | None = yield from ops.get(self.database, key)
-        return record
-
-    def swap(self, key: bytes, write: Call) -> Steps[bytes | None]:
-        """Apply a write, and return the record that the key had just before it."""
-        results = yield from ops.batch((("get", self.database, key), write))
-        for status, result in results:
-            if status != "ok":
-                raise error_from_code(status, result)
-        record: bytes | None = results[0][1]
         return record
 
 

@@ -146,3 +146,48 @@ def test_redis_py_is_optional(store_folder, monkeypatch):
     assert cache.client.set("a", 1)
     with pytest.raises(NotSupported, match="pip install redis"):
         cache.client.get_client()
+
+
+def test_collections_cross_between_cache_and_client(cache, client):
+    name = cache.client.make_key
+    cache.sadd("s", "a", 1)
+    client.sadd(name("s"), "b", 2)
+    assert client.smembers(name("s")) == {b"a", b"b", b"1", b"2"} and cache.smembers("s", client=client) == {
+        "a",
+        "b",
+        1,
+        2,
+    }
+    cache.hset("h", "x", {"n": 1})
+    client.hset(name("h"), "y", cache.client.encode([2]))
+    assert cache.client.decode(client.hget(name("h"), "x")) == {"n": 1} and cache.hget("h", "y") == [2]
+    with pytest.raises(NotSupported, match="signed"):
+        cache.client.decode(pickle.dumps([1]))
+    with pytest.raises(redis.ResponseError):
+        cache.zcard("s")
+
+
+def test_scans_of_large_collections(client):
+    scores = {b"m%d" % number: number / 7 for number in range(1500)}
+    client.zadd("z", scores)
+    assert dict(client.zscan_iter("z")) == scores
+
+
+def test_a_pipeline_deletes_from_a_full_store(store_folder):
+    options = {"max_bytes": 2**20, "evictable": False}
+    client = DjangoRedisCache(store_folder, {"OPTIONS": options}).client.get_client()
+    with pytest.raises(redis.ResponseError, match="maxmemory"):
+        for number in range(1000):
+            client.rpush(number, b"x" * 20_000)
+    results = client.pipeline(transaction=False).set("a", b"x" * 50_000).delete(0).execute(raise_on_error=False)
+    assert results[1] == 1
+
+
+def test_collection_methods_during_an_outage(closed_port):
+    def cache_with(**options):
+        return DjangoRedisCache(f"keyspace://127.0.0.1:{closed_port}", {"OPTIONS": {"timeout_ms": 200, **options}})
+
+    ignoring = cache_with(IGNORE_EXCEPTIONS=True)
+    assert ignoring.sadd("s", 1) is None and ignoring.smembers("s") is None
+    with pytest.raises(redis.ConnectionError):
+        cache_with().zadd("z", {"a": 1})

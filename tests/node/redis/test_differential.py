@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from django_keyspace.operations import collections
 from django_keyspace.store.redis.commands import COMMANDS
 from django_keyspace.testing import running_cluster, running_node
 from tests.node.redis.helpers import address_of
@@ -115,11 +116,12 @@ class Client:
 
     def read(self) -> Any:
         line = self.file.readline().decode("latin-1")[:-2]
-        if line[0] not in "$*%:" or line in ("$-1", "*-1"):
+        if line[0] not in "$*%~:" or line in ("$-1", "*-1"):
             return line
         number = int(line[1:])
-        if line[0] in "*%":
-            return [self.read() for _ in range(number * (2 if line[0] == "%" else 1))]
+        if line[0] in "*%~":
+            items = [self.read() for _ in range(number * (2 if line[0] == "%" else 1))]
+            return items if line[0] == "*" else (line[0], items)
         return number if line[0] == ":" else self.file.read(number + 2)[:-2]
 
 
@@ -195,7 +197,7 @@ def outcome(run: Callable[[Client, list[Words]], Any], client: Client, program: 
 
 def test_every_command_on_data_is_generated() -> None:
     on_data = {name.upper() for name, row in COMMANDS.items() if row.kind not in ("session", "server", "control")}
-    assert on_data - set(FORMS) == {"MEMORY", "TIME"}
+    assert on_data - set(FORMS) == {"MEMORY", "TIME", *map(str.upper, collections.COMMANDS)}
 
 
 @pytest.mark.slow

@@ -1,0 +1,1 @@
+"""The cache's methods for hashes, sets, sorted sets and lists."""

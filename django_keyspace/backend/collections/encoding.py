@@ -1,0 +1,134 @@
+"""Converts between Python objects and the bytes inside a collection.
+
+A *member* of a set or sorted set is compared as bytes, so each object has exactly one form. Text and 64-bit integers are
+stored as a Redis client would send them. Other simple types, and text that looks like an integer, follow a marker and a letter.
+
+An *item*, which is a hash value or a list element, has the same form if it is simple. Otherwise it is a value of the alias's
+codec, signed like any other: the marker, ``v``, the tag, the flags and the payload.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+from uuid import UUID
+
+import msgpack
+
+from django_keyspace._utils.checksum import crc32
+from django_keyspace.backend.values.codec import Codec
+from django_keyspace.exceptions import CannotSerialize
+from django_keyspace.operations import INT64_MAX, INT64_MIN, Value
+from django_keyspace.store.plain_values import is_integer, text_tag_of
+from django_keyspace.store.record import Tag, pack_header
+
+_MARKER: Final = b"\xff\xfd"
+"""Neither UTF-8 nor the start of a common file format."""
+_SERIALIZED: Final = _MARKER + b"v"
+_NESTING_MAX: Final = 16
+_LOADERS: Final[dict[bytes, Callable[[bytes], object]]] = {
+    b"s": lambda data: data.decode(errors="surrogatepass"),
+    b"b": bytes,
+    b"i": lambda data: int(data, 16),
+    b"f": float,
+    b"?": b"1".__eq__,
+    b"n": lambda data: None,
+    b"u": lambda data: UUID(data.decode()),
+    b"t": lambda data: tuple(map(decode_member, msgpack.unpackb(data))),
+}
+
+
+def _simple(value: Any, is_exact: bool, depth: int = 0) -> bytes | None:
+    """Return the form of a simple object, or None. Unless ``is_exact``, a subclass is stored as its base class."""
+    kind = type(value)
+    if not is_exact and kind not in (str, int, bool):
+        kind = next((base for base in (str, int, float, bytes, tuple) if isinstance(value, base)), kind)
+    if kind is str:
+        try:
+            data = str.encode(value)
+        except UnicodeEncodeError:
+            return _MARKER + b"s" + str.encode(value, errors="surrogatepass")
+        return _MARKER + b"s" + data if is_integer(data) else data
+    if kind is int:
+        return b"%d" % value if INT64_MIN <= value <= INT64_MAX else _MARKER + b"i%x" % value
+    if kind is bytes:
+        is_plain = text_tag_of(value) == Tag.BYTES and not value.startswith(_MARKER)
+        return bytes(value) if is_plain else _MARKER + b"b" + value
+    if kind is float:
+        return _MARKER + b"f" + float.__repr__(value if is_exact or value else 0.0).encode()
+    if kind is bool:
+        return _MARKER + b"?%d" % value
+    if kind is UUID:
+        return _MARKER + b"u" + str(value).encode()
+    if kind is tuple and depth < _NESTING_MAX:
+        parts = [_simple(part, is_exact, depth + 1) for part in value]
+        return None if None in parts else _MARKER + b"t" + msgpack.packb(parts)
+    return _MARKER + b"n" if value is None else None
+
+
+def encode_member(member: object, *, is_exact: bool = False) -> bytes:
+    """Return the bytes of a member, or with ``is_exact`` of an item to search for. Raises CannotSerialize."""
+    data = _simple(member, is_exact)
+    if data is None:
+        raise CannotSerialize(
+            f"A {type(member).__name__} cannot be a member, or be searched for in a list. Use str, int, float, bytes, bool, "
+            "None, UUID or a tuple of these, such as an object's primary key. Nothing was changed."
+        )
+    return data
+
+
+def decode_member(data: bytes) -> Any:
+    """Return the object of a member. What a Redis client has stored is an integer, text or bytes."""
+    try:
+        return int(data) if is_integer(data) else data.decode()
+    except UnicodeDecodeError:
+        load = _LOADERS.get(data[2:3]) if data.startswith(_MARKER) else None
+    try:
+        return data if load is None else load(data[3:])
+    except (ValueError, TypeError, RecursionError, msgpack.UnpackException):
+        return data
+
+
+def encode_field(field: object) -> bytes:
+    """Return the bytes of a field name. As in Redis, ``1`` and ``"1"`` name one field. Raises CannotSerialize."""
+    if isinstance(field, bytes):
+        return bytes(field)
+    try:
+        if isinstance(field, str):
+            return str.encode(field, errors="surrogateescape")
+        if isinstance(field, int) and not isinstance(field, bool):
+            return b"%d" % field
+        if isinstance(field, float | UUID):
+            return str(field).encode()
+    except ValueError as error:
+        raise CannotSerialize(f"This field name cannot be stored: {error}. Nothing was changed.") from error
+    raise CannotSerialize(f"A {type(field).__name__} cannot name a field. Use text or a number. Nothing was changed.")
+
+
+def decode_field(data: bytes) -> str:
+    """Return a field name as text."""
+    return data.decode(errors="surrogateescape")
+
+
+def encode_item(codec: Codec, value: object) -> bytes:
+    """Return the bytes of a hash value or a list element. Raises what :meth:`Codec.encode` raises."""
+    data = _simple(value, is_exact=True)
+    return item_of(codec.encode(value)) if data is None else data
+
+
+def decode_item(codec: Codec, data: bytes) -> Any:
+    """Return the object of a hash value or a list element. Raises ``Unreadable``."""
+    record = record_in(data)
+    return decode_member(data) if record is None else codec.decode(record)
+
+
+def item_of(value: Value) -> bytes:
+    """Return the item that holds a serialized value."""
+    return _SERIALIZED + bytes(value[:2]) + value[2]
+
+
+def record_in(item: bytes) -> bytes | None:
+    """Return the serialized value in an item as a record, or None if the item is simple."""
+    if not item.startswith(_SERIALIZED) or len(item) < 5:
+        return None
+    return pack_header(item[3], item[4], crc32(item[5:]), 0, 0, 0) + item[5:]

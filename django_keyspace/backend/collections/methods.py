@@ -1,0 +1,612 @@
+"""``CollectionMethods``: the part of the cache for hashes, sets, sorted sets and lists.
+
+Each method turns its arguments into one of Redis' commands (``operations/collections.py``). Names, arguments and results are
+django-redis', or redis-py's where django-redis has none. With ``on_error="miss"``, a command answers None during an outage.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from decimal import Decimal
+from numbers import Real
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+from django_keyspace.backend.collections.encoding import (
+    decode_field,
+    decode_item,
+    decode_member,
+    encode_field,
+    encode_item,
+    encode_member,
+)
+from django_keyspace.backend.fallbacks import OUTAGES
+from django_keyspace.backend.keys import KeyMethods
+from django_keyspace.backend.twins import twins
+from django_keyspace.backend.values.codec import Unreadable
+from django_keyspace.exceptions import InvalidArgument, error_from_code
+from django_keyspace.operations import Call
+from django_keyspace.operations.collections import collection_call
+from django_keyspace.operations.steps import Steppable, Steps
+from django_keyspace.protocol.redis_patterns import Pattern
+
+if TYPE_CHECKING:
+    from django_keyspace.backend.alias import AliasState
+
+Version = int | str | None
+Score = float | Decimal | str
+"""A number, or in a range also Redis' ``"(5"`` (exclusive), ``"-inf"`` and ``"+inf"``."""
+Cast = Callable[[float], Any]
+End = Literal["LEFT", "RIGHT", "left", "right"]
+
+_SCAN_MEMBERS: Final = b"1000"
+_MISSING: Final = object()
+
+
+class CollectionMethods(KeyMethods, Steppable):
+    """A missing key is an empty collection. A key of another type raises ``WrongType``."""
+
+    _runtime: AliasState
+    _database: int
+
+    def _command(self, name: str, key: object, version: Version, *words: bytes) -> Call:
+        return collection_call(self._database, name, [self._key(key, version), *words], self._runtime.codec.flags)
+
+    def _item(self, data: bytes | None, default: object = None) -> Any:
+        if data is not None:
+            with contextlib.suppress(Unreadable):
+                return decode_item(self._runtime.codec, data)
+        return default
+
+    def _items(self, rows: Iterable[bytes] | None) -> list[Any]:
+        """Decode items, and leave out the unreadable ones."""
+        return [value for data in rows or () if (value := self._item(data, _MISSING)) is not _MISSING]
+
+    def _encoded_items(self, values: Iterable[object]) -> list[bytes]:
+        return [encode_item(self._runtime.codec, value) for value in values]
+
+    # ------------------------------------------------------------------------------------------- hashes
+
+    def _hset(
+        self,
+        key: object,
+        field: object = None,
+        value: object = None,
+        mapping: Mapping[Any, object] | None = None,
+        version: Version = None,
+    ) -> Steps[int]:
+        """Set a field, or those of a mapping. Returns how many were new."""
+        if field is None and mapping is None:
+            raise InvalidArgument("hset needs a field and a value, or mapping=. Nothing was changed.")
+        pairs = [*([] if field is None else [(field, value)]), *(mapping or {}).items()]
+        words = [word for name, item in pairs for word in (encode_field(name), encode_item(self._runtime.codec, item))]
+        return ((yield self._command("hset", key, version, *words)) or 0) if words else 0
+
+    hset, ahset = twins(_hset)
+
+    def _hsetnx(self, key: object, field: object, value: object, version: Version = None) -> Steps[bool]:
+        """Set a field if it is missing. Returns True if it was."""
+        return bool((yield self._command("hsetnx", key, version, encode_field(field), *self._encoded_items([value]))))
+
+    hsetnx, ahsetnx = twins(_hsetnx)
+
+    def _hget(self, key: object, field: object, default: Any = None, version: Version = None) -> Steps[Any]:
+        """Return a field's value, or ``default``."""
+        return self._item((yield self._command("hget", key, version, encode_field(field))), default)
+
+    hget, ahget = twins(_hget)
+
+    def _hmget(self, key: object, fields: Iterable[object], version: Version = None) -> Steps[list[Any]]:
+        """Return the values of some fields, with None for each missing one."""
+        names = [encode_field(field) for field in ([fields] if isinstance(fields, str | bytes) else fields)]
+        found = (yield self._command("hmget", key, version, *names)) if names else None
+        return [self._item(data) for data in found or [None] * len(names)]
+
+    hmget, ahmget = twins(_hmget)
+
+    def _hgetall(self, key: object, version: Version = None) -> Steps[dict[str, Any]]:
+        """Return a hash as a dict."""
+        pairs = (yield self._command("hgetall", key, version)) or ()
+        return {
+            decode_field(name): value for name, data in pairs if (value := self._item(data, _MISSING)) is not _MISSING
+        }
+
+    hgetall, ahgetall = twins(_hgetall)
+
+    def _hkeys(self, key: object, version: Version = None) -> Steps[list[str]]:
+        """Return the field names of a hash."""
+        return [decode_field(name) for name in (yield self._command("hkeys", key, version)) or ()]
+
+    hkeys, ahkeys = twins(_hkeys)
+
+    def _hvals(self, key: object, version: Version = None) -> Steps[list[Any]]:
+        """Return the values of a hash."""
+        return self._items((yield self._command("hvals", key, version)))
+
+    hvals, ahvals = twins(_hvals)
+
+    def _hlen(self, key: object, version: Version = None) -> Steps[int]:
+        """Return the number of fields."""
+        return (yield self._command("hlen", key, version)) or 0
+
+    hlen, ahlen = twins(_hlen)
+
+    def _hexists(self, key: object, field: object, version: Version = None) -> Steps[bool]:
+        """Return True if a hash has the field."""
+        return bool((yield self._command("hexists", key, version, encode_field(field))))
+
+    hexists, ahexists = twins(_hexists)
+
+    def _hdel(self, key: object, field: object, version: Version = None) -> Steps[int]:
+        """Delete a field. Returns 1 if it existed, otherwise 0."""
+        return (yield self._command("hdel", key, version, encode_field(field))) or 0
+
+    hdel, ahdel = twins(_hdel)
+
+    def _hincrby(self, key: object, field: object, amount: int = 1, version: Version = None) -> Steps[int | None]:
+        """Add to the integer in a field, which starts at 0. Returns the sum, or None during an ignored outage."""
+        total: int | None = yield self._command("hincrby", key, version, encode_field(field), _number(amount))
+        return total
+
+    hincrby, ahincrby = twins(_hincrby)
+
+    # ------------------------------------------------------------------------------------------- sets
+
+    def _sadd(self, key: object, *values: object, version: Version = None) -> Steps[int]:
+        """Add members to a set. Returns how many were new."""
+        return ((yield self._command("sadd", key, version, *map(encode_member, values))) or 0) if values else 0
+
+    sadd, asadd = twins(_sadd)
+
+    def _srem(self, key: object, *members: object, version: Version = None) -> Steps[int]:
+        """Remove members from a set. Returns how many it had."""
+        return ((yield self._command("srem", key, version, *map(encode_member, members))) or 0) if members else 0
+
+    srem, asrem = twins(_srem)
+
+    def _scard(self, key: object, version: Version = None) -> Steps[int]:
+        """Return the number of members of a set."""
+        return (yield self._command("scard", key, version)) or 0
+
+    scard, ascard = twins(_scard)
+
+    def _smembers(self, key: object, version: Version = None) -> Steps[set[Any]]:
+        """Return the members of a set."""
+        return set(_members((yield self._command("smembers", key, version))))
+
+    smembers, asmembers = twins(_smembers)
+
+    def _sismember(self, key: object, member: object, version: Version = None) -> Steps[bool]:
+        """Return True if a set has the member."""
+        return bool((yield self._command("sismember", key, version, encode_member(member))))
+
+    sismember, asismember = twins(_sismember)
+
+    def _smismember(self, key: object, *members: object, version: Version = None) -> Steps[list[bool]]:
+        """Return for each member whether a set has it."""
+        found = (yield self._command("smismember", key, version, *map(encode_member, members))) if members else None
+        return [bool(one) for one in found or [0] * len(members)]
+
+    smismember, asmismember = twins(_smismember)
+
+    def _smove(self, source: object, destination: object, member: object, version: Version = None) -> Steps[bool]:
+        """Move a member to another set atomically. Returns True if the source had it."""
+        return bool(
+            (yield self._command("smove", source, version, self._key(destination, version), encode_member(member)))
+        )
+
+    smove, asmove = twins(_smove)
+
+    def _spop(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
+        """Remove and return a random member, or None. With ``count``, return a set of up to so many."""
+        found = yield self._command("spop", key, version, *_optional(count))
+        return set(_members(found)) if count is not None else None if found is None else decode_member(found)
+
+    spop, aspop = twins(_spop)
+
+    def _srandmember(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
+        """Return a random member, or None. With ``count``, return a list; a negative one allows repeats."""
+        found = yield self._command("srandmember", key, version, *_optional(count))
+        return _members(found) if count is not None else None if found is None else decode_member(found)
+
+    srandmember, asrandmember = twins(_srandmember)
+
+    def _on_sets(self, name: str, keys: Iterable[object], version: Version, *destination: bytes) -> Call:
+        words = [*destination, *(self._key(key, version) for key in keys)]
+        return collection_call(self._database, name, words, self._runtime.codec.flags)
+
+    def _sdiff(self, *keys: object, version: Version = None) -> Steps[set[Any]]:
+        """Return the members of the first set that are in none of the others."""
+        return set(_members((yield self._on_sets("sdiff", keys, version))))
+
+    sdiff, asdiff = twins(_sdiff)
+
+    def _sinter(self, *keys: object, version: Version = None) -> Steps[set[Any]]:
+        """Return the members that are in all of the sets."""
+        return set(_members((yield self._on_sets("sinter", keys, version))))
+
+    sinter, asinter = twins(_sinter)
+
+    def _sunion(self, *keys: object, version: Version = None) -> Steps[set[Any]]:
+        """Return the members that are in any of the sets."""
+        return set(_members((yield self._on_sets("sunion", keys, version))))
+
+    sunion, asunion = twins(_sunion)
+
+    def _sdiffstore(
+        self, dest: object, *keys: object, version_dest: Version = None, version_keys: Version = None
+    ) -> Steps[int]:
+        """Replace ``dest`` with the result of :meth:`sdiff`, and return its size."""
+        return (yield self._on_sets("sdiffstore", keys, version_keys, self._key(dest, version_dest))) or 0
+
+    sdiffstore, asdiffstore = twins(_sdiffstore)
+
+    def _sinterstore(self, dest: object, *keys: object, version: Version = None) -> Steps[int]:
+        """Replace ``dest`` with the result of :meth:`sinter`, and return its size."""
+        return (yield self._on_sets("sinterstore", keys, version, self._key(dest, version))) or 0
+
+    sinterstore, asinterstore = twins(_sinterstore)
+
+    def _sunionstore(self, destination: object, *keys: object, version: Version = None) -> Steps[int]:
+        """Replace ``destination`` with the result of :meth:`sunion`, and return its size."""
+        return (yield self._on_sets("sunionstore", keys, version, self._key(destination, version))) or 0
+
+    sunionstore, asunionstore = twins(_sunionstore)
+
+    def _scan_page(
+        self, key: object, cursor: bytes, match: str | None, version: Version
+    ) -> Steps[tuple[bytes, list[Any]]]:
+        """Return the next cursor, which is empty at the end, and the members of one page."""
+        cursor, page = (yield self._command("sscan", key, version, cursor, b"COUNT", _SCAN_MEMBERS)) or (b"0", ())
+        members = _members(page)
+        if match:
+            matches = Pattern(match.encode(errors="surrogatepass")).matches
+            members = [one for one in members if type(one) is str and matches(one.encode(errors="surrogatepass"))]
+        return b"" if cursor == b"0" else cursor, members
+
+    def _sscan(
+        self, key: object, match: str | None = None, count: int | None = 10, version: Version = None
+    ) -> Steps[set[Any]]:
+        """Return the members of a set of any size, or the text members that match a Redis pattern. ``count`` has no effect."""
+        cursor, found = b"0", set[Any]()
+        while cursor:
+            cursor, members = yield from self._scan_page(key, cursor, match, version)
+            found.update(members)
+        return found
+
+    sscan, asscan = twins(_sscan)
+
+    def sscan_iter(
+        self, key: object, match: str | None = None, count: int | None = 10, version: Version = None
+    ) -> Iterator[Any]:
+        """Yield what :meth:`sscan` returns, reading a page at a time."""
+        cursor = b"0"
+        while cursor:
+            cursor, members = self._run(self._scan_page(key, cursor, match, version))
+            yield from members
+
+    async def asscan_iter(
+        self, key: object, match: str | None = None, count: int | None = 10, version: Version = None
+    ) -> AsyncIterator[Any]:
+        """Async version of :meth:`sscan_iter`."""
+        cursor = b"0"
+        while cursor:
+            cursor, members = await self._arun(self._scan_page(key, cursor, match, version))
+            for member in members:
+                yield member
+
+    # ------------------------------------------------------------------------------------------- sorted sets
+
+    def _zadd(
+        self,
+        key: object,
+        mapping: Mapping[Any, Score],
+        nx: bool = False,
+        xx: bool = False,
+        ch: bool = False,
+        incr: bool = False,
+        gt: bool = False,
+        lt: bool = False,
+        version: Version = None,
+    ) -> Steps[Any]:
+        """Set the scores of members, and return how many members were new.
+
+        Arguments:
+            nx, xx: only add new members; only update existing ones.
+            gt, lt: only raise scores; only lower them.
+            ch: count changed scores too.
+            incr: add to the score of one member, and return the sum, or None if an option prevents that.
+        """
+        options = [
+            word
+            for word, is_on in zip(b"NX XX CH INCR GT LT".split(), (nx, xx, ch, incr, gt, lt), strict=True)
+            if is_on
+        ]
+        words = [word for member, score in mapping.items() for word in (_number(score), encode_member(member))]
+        answer = (yield self._command("zadd", key, version, *options, *words)) if words else None
+        return answer if incr else answer or 0
+
+    zadd, azadd = twins(_zadd)
+
+    def _zincrby(self, key: object, amount: Score, value: object, version: Version = None) -> Steps[float | None]:
+        """Add to the score of the member ``value``, which starts at 0. Returns the sum, or None during an ignored outage."""
+        score: float | None = yield self._command("zincrby", key, version, _number(amount), encode_member(value))
+        return score
+
+    zincrby, azincrby = twins(_zincrby)
+
+    def _zrem(self, key: object, *values: object, version: Version = None) -> Steps[int]:
+        """Remove members from a sorted set. Returns how many it had."""
+        return ((yield self._command("zrem", key, version, *map(encode_member, values))) or 0) if values else 0
+
+    zrem, azrem = twins(_zrem)
+
+    def _zremrangebyscore(self, key: object, min: Score, max: Score, version: Version = None) -> Steps[int]:
+        """Remove the members with scores in a range. Returns their number."""
+        return (yield self._command("zremrangebyscore", key, version, _number(min), _number(max))) or 0
+
+    zremrangebyscore, azremrangebyscore = twins(_zremrangebyscore)
+
+    def _zremrangebyrank(self, key: object, min: int, max: int, version: Version = None) -> Steps[int]:
+        """Remove the members with ranks in an inclusive range. Returns their number."""
+        return (yield self._command("zremrangebyrank", key, version, _number(min), _number(max))) or 0
+
+    zremrangebyrank, azremrangebyrank = twins(_zremrangebyrank)
+
+    def _zcard(self, key: object, version: Version = None) -> Steps[int]:
+        """Return the number of members of a sorted set."""
+        return (yield self._command("zcard", key, version)) or 0
+
+    zcard, azcard = twins(_zcard)
+
+    def _zcount(self, key: object, min: Score, max: Score, version: Version = None) -> Steps[int]:
+        """Return the number of members with scores in a range."""
+        return (yield self._command("zcount", key, version, _number(min), _number(max))) or 0
+
+    zcount, azcount = twins(_zcount)
+
+    def _zscore(self, key: object, value: object, version: Version = None) -> Steps[float | None]:
+        """Return a member's score, or None."""
+        score: float | None = yield self._command("zscore", key, version, encode_member(value))
+        return score
+
+    zscore, azscore = twins(_zscore)
+
+    def _rank(self, name: str, key: object, value: object, withscore: bool, version: Version) -> Steps[Any]:
+        member = encode_member(value)
+        if not withscore:
+            return (yield self._command(name, key, version, member))
+        answers = yield "batch", [self._command(command, key, version, member) for command in (name, "zscore")]
+        for word, answer in answers:
+            if word != "ok":
+                if isinstance(error := error_from_code(word, answer), OUTAGES) and self._runtime.invalidations:
+                    return None
+                raise error
+        return None if answers[0][1] is None else [answer for _, answer in answers]
+
+    def _zrank(self, key: object, value: object, withscore: bool = False, version: Version = None) -> Steps[Any]:
+        """Return a member's rank from 0 for the lowest score, or ``[rank, score]``. Returns None if it is missing."""
+        return (yield from self._rank("zrank", key, value, withscore, version))
+
+    zrank, azrank = twins(_zrank)
+
+    def _zrevrank(self, key: object, value: object, withscore: bool = False, version: Version = None) -> Steps[Any]:
+        """Like :meth:`zrank`, from 0 for the highest score."""
+        return (yield from self._rank("zrevrank", key, value, withscore, version))
+
+    zrevrank, azrevrank = twins(_zrevrank)
+
+    def _ranked(
+        self, name: str, key: object, version: Version, words: list[bytes], cast: Cast | None
+    ) -> Steps[list[Any]]:
+        """Return the members of a range; with ``cast``, as pairs with their scores."""
+        if cast is None:
+            return _members((yield self._command(name, key, version, *words)))
+        pairs = yield self._command(name, key, version, *words, b"WITHSCORES")
+        return [(decode_member(member), cast(score)) for member, score in pairs or ()]
+
+    def _zrange(
+        self,
+        key: object,
+        start: int,
+        end: int,
+        desc: bool = False,
+        withscores: bool = False,
+        score_cast_func: Cast = float,
+        version: Version = None,
+    ) -> Steps[list[Any]]:
+        """Return the members, or ``(member, score)`` pairs, with ranks in an inclusive range. -1 is the last rank."""
+        name, cast = "zrevrange" if desc else "zrange", score_cast_func if withscores else None
+        return (yield from self._ranked(name, key, version, [_number(start), _number(end)], cast))
+
+    zrange, azrange = twins(_zrange)
+
+    def _zrevrange(
+        self,
+        key: object,
+        start: int,
+        end: int,
+        withscores: bool = False,
+        score_cast_func: Cast = float,
+        version: Version = None,
+    ) -> Steps[list[Any]]:
+        """Like :meth:`zrange`, from the highest score."""
+        return (yield from self._zrange(key, start, end, True, withscores, score_cast_func, version))
+
+    zrevrange, azrevrange = twins(_zrevrange)
+
+    def _zrangebyscore(
+        self,
+        key: object,
+        min: Score,
+        max: Score,
+        start: int | None = None,
+        num: int | None = None,
+        withscores: bool = False,
+        score_cast_func: Cast = float,
+        version: Version = None,
+    ) -> Steps[list[Any]]:
+        """Return the members, or pairs, with scores in a range: all of them, or ``num`` after skipping ``start``."""
+        words, cast = [_number(min), _number(max), *_limit(start, num)], score_cast_func if withscores else None
+        return (yield from self._ranked("zrangebyscore", key, version, words, cast))
+
+    zrangebyscore, azrangebyscore = twins(_zrangebyscore)
+
+    def _zrevrangebyscore(
+        self,
+        key: object,
+        max: Score,
+        min: Score,
+        start: int | None = None,
+        num: int | None = None,
+        withscores: bool = False,
+        score_cast_func: Cast = float,
+        version: Version = None,
+    ) -> Steps[list[Any]]:
+        """Like :meth:`zrangebyscore`, from the highest score."""
+        words, cast = [_number(max), _number(min), *_limit(start, num)], score_cast_func if withscores else None
+        return (yield from self._ranked("zrevrangebyscore", key, version, words, cast))
+
+    zrevrangebyscore, azrevrangebyscore = twins(_zrevrangebyscore)
+
+    def _pop_scored(self, name: str, key: object, count: int | None, version: Version) -> Steps[Any]:
+        found = yield self._command(name, key, version, _number(1 if count is None else count))
+        pairs = [(decode_member(member), score) for member, score in found or ()]
+        return next(iter(pairs), None) if count is None else pairs
+
+    def _zpopmin(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
+        """Remove and return the lowest ``(member, score)``, or None. With ``count``, return a list of up to so many."""
+        return (yield from self._pop_scored("zpopmin", key, count, version))
+
+    zpopmin, azpopmin = twins(_zpopmin)
+
+    def _zpopmax(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
+        """Like :meth:`zpopmin`, for the highest scores."""
+        return (yield from self._pop_scored("zpopmax", key, count, version))
+
+    zpopmax, azpopmax = twins(_zpopmax)
+
+    # ------------------------------------------------------------------------------------------- lists
+
+    def _lpush(self, key: object, *values: object, version: Version = None) -> Steps[int]:
+        """Insert items at the head of a list, one after the other. Returns its length."""
+        return (yield self._command("lpush" if values else "llen", key, version, *self._encoded_items(values))) or 0
+
+    lpush, alpush = twins(_lpush)
+
+    def _rpush(self, key: object, *values: object, version: Version = None) -> Steps[int]:
+        """Append items to a list. Returns its length."""
+        return (yield self._command("rpush" if values else "llen", key, version, *self._encoded_items(values))) or 0
+
+    rpush, arpush = twins(_rpush)
+
+    def _pop_items(self, name: str, key: object, count: int | None, version: Version) -> Steps[Any]:
+        found = yield self._command(name, key, version, *_optional(count))
+        return self._item(found) if count is None or found is None else self._items(found)
+
+    def _lpop(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
+        """Remove and return the first item, or a list of up to ``count``. Returns None if the key is missing."""
+        return (yield from self._pop_items("lpop", key, count, version))
+
+    lpop, alpop = twins(_lpop)
+
+    def _rpop(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
+        """Like :meth:`lpop`, from the tail."""
+        return (yield from self._pop_items("rpop", key, count, version))
+
+    rpop, arpop = twins(_rpop)
+
+    def _llen(self, key: object, version: Version = None) -> Steps[int]:
+        """Return the length of a list."""
+        return (yield self._command("llen", key, version)) or 0
+
+    llen, allen = twins(_llen)
+
+    def _lindex(self, key: object, index: int, version: Version = None) -> Steps[Any]:
+        """Return the item at an index, or None."""
+        return self._item((yield self._command("lindex", key, version, _number(index))))
+
+    lindex, alindex = twins(_lindex)
+
+    def _lrange(self, key: object, start: int, end: int, version: Version = None) -> Steps[list[Any]]:
+        """Return the items in an inclusive range of indexes. -1 is the last index."""
+        return self._items((yield self._command("lrange", key, version, _number(start), _number(end))))
+
+    lrange, alrange = twins(_lrange)
+
+    def _lset(self, key: object, index: int, value: object, version: Version = None) -> Steps[bool]:
+        """Replace the item at an index, and return True. Raises ``CommandError`` if there is none."""
+        return bool((yield self._command("lset", key, version, _number(index), *self._encoded_items([value]))))
+
+    lset, alset = twins(_lset)
+
+    def _ltrim(self, key: object, start: int, end: int, version: Version = None) -> Steps[bool]:
+        """Keep only the items in an inclusive range of indexes, and return True."""
+        return bool((yield self._command("ltrim", key, version, _number(start), _number(end))))
+
+    ltrim, altrim = twins(_ltrim)
+
+    def _lrem(self, key: object, count: int, value: object, version: Version = None) -> Steps[int]:
+        """Remove the first ``count`` occurrences of a value: all for 0, the last ones if negative. Returns their number."""
+        return (yield self._command("lrem", key, version, _number(count), encode_member(value, is_exact=True))) or 0
+
+    lrem, alrem = twins(_lrem)
+
+    def _lpos(self, key: object, value: object, version: Version = None) -> Steps[int | None]:
+        """Return the index of a value's first occurrence, or None."""
+        index: int | None = yield self._command("lpos", key, version, encode_member(value, is_exact=True))
+        return index
+
+    lpos, alpos = twins(_lpos)
+
+    def _linsert(
+        self,
+        key: object,
+        where: Literal["BEFORE", "AFTER", "before", "after"],
+        refvalue: object,
+        value: object,
+        version: Version = None,
+    ) -> Steps[int]:
+        """Insert an item beside ``refvalue``. Returns the length: -1 if the list lacks ``refvalue``, 0 if it is missing."""
+        words = [encode_field(where), encode_member(refvalue, is_exact=True), *self._encoded_items([value])]
+        return (yield self._command("linsert", key, version, *words)) or 0
+
+    linsert, alinsert = twins(_linsert)
+
+    def _lmove(
+        self, first_list: object, second_list: object, src: End = "LEFT", dest: End = "RIGHT", version: Version = None
+    ) -> Steps[Any]:
+        """Move an item from one end of a list to an end of another, atomically. Returns the item, or None."""
+        words = [self._key(second_list, version), encode_field(src), encode_field(dest)]
+        return self._item((yield self._command("lmove", first_list, version, *words)))
+
+    lmove, almove = twins(_lmove)
+
+
+METHOD_NAMES: Final = frozenset(name for name in vars(CollectionMethods) if f"_{name}" in vars(CollectionMethods))
+"""The sync methods that are made from steps."""
+
+
+def _number(number: object) -> bytes:
+    """Return the word for a score, a bound or an index. The store parses it."""
+    if isinstance(number, int) and not isinstance(number, bool) and number.bit_length() < 1024:
+        return b"%d" % number
+    if isinstance(number, str | Decimal):
+        return str(number).encode(errors="replace")
+    if isinstance(number, Real) and not isinstance(number, int):
+        return repr(float(number)).encode()
+    raise InvalidArgument(f"Expected a number, not a {type(number).__name__}. For a datetime, pass its timestamp().")
+
+
+def _optional(count: int | None) -> list[bytes]:
+    return [] if count is None else [_number(count)]
+
+
+def _limit(start: int | None, num: int | None) -> list[bytes]:
+    if start is None and num is None:
+        return []
+    return [b"LIMIT", _number(start or 0), _number(-1 if num is None else num)]
+
+
+def _members(rows: Iterable[bytes] | None) -> list[Any]:
+    return [decode_member(data) for data in rows or ()]
