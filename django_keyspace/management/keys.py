@@ -6,20 +6,25 @@ import os
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import islice
 from typing import Any, Final
 
 from django_keyspace.aliases import keyspace_cache
 from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.backend.collections.encoding import decode_field, decode_member, record_in
 from django_keyspace.backend.tagging import tag_store
 from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.conf import Config, make_config
-from django_keyspace.exceptions import InvalidArgument, InvalidKey, NotSupported
+from django_keyspace.exceptions import InvalidArgument, InvalidKey, NotSupported, WrongType
 from django_keyspace.management.output.value_display import INVALIDATED, NOT_READ, DisplayedValue, show
 from django_keyspace.management.targets import Target, target_from
+from django_keyspace.management.transfer.collection_copy import CollectionChanged, is_collection, portions
 from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.operations import Value, check_key
+from django_keyspace.operations.collections import collection_call
 from django_keyspace.operations.range_scans import RangeCount
 from django_keyspace.operations.steps import run_steps
+from django_keyspace.store.collections import length_of, size_of
 from django_keyspace.store.tag_records import (
     RESERVED_PREFIX,
     UNCOUNTED_KEY,
@@ -31,6 +36,7 @@ from django_keyspace.store.tag_records import (
     tag_names,
 )
 
+_MEMBERS_SHOWN: Final = 100
 TYPES: Final[dict[str, Callable[[str], Any]]] = {
     "text": str,
     "integer": int,
@@ -113,6 +119,32 @@ class Keys:
         inner = show(inner_record(record), now_ms, decode)
         return replace(shown, kind=inner.kind, value=inner.value)
 
+    def _show_key(self, key: bytes, record: bytes, now_ms: int) -> DisplayedValue:
+        """Like :meth:`show`, and read the first members of a collection."""
+        shown = self.show(record, now_ms)
+        if not is_collection(record):
+            return shown
+        shown = replace(shown, size_bytes=size_of(record), length=length_of(record))
+        try:
+            if shown.kind == "zset":
+                lowest = [key, b"0", b"%d" % (_MEMBERS_SHOWN - 1), b"WITHSCORES"]
+                pairs = self._do(*collection_call(self.database, "zrange", lowest))
+                return replace(shown, value=[(decode_member(member), score) for member, score in pairs])
+            _, words = next(portions(Database(self._do, self.database), key, shown.kind))
+        except (CollectionChanged, WrongType):
+            return shown
+        if shown.kind == "hash":
+            pairs = islice(zip(words[::2], words[1::2], strict=True), _MEMBERS_SHOWN)
+            return replace(shown, value={decode_field(name): self._item(item) for name, item in pairs})
+        return replace(shown, value=[self._item(item) for item in words[:_MEMBERS_SHOWN]])
+
+    def _item(self, item: bytes) -> Any:
+        record = record_in(item)
+        if record is None:
+            return decode_member(item)
+        shown = show(record, 0, None if self._cache is None else self._decode)
+        return shown.text() if shown.value is NOT_READ else shown.value
+
     def _tag_records(self, keys: list[bytes]) -> list[bytes | None]:
         return list(self._do("get_many", self.database, [*keys, UNCOUNTED_KEY])[:-1])
 
@@ -148,14 +180,14 @@ class Keys:
     def read(self, stored: bytes, now_ms: int) -> DisplayedValue | None:
         """Return the value of a stored key."""
         record = self._do("get", self.database, stored)
-        return None if record is None else self.show(record, now_ms)
+        return None if record is None else self._show_key(stored, record, now_ms)
 
     def rows(self, prefix: str) -> Iterator[Row]:
         """Keys that begin with a prefix, in order, and their records."""
         now_ms = self.now_ms()
         for key, record in Database(self._do, self.database).rows(self.stored_prefix(prefix)):
             if not key.startswith(RESERVED_PREFIX):
-                yield Row(self.named(key), self.show(record, now_ms))
+                yield Row(self.named(key), self._show_key(key, record, now_ms))
 
     def count(self, prefix: str) -> int:
         """Return the number of keys that begin with a prefix."""

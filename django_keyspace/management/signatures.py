@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 from dataclasses import dataclass
 from time import monotonic
@@ -10,14 +11,19 @@ from typing import Final
 from django.core.cache.backends.base import default_key_func
 
 from django_keyspace.aliases import keyspace_cache
+from django_keyspace.backend.collections.encoding import item_of, record_in
 from django_keyspace.backend.values.codec import resigned_payload, signing_key_index
+from django_keyspace.exceptions import ConditionFailed
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.targets import Target, UnusedStore, target_from
+from django_keyspace.management.transfer.collection_copy import CollectionChanged, Words, portions
 from django_keyspace.management.transfer.record_pages import Database, write_all
 from django_keyspace.operations import KEEP, Call
-from django_keyspace.store.record import Flag, unchanged
+from django_keyspace.operations.collections import collection_call
+from django_keyspace.store.record import COLLECTION_TYPES, Flag, unchanged
 
 UNKNOWN_KEY_REMEDY: Final = "Add the old key to SECRET_KEY_FALLBACKS, then run manage.py keyspace_resign."
+_PASSES_MAX: Final = 20
 
 
 @dataclass(slots=True)
@@ -50,7 +56,10 @@ def count_signatures(alias: str, limit_s: float = math.inf) -> SignatureCounts:
         if monotonic() > end_s:
             counts.is_complete = False
             break
-        counts.fallback += len(_outdated([row for row in rows if not row[1][1] & Flag.EVICTABLE], counts))
+        kept = [row for row in rows if not row[1][1] & Flag.EVICTABLE]
+        counts.fallback += len(_outdated(kept, counts))
+        for key, record in kept:
+            _resign_items(database, key, record, counts, dry_run=True, end_s=end_s)
     return counts
 
 
@@ -79,6 +88,55 @@ def _resign(database: Database, prefix: bytes, counts: SignatureCounts, dry_run:
             # A concurrent touch changes the revision and keeps the old signature.
             changed = [(key, now) for (key, _), (done, now) in zip(rows, results, strict=True) if not done and now]
             rows = _outdated(changed, counts)
+        for key, record in page:
+            _resign_items(database, key, record, counts, dry_run=dry_run)
+
+
+def _resign_items(
+    database: Database, key: bytes, record: bytes, counts: SignatureCounts, *, dry_run: bool, end_s: float = math.inf
+) -> None:
+    """Re-sign the values of a hash or a list, which counts as one record. Raises ConditionFailed if it keeps changing."""
+    type_name, signers = COLLECTION_TYPES.get(record[0]), set[int | None]()
+    if type_name not in ("hash", "list"):
+        return
+    for _ in range(_PASSES_MAX):
+        revisions, is_done, position = set[int](), True, 0
+        with contextlib.suppress(CollectionChanged):  # it is gone
+            for revision, words in portions(database, key, type_name):
+                if monotonic() > end_s:
+                    counts.is_complete = False
+                    break
+                revisions.add(revision)
+                if type_name == "hash":
+                    writes = _item_writes(database.number, "hset", key, words[::2], words[1::2], signers)
+                else:
+                    places = [b"%d" % index for index in range(position, position + len(words))]
+                    writes = _item_writes(database.number, "lset", key, places, words, signers)
+                    position += len(words)
+                if writes and not dry_run:
+                    database.execute("atomic", [(database.number, ("revision", key, revision))], writes)
+                    is_done = False
+        # Only a pass without writes proves success. A change to a list may move items past the cursor.
+        if dry_run or (is_done and (type_name == "hash" or len(revisions) <= 1)):
+            counts.fallback += any(signers)
+            counts.unknown += None in signers and not record[1] & Flag.EVICTABLE
+            return
+    raise ConditionFailed(f"The {type_name} {key!r:.100} kept changing. Pause its writers, and run the command again.")
+
+
+def _item_writes(
+    database: int, command: str, key: bytes, places: Words, items: Words, signers: set[int | None]
+) -> list[Call]:
+    """Return the writes for the items that a fallback key has signed. Adds the index of each item's key to ``signers``."""
+    writes = []
+    for place, item in zip(places, items, strict=True):
+        record = record_in(item)
+        if record is not None and record[1] & Flag.SIGNED:
+            signers.add(index := signing_key_index(record))
+            if index:
+                resigned = item_of((record[0], record[1], resigned_payload(record)))
+                writes.append(collection_call(database, command, [key, place, resigned]))
+    return writes
 
 
 def _outdated(rows: list[tuple[bytes, bytes]], counts: SignatureCounts) -> list[tuple[bytes, bytes]]:

@@ -58,6 +58,8 @@ class FakeRedis(socketserver.StreamRequestHandler):
                     raise ConnectionAbortedError("as the test wants it")
                 value = records[key][0]
                 return bulk(value) if value is not None else b"-WRONGTYPE Operation against a key\r\n"
+            case [b"TYPE", key]:
+                return b"+stream\r\n" if records[key][0] is None else b"+string\r\n"
             case [b"PTTL", key]:
                 return b":%d\r\n" % records[key][1]
         return b"-ERR unknown command\r\n" if words[0] not in (b"CLIENT", b"AUTH") else b"+OK\r\n"

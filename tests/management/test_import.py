@@ -28,7 +28,7 @@ REDIS_RECORDS = {b"k:%02d" % number: (b"value %d" % number, -1) for number in ra
     b"padded": (b"007", -1),
     b"soon": (b"gone in a minute", 60_000),
     b"binary": (b"\xff\xfe", -1),
-    b"a list": (None, -1),
+    b"a stream": (None, -1),
     b"k:\xff": (b"its key is not UTF-8", -1),
 }
 
@@ -61,7 +61,7 @@ def imported(source: str, **options) -> str:
 def test_strings_of_a_redis_become_values_of_the_alias(cache, redis) -> None:
     said = imported(f"redis://{redis.address}/0")
     assert "Imported 24 records." in said
-    assert "Left out 1: not a string." in said
+    assert "Left out 1: streams and other unsupported types." in said
     assert "Left out 1: refused." in said
     assert "not UTF-8" in said
     assert cache.get("k:07") == "value 7"

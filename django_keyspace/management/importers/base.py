@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 from urllib.parse import SplitResult
@@ -26,13 +26,16 @@ class Row:
     Attributes:
         key, value: bytes.
         deadline_ms: in milliseconds since the epoch; None if it never expires.
-        form: ``text``, ``bytes`` or ``bool`` if the source says that the value is; otherwise empty.
+        form: ``text``, ``bytes`` or ``bool`` if the source says that the value is; otherwise empty. For a collection,
+            its type.
+        words: reads a collection, as the arguments of its command for adding.
     """
 
     key: bytes
     value: bytes
     deadline_ms: int | None = None
     form: str = ""
+    words: Callable[[], Iterator[bytes]] | None = None
 
 
 @dataclass(slots=True)

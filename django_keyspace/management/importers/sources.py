@@ -7,7 +7,9 @@ becomes milliseconds since the epoch.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from importlib import import_module
+from itertools import chain, count
 from typing import Any, Final
 from urllib.parse import SplitResult, urlsplit
 
@@ -26,6 +28,7 @@ from django_keyspace.management.importers.base import (
 )
 from django_keyspace.management.importers.kyoto import KyotoSource, TokyoSource
 from django_keyspace.management.importers.memcached import MemcachedSource
+from django_keyspace.operations.collections import ADD_COMMANDS
 from django_keyspace.store.clock import wall_ms
 
 __all__ = ["PAGE_KEYS", "SOURCES", "Page", "Row", "Source", "open_source"]
@@ -67,7 +70,7 @@ def _library(name: str, distribution: str) -> Any:
 
 
 class RedisSource:
-    """Reads the strings of one Redis (or Valkey) database, by SCAN. Other types have no counterpart here and are counted."""
+    """Reads one Redis (or Valkey) database, by SCAN. Streams and the types of modules are only counted."""
 
     def __init__(self, url: str, parts: SplitResult) -> None:
         address_of(parts, _REDIS_PORT)
@@ -149,19 +152,41 @@ class RedisSource:
         for key in keys:
             pipeline.get(key)
             pipeline.pttl(key)
+            pipeline.type(key)
         answers = pipeline.execute(raise_on_error=False)
         now_ms = wall_ms()
         page = Page([], mark, len(keys))
-        for key, value, left_ms in zip(keys, answers[::2], answers[1::2], strict=True):
-            if isinstance(value, self._refusal) and "WRONGTYPE" in str(value):
-                page.skip("not a string")
-            elif isinstance(value, Exception):
-                raise value
-            elif isinstance(left_ms, Exception):
-                raise left_ms
-            elif value is not None and left_ms >= -1:  # or else it has expired since the scan
-                page.rows.append(Row(key, value, None if left_ms == -1 else now_ms + left_ms))
+        for key, value, left_ms, kind in zip(keys, answers[::3], answers[1::3], answers[2::3], strict=True):
+            is_string = not (isinstance(value, self._refusal) and "WRONGTYPE" in str(value))
+            for answer in (left_ms, value if is_string else kind):
+                if isinstance(answer, Exception):
+                    raise answer
+            if value is None or left_ms < -1 or kind == b"none":  # it has expired since the scan
+                continue
+            deadline_ms = None if left_ms == -1 else now_ms + left_ms
+            if is_string:
+                page.rows.append(Row(key, value, deadline_ms))
+            elif (form := kind.decode()) in ADD_COMMANDS:
+                page.rows.append(Row(key, b"", deadline_ms, form, partial(self._words, key, form)))
+            else:
+                page.skip("streams and other unsupported types")
         return page
+
+    def _words(self, key: bytes, form: str) -> Iterator[bytes]:
+        client = self._client
+        with said_plainly(self._parts):
+            if form == "hash":
+                yield from chain.from_iterable(client.hscan_iter(key, count=PAGE_KEYS))
+            elif form == "set":
+                yield from client.sscan_iter(key, count=PAGE_KEYS)
+            elif form == "zset":
+                for member, score in client.zscan_iter(key, count=PAGE_KEYS):
+                    yield from (repr(score).encode(), member)
+            else:
+                for start in count(0, PAGE_KEYS):
+                    yield from (items := client.lrange(key, start, start + PAGE_KEYS - 1))
+                    if len(items) < PAGE_KEYS:
+                        return
 
     def close(self) -> None:
         """End the connection."""

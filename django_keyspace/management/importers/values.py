@@ -115,6 +115,11 @@ def value_of(row: Row, values: str, *, trusts_pickles: bool, is_djangos: bool = 
     return value
 
 
+def is_packed_pickle(data: bytes) -> bool:
+    """Return whether the bytes are a pickle, also a compressed one."""
+    return is_pickle(_unpacked(data))
+
+
 def _serialized(payload: bytes) -> Any:
     try:
         return as_json(payload)

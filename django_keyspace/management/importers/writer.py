@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 import re
 from collections import Counter
@@ -11,10 +12,14 @@ from typing import Final
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.cache import KeyspaceCache
-from django_keyspace.exceptions import KeyspaceError, NoSpace
+from django_keyspace.backend.collections.encoding import encode_item, encode_member
+from django_keyspace.exceptions import LocalError, NoSpace, ValueTooLarge
 from django_keyspace.management.importers.base import Page, Row
-from django_keyspace.management.importers.values import SkippedRecord, value_of
+from django_keyspace.management.importers.values import SkippedRecord, is_packed_pickle, value_of
+from django_keyspace.management.transfer.collection_copy import CollectionWriter
+from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.operations import Call, Value, check_key
+from django_keyspace.operations.collections import MEMBER_BYTES_MAX
 from django_keyspace.store.record import Flag
 from django_keyspace.store.tag_records import RESERVED_PREFIX
 
@@ -82,6 +87,40 @@ class Importer:
                 self.imported += len(calls)
             else:
                 self._write(calls, rows)
+        self._add_collections([row for row in page.rows if row.words and row.key.startswith(self._prefix)])
+
+    def _add_collections(self, rows: list[Row]) -> None:
+        cache, options = self._cache, self._options
+        target = Database(cache._runtime.safe_engine.execute, cache._database)
+        writer, lasting = CollectionWriter(target, keeps_existing=options.keeps_existing), set()
+        for row in rows:
+            with self._leaving_out(row):
+                key, words = self._key(row.key[len(self._prefix) :]), self._words(row)
+                if options.dry_run:
+                    self.imported += sum(1 for _ in words) > 0
+                    continue
+                writer.put(key, row.form, words, 0 if options.raw else cache._runtime.codec.flags, row.deadline_ms)
+                if row.deadline_ms is None:
+                    lasting.add(key)
+        writer.flush()
+        self.imported += len(writer.stored)
+        self.left_out.update({"there already": writer.existing, "evicted, because the store is full": writer.evicted})
+        for key in lasting.intersection(writer.stored):
+            self._note(key)
+
+    def _words(self, row: Row) -> Iterator[bytes]:
+        """Yield the words of a collection, unchanged unless django-redis has serialized them."""
+        options, codec = self._options, self._cache._runtime.codec
+        has_items = row.form in ("hash", "list")
+        for index, word in enumerate(row.words() if row.words else ()):
+            is_name_or_score = row.form in ("hash", "zset") and not index % 2
+            if not is_name_or_score and not options.raw and options.values != "bytes":
+                if options.values != "auto" or is_packed_pickle(word):
+                    value = value_of(Row(b"", word), options.values, trusts_pickles=options.trusts_pickles)
+                    word = encode_item(codec, value) if has_items else encode_member(value)
+            if len(word) > (codec.limit_bytes if has_items and not is_name_or_score else MEMBER_BYTES_MAX):
+                raise ValueTooLarge(f"One of its members has {len(word):,} bytes, which is too many.")
+            yield word
 
     def gone(self) -> tuple[int, bool]:
         """Return how many of the imported records were evicted meanwhile, and whether that is exact.
@@ -107,7 +146,7 @@ class Importer:
             if not row.key.startswith(self._prefix):
                 self.left_out["without the prefix"] += 1
                 continue
-            if row.key.startswith(RESERVED_PREFIX):  # a node's Redis port lists them
+            if row.words or row.key.startswith(RESERVED_PREFIX):  # a node's Redis port lists the latter
                 continue
             made = self._made(row)
             if made is None:
@@ -125,16 +164,22 @@ class Importer:
 
     def _made(self, row: Row) -> tuple[bytes, Value] | None:
         """Return the key and the value to store, or None if the record is left out."""
-        try:
+        with self._leaving_out(row):
             return self._key(row.key[len(self._prefix) :]), self._value(row)
+        return None
+
+    @contextlib.contextmanager
+    def _leaving_out(self, row: Row) -> Iterator[None]:
+        """Count a row that cannot be converted."""
+        try:
+            yield
         except SkippedRecord as left_out:
             self._leave_out(row, str(left_out), "")
-        except KeyspaceError as error:
+        except LocalError as error:
             self._leave_out(row, "refused", str(error))
         except UnicodeDecodeError as error:
-            what = "The value is" if error.object is row.value else "The key is"
+            what = "The key is" if error.object == row.key[len(self._prefix) :] else "The value is"
             self._leave_out(row, "refused", f"{what} not UTF-8: use --values bytes, or --raw for keys.")
-        return None
 
     def _key(self, key: bytes) -> bytes:
         if not self._options.raw:

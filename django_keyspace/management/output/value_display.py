@@ -16,7 +16,7 @@ import msgpack
 
 from django_keyspace.backend.values.codec import SIGNATURE_BYTES
 from django_keyspace.exceptions import DamagedStore
-from django_keyspace.management.output.tables import duration, plain, size
+from django_keyspace.management.output.tables import counted, duration, plain, size
 from django_keyspace.operations import VALUE_BYTES_MAX_DEFAULT
 from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, inflate, payload_of, unpack_header
 
@@ -48,6 +48,7 @@ class DisplayedValue:
         is_evictable: whether a full store may drop it.
         value: the value, or :data:`NOT_READ`.
         tags: the tags that the value depends on.
+        length: the number of members of a collection. ``value`` may have only the first ones.
     """
 
     kind: str
@@ -56,6 +57,7 @@ class DisplayedValue:
     is_evictable: bool
     value: Any
     tags: tuple[str, ...] = ()
+    length: int | None = None
 
     @property
     def left(self) -> str:
@@ -67,7 +69,10 @@ class DisplayedValue:
         """Type, size and time left."""
         kept = "" if self.is_evictable else ", never evicted"
         expires = "never expires" if self.expires_ms is None else f"expires in {duration(self.expires_ms)}"
-        return f"{self.kind}, {size(self.size_bytes)}, {expires}{kept}"
+        members = "" if self.length is None else f" of {counted(self.length, 'member')}"
+        if self.length is not None and self.value is not NOT_READ and len(self.value) < self.length:
+            members += f" (the first {len(self.value):,} are shown)"
+        return f"{self.kind}{members}, {size(self.size_bytes)}, {expires}{kept}"
 
     def text(self, characters_max: int | None = None) -> str:
         """The value for a terminal, cut to so many characters if need be."""
@@ -90,6 +95,7 @@ class DisplayedValue:
             "expires_ms": self.expires_ms,
             "evictable": self.is_evictable,
             **({"tags": list(self.tags)} if self.tags else {}),
+            **({} if self.length is None else {"length": self.length}),
         }
         value = self.value
         if value is NOT_READ:

@@ -11,6 +11,7 @@ from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.targets import TIMEOUT_MS, Target
+from django_keyspace.management.transfer.collection_copy import CollectionWriter, copy_collections, is_collection
 from django_keyspace.management.transfer.copy_plan import CopyPlan
 from django_keyspace.management.transfer.object_copy import ModelCopy, find_models
 from django_keyspace.management.transfer.record_pages import Database, belongs_to_tags, is_lease, write_all
@@ -148,11 +149,20 @@ class RecordCopy:
         for rows in source.pages(self.plan.prefix, self._mark.key):
             locks = [row for row in rows if is_lease(row[1]) and not belongs_to_tags(*row)]
             values = [row for row in rows if not is_lease(row[1]) and not belongs_to_tags(*row)]
-            self._count(target.put(values, keeps_existing=self.plan.keeps_existing))
+            self._count(
+                target.put(
+                    [row for row in values if not is_collection(row[1])], keeps_existing=self.plan.keeps_existing
+                )
+            )
+            self._copy_collections(source, target, [key for key, record in values if is_collection(record)])
             if self.copies_locks:
                 self._count(target.put(locks, keeps_existing=True))  # never take a lock from its holder
             self._mark.key = rows[-1][0]
             self.marks.write(self._mark)
+
+    def _copy_collections(self, source: Database, target: Database, keys: list[bytes]) -> None:
+        writer = CollectionWriter(target, keeps_existing=self.plan.keeps_existing)
+        self._count(copy_collections(source, writer, keys, self.warnings))
 
     def _copy_models(self, source: Database, target: Database) -> None:
         prefixes, others = find_models(source)

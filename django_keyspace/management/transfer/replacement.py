@@ -15,6 +15,7 @@ from django_keyspace.exceptions import ConfigurationError, NoSpace
 from django_keyspace.management.output.tables import counted, size
 from django_keyspace.management.targets import Target
 from django_keyspace.management.transfer.backup_file import Description
+from django_keyspace.management.transfer.collection_copy import is_collection
 from django_keyspace.management.transfer.copy_plan import CopyPlan, require_database
 from django_keyspace.management.transfer.object_copy import ModelCopy, find_models
 from django_keyspace.management.transfer.record_copy import RecordCopy
@@ -27,6 +28,7 @@ from django_keyspace.management.transfer.record_pages import (
     write_all,
 )
 from django_keyspace.operations import MODELS_BASE, PAGE_ROWS_MAX, Call
+from django_keyspace.store.collections import size_of
 from django_keyspace.store.record import Flag, flags_and_bucket
 from django_keyspace.store.tag_records import RESERVED_PREFIX
 
@@ -101,7 +103,7 @@ class Replacement(RecordCopy):
         if self.source.status()["used_bytes"] <= limit:
             return
         needed = sum(
-            len(key) + len(record)
+            len(key) + size_of(record)
             for database, _ in self.plan.parts()
             for key, record in Database(self.source.engine.execute, database).rows()
             if not flags_and_bucket(record)[0] & Flag.EVICTABLE
@@ -142,13 +144,18 @@ class Replacement(RecordCopy):
             )
 
     def _copy_records(self, source: Database, target: Database) -> None:
+        collections: list[bytes] = []
+
         def calls() -> Iterator[Call]:
             for key, record in _differences(source, target):
-                if record is not None:
+                if record is not None and is_collection(record):
+                    collections.append(key)
+                elif record is not None:
                     self._count(1)
                     yield call_for(target.number, key, record)
 
         write_all(target.execute, calls())
+        self._copy_collections(source, target, collections)
 
     def _copy_model(self, copy: ModelCopy) -> None:
         copy.run(keeps_existing=False, skip_ids=self.skip_ids, replaces=True)
@@ -170,7 +177,9 @@ def _differences(source: Database, target: Database) -> Iterator[tuple[bytes, by
     for key, rows in groupby(merge(theirs, ours), key=itemgetter(0)):
         records = {side: record for _, side, record in rows}
         wanted, present = records.get("source"), records.get("target")
-        if present is None or not (is_lease(present) or (wanted and fingerprint(wanted) == fingerprint(present))):
+        # The record of a large collection is only its root, so equal records prove nothing.
+        is_equal = wanted and present and not wanted[1] & Flag.PAGED and fingerprint(wanted) == fingerprint(present)
+        if present is None or not (is_lease(present) or is_equal):
             yield key, wanted
 
 

@@ -1,0 +1,152 @@
+"""Reads and writes hashes, sets, sorted sets and lists in portions. A collection appears in its target whole, or not at all."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+from typing import Final
+
+from django_keyspace.exceptions import KeyspaceError, error_from_code
+from django_keyspace.management.transfer.record_pages import BATCH_BYTES_MAX, Database
+from django_keyspace.operations import Call, Expire
+from django_keyspace.operations.collections import ADD_COMMANDS, collection_call
+from django_keyspace.store.record import COLLECTION_TYPES, Flag, deadline_of
+
+Words = Sequence[bytes]
+_PORTION_WORDS: Final = 2000
+_TEMPORARY_PREFIX: Final = b"\xffpartial:"
+_TEMPORARY_MS: Final = 600_000
+"""The rest of an interrupted copy expires this long after its last portion."""
+_ATTEMPTS: Final = 3
+
+
+class CollectionChanged(Exception):
+    """A collection was changed or deleted while it was being read."""
+
+
+def is_collection(record: bytes) -> bool:
+    """Return whether a record is a hash, set, sorted set or list."""
+    return record[0] in COLLECTION_TYPES
+
+
+def portions(database: Database, key: bytes, type_name: str) -> Iterator[tuple[int, Words]]:
+    """Yield the revision and the words of each portion. Raises :class:`CollectionChanged` if the collection is gone."""
+    cursor = b"0"
+    while True:
+        found = database.execute(*collection_call(database.number, "portion", [key, cursor]))
+        if found is None or found[0] != type_name:
+            raise CollectionChanged
+        _, revision, cursor, words = found
+        yield revision, words
+        if cursor == b"0":
+            return
+
+
+class CollectionWriter:
+    """Writes collections to a database. Small ones wait for :meth:`flush`, to share a commit.
+
+    Attributes:
+        stored: the keys that were written.
+        existing: how many were left out because their keys exist.
+        evicted: how many were evicted before they were complete.
+    """
+
+    def __init__(self, target: Database, *, keeps_existing: bool = False) -> None:
+        self._target = target
+        self._keeps_existing = keeps_existing
+        self._waiting: list[tuple[bytes, Call]] = []
+        self._waiting_bytes = 0
+        self.stored: list[bytes] = []
+        self.existing = self.evicted = 0
+
+    def put(self, key: bytes, type_name: str, words: Iterable[bytes], flags: int, deadline_ms: int | None) -> None:
+        """Replace a key with the collection that ``words`` make up, as the arguments of its command for adding."""
+        database, parts = self._target.number, _split(words, 2 if type_name in ("hash", "zset") else 1)
+        first, second = next(parts, None), next(parts, None)
+        if first is None:
+            return
+        conditions = [(database, ("absent", key))] if self._keeps_existing else []
+        touch = ("touch", database, key, ("at", deadline_ms) if deadline_ms else None)
+
+        def add(name: bytes, part: Words, expire: Expire = None) -> Call:
+            return collection_call(database, ADD_COMMANDS[type_name], [name, *part], flags, expire)
+
+        if second is None:
+            self._waiting.append((key, ("atomic", conditions, [("delete", database, key), add(key, first), touch])))
+            self._waiting_bytes += sum(map(len, first)) + 100 * len(first)
+            if self._waiting_bytes >= BATCH_BYTES_MAX:
+                self.flush()
+            return
+        execute, temporary = self._target.execute, _TEMPORARY_PREFIX + os.urandom(8)
+        present = [(database, ("present", temporary))]
+        try:
+            execute(*add(temporary, first, _TEMPORARY_MS))
+            for part in chain([second], parts):
+                renew = ("touch", database, temporary, _TEMPORARY_MS)
+                if not execute("atomic", present, [add(temporary, part), renew])[0]:
+                    break
+            is_done, failed = execute("atomic", present + conditions, [("rename", database, temporary, key), touch])
+        finally:
+            with contextlib.suppress(KeyspaceError):
+                execute("delete", database, temporary)
+        if is_done:
+            self.stored.append(key)
+        elif failed == 0:
+            self.evicted += 1
+        else:
+            self.existing += 1
+
+    def flush(self) -> None:
+        """Write the small collections. Raises the first refusal."""
+        waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
+        answers = self._target.execute("batch", [call for _, call in waiting]) if waiting else []
+        for (key, _), (word, answer) in zip(waiting, answers, strict=True):
+            if word != "ok":
+                raise type(error_from_code(word, answer))(f"Key {key!r:.100} was not written: {answer}")
+            if answer[0]:
+                self.stored.append(key)
+            else:
+                self.existing += 1
+
+
+def _split(words: Iterable[bytes], per_member: int) -> Iterator[Words]:
+    part: list[bytes] = []
+    size_bytes = 0
+    for word in words:
+        if not len(part) % per_member and (len(part) >= _PORTION_WORDS or size_bytes >= BATCH_BYTES_MAX):
+            yield part
+            part, size_bytes = [], 0
+        part.append(word)
+        size_bytes += len(word)
+    if part:
+        yield part
+
+
+def copy_collections(source: Database, writer: CollectionWriter, keys: Iterable[bytes], warnings: list[str]) -> int:
+    """Copy collections, and return how many were stored. One that keeps changing is copied as it was read, with a warning."""
+    for key in keys:
+        if key.startswith(_TEMPORARY_PREFIX):
+            continue
+        for attempt in range(1, _ATTEMPTS + 1):
+            record = source.get(key)
+            if record is None or not is_collection(record):
+                break
+            type_name, revisions = COLLECTION_TYPES[record[0]], set[int]()
+            words = _words(portions(source, key, type_name), revisions, may_change=attempt == _ATTEMPTS)
+            with contextlib.suppress(CollectionChanged):
+                writer.put(key, type_name, words, record[1] & int(Flag.EVICTABLE), deadline_of(record)[0])
+                if len(revisions) > 1:
+                    warnings.append(f"The {type_name} {key!r:.100} changed during the copy, which may be inexact.")
+                break
+    writer.flush()
+    return len(writer.stored)
+
+
+def _words(read: Iterable[tuple[int, Words]], revisions: set[int], *, may_change: bool) -> Iterator[bytes]:
+    for revision, words in read:
+        revisions.add(revision)
+        if len(revisions) > 1 and not may_change:
+            raise CollectionChanged
+        yield from words
