@@ -32,7 +32,7 @@ from django_keyspace.exceptions import CannotSerialize, DamagedStore, WrongType
 from django_keyspace.kyoto.errors import ImproperlyConfigured, as_kt_error
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
 from django_keyspace.store.options import StoreOptions
-from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, inflate, payload_of, unpack_header
+from django_keyspace.store.record import COLLECTION_TYPES, HEADER_BYTES, Flag, Tag, inflate, payload_of, unpack_header
 
 KT_BINARY: Final = "binary"
 """Text as UTF-8; whatever is stored is read as text."""
@@ -62,6 +62,8 @@ def stored_form(record: bytes, limit_bytes: int) -> tuple[int, bytes]:
         DamagedStore: it is not what was written. (Also kt's ServerError.)
     """
     tag, flags, checksum, _, _, _ = unpack_header(record)
+    if tag in COLLECTION_TYPES:
+        raise as_kt_error(WrongType(f"The key holds a {COLLECTION_TYPES[tag]} of Django's cache, not a single value."))
     payload = record[HEADER_BYTES:]
     try:
         if crc32(payload) != checksum:

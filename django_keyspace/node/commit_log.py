@@ -17,6 +17,7 @@ from django_keyspace.exceptions import KeyspaceError, LockTimeout, StorageError
 from django_keyspace.node.script_barrier import Granted, Hold, ScriptBarrier
 from django_keyspace.node.write_queue import BYTES_MAX, CALLS_MAX, Done, Proposal, WriteQueue, bytes_of, calls_of
 from django_keyspace.operations import Call
+from django_keyspace.operations.collections import is_brief
 from django_keyspace.operations.results import Members
 
 logger = logging.getLogger("django_keyspace.node")
@@ -280,7 +281,8 @@ class LocalLog:
         if size_bytes > HERE_BYTES_MAX or began_s < self._write_here_from_s or len(calls) > HERE_CALLS_MAX:
             return None
         for call in calls:
-            if (call[5][0] if call[0] == "once" else call[0]) not in QUICK_WRITES:
+            inner = call[5] if call[0] == "once" else call
+            if inner[0] not in QUICK_WRITES and not is_brief(inner):
                 return None
         try:
             results = self._store.write_many(calls, wait_s=0)

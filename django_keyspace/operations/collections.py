@@ -19,9 +19,9 @@ from django_keyspace.operations.arguments import KEY_BYTES_MAX, Expire, Limits, 
 OPERATIONS: Final = frozenset({"collection_read", "collection_write"})
 
 MEMBERS_PER_CALL_MAX: Final = 20_000
-"""The most members, fields or keys that the arguments of one command may name."""
-MEMBERS_VISITED_MAX: Final = 100_000
-"""The most members that one command may remove, draw, look up or store, besides those that it names."""
+"""The most members, fields or keys that one command may name, or draw at random."""
+MEMBERS_VISITED_MAX: Final = 50_000
+"""The most members that one command may remove, look up or store, besides those that it names."""
 MEMBER_BYTES_MAX: Final = 2**16
 """The longest member of a set or sorted set, and the longest field name."""
 REPLY_BYTES_MAX: Final = 32 * 2**20
@@ -121,6 +121,11 @@ ADD_COMMANDS: Final = {"hash": "hset", "set": "sadd", "zset": "zadd", "list": "r
 _ROWS: Final = COMMANDS | OWN_COMMANDS
 _RANDOM: Final = frozenset({"spop", "srandmember", "hrandfield", "zrandmember"})
 _OPTIONS_MAX: Final = 5
+_BRIEF: Final = frozenset(
+    {"hset", "hmset", "hsetnx", "hincrby", "hincrbyfloat", "hdel", "sadd", "srem", "smove", "zadd", "zincrby", "zrem"}
+    | {"lpush", "rpush", "lpushx", "rpushx", "lset", "ltrim"}
+)
+_BRIEF_WORDS_MAX: Final = 32
 
 
 def collection_call(
@@ -142,6 +147,11 @@ def collection_call(
 def command_of(call: Sequence[Any]) -> Command:
     """Return the row of the command that either operation carries."""
     return _ROWS[call[2]]
+
+
+def is_brief(call: Sequence[Any]) -> bool:
+    """Return whether any operation is a ``collection_write`` that takes no longer than a plain write of some keys."""
+    return call[0] == "collection_write" and call[2] in _BRIEF and len(call[3]) <= _BRIEF_WORDS_MAX
 
 
 def created_keys(call: Sequence[Any]) -> list[bytes]:

@@ -21,6 +21,7 @@ from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
 from django_keyspace.operations import Call, is_retry
 from django_keyspace.store import clock, deduplication
 from django_keyspace.store.apply import apply
+from django_keyspace.store.collections.pages import LostPages
 from django_keyspace.store.concurrency.locking import LockClosed, WriterLock
 from django_keyspace.store.digest import digest
 from django_keyspace.store.environment import META_OVERLAY, Environment
@@ -109,6 +110,7 @@ class ReplicatedStore(Store):
         super()._reset()
         self._applied_index = 0
         self._sessions_due_ms = 0
+        self._lost_pages = LostPages()
 
     @property
     def applied_index(self) -> int:
@@ -315,7 +317,7 @@ class ReplicatedStore(Store):
 
     def _due(self, txn: Any, environment: Environment, log_ms: int) -> list[Call]:
         context = self._seen(txn, environment, log_ms)
-        calls: list[Call] = []
+        calls = self._lost_pages.find(txn, environment)  # of a folder that became this cluster
         if expiry.is_sweep_due(context):
             calls.append(("sweep", SWEEP_RECORDS))
         if not self._sessions_due_ms - _SESSIONS_CHECK_MS <= log_ms < self._sessions_due_ms:

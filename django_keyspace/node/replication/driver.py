@@ -175,6 +175,10 @@ class RaftDriver(LogDriver):
         """See :meth:`LogDriver.readers`."""
         return self._versions.readers()
 
+    def logged_version(self) -> int:
+        """See :meth:`LogDriver.logged_version`."""
+        return self._versions.logged_version()
+
     def append(self, data: bytes) -> Entry:
         """See :meth:`LogDriver.append`."""
         try:

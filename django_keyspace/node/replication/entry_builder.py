@@ -54,7 +54,7 @@ class EntryBuilder:
         self._scheduler = parts.scheduler
         self._log_clock = log_clock
         self._settings = parts.settings
-        self._said_version = ENTRY_VERSION_OLDEST
+        self._version = ENTRY_VERSION_OLDEST
 
     def pack_waiting(self) -> None:
         """Make entries of what waits, if it is time, as long as there may be more under way.
@@ -93,8 +93,6 @@ class EntryBuilder:
                 refused = [plan.refusal if grows else None for grows in self._machine.growing(calls)]
             if readers.behind:
                 refused = self._too_new(calls, readers, refused)
-            if readers.version != self._said_version:
-                self._say(readers.version)
         except KeyspaceError as error:
             self._fail(group, len(calls), error)
             return
@@ -107,7 +105,7 @@ class EntryBuilder:
             self._proposals.answer(group, [])
             return
         size_bytes = bytes_of(group.proposals)
-        pack = partial(pack_calls, log_ms, [*upkeep, *calls], readers.version, size_bytes)
+        pack = partial(pack_calls, log_ms, [*upkeep, *calls], self._version_for(calls, readers), size_bytes)
         if may_wait and size_bytes >= LONG_BYTES:
             # Large values are copied, and heartbeats would wait for that.
             self._proposals.under_way(PACKING, self._core.term, group)
@@ -142,9 +140,16 @@ class EntryBuilder:
         else:
             self._proposals.under_way(entry.index, entry.term, group)
 
-    def _say(self, version: int) -> None:
-        self._said_version = version
-        logger.info("Node %s writes entries of version %d, which all members support.", self._core.name, version)
+    def _version_for(self, calls: Sequence[Call], readers: Readers) -> int:
+        """Return the version of the next entry. It rises only when an operation needs it, so a downgrade stays possible."""
+        if self._version < readers.version:
+            version = max(self._core.logged_version(), max(map(version_needed, calls), default=0))
+            if version > self._version:
+                self._version = version
+                logger.info(
+                    "Node %s writes entries of version %d, which all members support.", self._core.name, version
+                )
+        return min(self._version, readers.version)
 
     def _too_new(
         self, calls: Sequence[Call], readers: Readers, refused: Sequence[KeyspaceError | None]

@@ -23,6 +23,7 @@ from django_keyspace.node.replication.entry_builder import EntryBuilder
 from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.node.replication.proposals import Proposals
 from django_keyspace.node.script_barrier import Granted, Hold, ScriptBarrier
+from django_keyspace.node.state.entries import ENTRY_VERSION_OLDEST
 from django_keyspace.node.write_queue import Done, Proposal
 from django_keyspace.operations import Call
 from django_keyspace.operations.results import Members
@@ -110,6 +111,10 @@ class LogDriver(ABC):
     @abstractmethod
     def readers(self) -> Readers:
         """Return which entries all nodes read (rule 34)."""
+
+    def logged_version(self) -> int:
+        """Return the version of the entries that earlier leaders wrote, where later ones have to continue it."""
+        return ENTRY_VERSION_OLDEST
 
     @abstractmethod
     def require_leader(self) -> None:

@@ -34,6 +34,7 @@ from django_keyspace.node.server.monitoring.metrics import GETS_PER_TIMED_ONE
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.node.server.write_admission import CHEAP_WRITES, LARGE_REQUEST_BYTES
 from django_keyspace.operations import CONTROLS, RUNS, WRITES, changes_data, check_call, unwrap_once
+from django_keyspace.operations.collections import is_brief
 from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.protocol.frames import (
     CONNECTION_ID,
@@ -173,7 +174,7 @@ class ClientConnection(BaseConnection):
 
     def _propose(self, name: str, pending: PendingRequest) -> None:
         request_id, size_bytes, call, began_s = pending
-        if name in CHEAP_WRITES and size_bytes < LARGE_REQUEST_BYTES:
+        if size_bytes < LARGE_REQUEST_BYTES and (name in CHEAP_WRITES or is_brief(unwrap_once(call))):
             self._log.propose((call,), size_bytes, partial(self._written, pending))
         else:
             estimate = self._service.admission.estimate(call)

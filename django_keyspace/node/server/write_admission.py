@@ -18,6 +18,8 @@ from django_keyspace.exceptions import StorageError, ValueTooLarge
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.node.write_queue import Done
 from django_keyspace.operations import BLOCKS, WRITES, Call, is_retry, presence_of, unwrap_once
+from django_keyspace.operations.collections import OPERATIONS as COLLECTION_OPERATIONS
+from django_keyspace.store import collections
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.plain_values import plain_bytes
 from django_keyspace.store.queries import list_page
@@ -90,6 +92,8 @@ class Estimate:
             for key in call[2] if name == "get_many" else call[2:3]:
                 if self.reply_bytes <= self._limit_bytes:
                     self.reply_bytes += _RESULT_BYTES + self._size(txn, store, call[1], key)
+        elif name in COLLECTION_OPERATIONS:
+            self.reply_bytes += collections.reply_bytes(txn, store, call)
         elif name in WRITES:
             self._add_write(call, partial(self._size, txn, store, call[1]))
 

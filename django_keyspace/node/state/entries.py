@@ -17,12 +17,12 @@ import msgpack
 
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.node.raft import COMMANDS, BrokenInvariant, Entry
-from django_keyspace.operations import OPERATIONS, Call
+from django_keyspace.operations import BLOCKS, OPERATIONS, Call, unwrap
 from django_keyspace.protocol.arriving import LONG_BYTES, ArrivingBody
 from django_keyspace.protocol.large_frames import packed_parts
 
 ENTRY_VERSION: Final = 2
-"""The newest version that this release writes and reads. A leader writes it once all members know it. 2 adds collections."""
+"""The newest version that this release writes and reads. Version 2 adds collections."""
 ENTRY_VERSION_OLDEST: Final = 1
 """The version that a member is assumed to support until it reports a newer one."""
 _VERSIONS: Final = frozenset(range(ENTRY_VERSION_OLDEST, ENTRY_VERSION + 1))
@@ -93,18 +93,10 @@ def _require_known(entry: Entry) -> None:
 
 def version_needed(call: Call) -> int:
     """Return the entry version that a validated call needs, including the calls inside it."""
-    newest = 1
-    waiting: list[Call] = [call]
-    while waiting:
-        name, *values = waiting.pop()
-        operation = OPERATIONS[name]
-        newest = max(newest, operation.since)
-        for (parameter, _), value in zip(operation.parameters, values, strict=True):
-            if parameter == "calls":
-                waiting.extend(value)
-            elif parameter == "call":
-                waiting.append(value)
-    return newest
+    call = unwrap(call)
+    if call[0] in BLOCKS:
+        return max(map(version_needed, call[-1]), default=ENTRY_VERSION_OLDEST)
+    return OPERATIONS[call[0]].since
 
 
 def version_of_entry(entry: Entry) -> int:

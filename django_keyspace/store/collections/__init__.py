@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgpack import UnpackException
 
-from django_keyspace.exceptions import KeyspaceError, WrongType
-from django_keyspace.operations import Expire
+from django_keyspace.exceptions import KeyspaceError, LocalError, WrongType
+from django_keyspace.operations import Call, Expire
+from django_keyspace.store import replies
 from django_keyspace.store.collections import hashes, lists, pages, scans, sets, sorted_sets
 from django_keyspace.store.collections.collection import Scope, length_of, size_of
 
@@ -20,9 +21,10 @@ if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
     from django_keyspace.store.write_transaction import WriteContext
 
-__all__ = ["FUNCTIONS", "incoming_bytes", "length_of", "read", "size_of", "write"]
+__all__ = ["FUNCTIONS", "incoming_bytes", "length_of", "read", "reply_bytes", "size_of", "write"]
 
 _BYTES_PER_WORD: Final = 4
+_RETURN_MEMBERS: Final = frozenset({"spop", "zpopmin", "zpopmax", "lpop", "rpop", "lmove", "rpoplpush"})
 
 FUNCTIONS: Final[dict[str, Callable[[Scope, Sequence[bytes]], Any]]] = {
     **hashes.FUNCTIONS,
@@ -64,6 +66,17 @@ def write(
 def incoming_bytes(name: str, words: Sequence[bytes]) -> int:
     """Estimate the bytes that a command adds. A sorted set stores each member twice, and LMDB's pages are never full."""
     return (sum(map(len, words)) + _BYTES_PER_WORD * len(words)) * (3 if name == "zadd" else 2)
+
+
+def reply_bytes(txn: Any, store: Environment, call: Call) -> int:
+    """Return the size of the members that either operation would return now. Changes nothing."""
+    _, database, name, words, seed = call[:5]
+    if name not in _RETURN_MEMBERS and call[0] == "collection_write":
+        return 0
+    try:
+        return replies.size_of(_run(Scope(txn, store, 0, database, seed), name, words))
+    except LocalError:
+        return 0
 
 
 def _run(scope: Scope, name: str, words: Sequence[bytes]) -> Any:

@@ -24,6 +24,7 @@ from django_keyspace.exceptions import DamagedStore, InvalidArgument, WrongType
 from django_keyspace.operations import Expire
 from django_keyspace.operations.collections import (
     MEMBER_BYTES_MAX,
+    MEMBERS_PER_CALL_MAX,
     MEMBERS_VISITED_MAX,
     PAGE_BYTES_READ_MAX,
     PAGES_READ_MAX,
@@ -197,7 +198,10 @@ class Scope:
         The module ``random`` may change between versions of Python, and all members of a cluster must draw the same.
         """
         draws = 0 if not size else -count if count < 0 else min(count, size)
-        self.visit(draws)
+        if draws > MEMBERS_PER_CALL_MAX:
+            raise InvalidArgument(
+                f"A command draws at most {MEMBERS_PER_CALL_MAX:,} members. Nothing was changed. Use a smaller count."
+            )
         moved: dict[int, int] = {}
         for turn in range(draws):
             number = int.from_bytes(blake2b(b"%d %d" % (self._seed, turn), digest_size=8).digest())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import islice
+from itertools import groupby, islice
 from typing import Any, Final
 
 from django_keyspace.exceptions import CommandError
@@ -118,8 +118,9 @@ def lrem(scope: Scope, words: Words) -> int:
     most = MEMBERS_VISITED_MAX + 1
     positions = sorted(islice(_positions(items, words[2], count < 0), min(abs(count) or most, most)), reverse=True)
     scope.visit(len(positions))
-    for position in positions:
-        _cut(items, position, position + 1)
+    for _, group in groupby(enumerate(positions), sum):  # neighbours go together
+        run = [position for _, position in group]
+        _cut(items, run[-1], run[0] + 1)
     return len(positions)
 
 

@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.operations import MODELS_BASE
+from django_keyspace.store.collections import size_of
 from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 if TYPE_CHECKING:
@@ -121,6 +122,6 @@ def _slice(database: int, after: bytes, txn: Any, environment: Environment) -> l
         found = cursor.next()
     while found and len(rows) < SLICE_RECORDS:
         key = bytes(cursor.key())
-        rows.append((key, len(key) + len(cursor.value())))
+        rows.append((key, len(key) + size_of(cursor.value())))
         found = cursor.next()
     return rows

@@ -27,6 +27,8 @@ VALUES = st.recursive(
     max_leaves=12,
 )
 
+PUSH = collection_call(0, "rpush", [b"t", b"x"])
+
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 2**63), st.lists(st.tuples(st.text(max_size=9), VALUES), max_size=5).map(tuple))
@@ -105,7 +107,7 @@ def test_rule_34_a_node_that_does_not_know_an_entry_stops_before_it_and_goes_on_
     assert old.here(b"n") == b"3"
 
 
-def test_rule_34_a_leader_writes_what_all_members_read(cluster: Cluster) -> None:
+def test_rule_34_the_version_rises_when_all_members_read_it_and_an_operation_needs_it(cluster: Cluster) -> None:
     leader = cluster.leader()
     one, other = (follower.id for follower in cluster.followers())
 
@@ -118,13 +120,15 @@ def test_rule_34_a_leader_writes_what_all_members_read(cluster: Cluster) -> None
     leader.entry_versions |= {one: 2, other: 1}
     assert version_of_next() == 1
     leader.entry_versions[other] = 3
+    assert version_of_next() == 1, "a downgrade is still possible"
+    leader.write(PUSH)
     assert version_of_next() == 2
 
 
 def test_rule_34_a_version_that_is_in_the_log_stays_when_a_member_is_not_met_again(cluster: Cluster) -> None:
     leader = cluster.leader()
     leader.entry_versions |= {follower.id: 2 for follower in cluster.followers()}
-    leader.write(incr())
+    leader.write(PUSH)
     cluster.settle()
     leader.end()
     successor = cluster.leader()
@@ -133,13 +137,26 @@ def test_rule_34_a_version_that_is_in_the_log_stays_when_a_member_is_not_met_aga
         successor.write(incr())
         index = successor.machine.applied_index
         assert successor.runtime.parts.journal.entries(index, index, 0)[0].data[0] == 2
+    assert successor.write(PUSH) == [2]
+
+
+def test_rule_34_a_new_leader_continues_the_version_of_the_log(cluster: Cluster) -> None:
+    for node in cluster.nodes.values():
+        node.entry_versions |= {other.id: 2 for other in cluster.nodes.values()}
+    cluster.leader().write(PUSH)
+    cluster.settle()
+    cluster.leader().end()
+    successor = cluster.leader()
+    successor.write(incr())
+    index = successor.machine.applied_index
+    assert successor.runtime.parts.journal.entries(index, index, 0)[0].data[0] == 2
 
 
 def test_rule_34_an_operation_that_some_member_does_not_know_is_refused_alone(cluster: Cluster) -> None:
     leader = cluster.leader()
     one, other = (follower.id for follower in cluster.followers())
     leader.entry_versions |= {one: 2}
-    newer = collection_call(0, "rpush", [b"t", b"x"])
+    newer = PUSH
     inside = ("atomic", (), (incr(), ("batch", (newer,))))
     wrapped = once(session_of(leader.runtime.log_time_ms()), 1, newer)
     refused = leader.write(incr(), newer, inside, wrapped, incr())

@@ -85,7 +85,6 @@ def test_a_seed_draws_the_same_in_every_release(store: Store) -> None:
     [
         ["sadd", "s", *range(MEMBERS_PER_CALL_MAX + 1)],
         ["sadd", "s", "short", b"x" * (MEMBER_BYTES_MAX + 1)],
-        ["spop", "s", 101],
         ["srandmember", "s", -(2**63)],
         ["sunionstore", "z", "s"],
         ["zunionstore", "s", 1, "z"],
