@@ -9,8 +9,12 @@ from pathlib import Path
 
 import pytest
 from django.core.cache import caches
+from django.test import override_settings
 
-from django_keyspace.testing import isolated_caches, running_node
+from django_keyspace.backend import KeyspaceCache
+from django_keyspace.conf import make_config
+from django_keyspace.testing import isolated_caches, running_node, sandbox
+from django_keyspace.testing.isolation import clear_caches
 
 ROOT = Path(__file__).resolve().parent.parent
 BACKEND = "django_keyspace.backend.KeyspaceCache"
@@ -147,3 +151,71 @@ def test_pytest_with_workers(site: Path) -> None:
     )
     assert "5 passed" in said
     assert_apart(site, 4)
+
+
+class FixedLocationCache(KeyspaceCache):
+    def __init__(self, location: str, params: dict) -> None:
+        super().__init__(params["FOLDER"], params)
+
+
+@pytest.fixture
+def site_settings(monkeypatch: pytest.MonkeyPatch, settings, store_folder: Path):
+    """Settings that a new sandbox takes for the site's."""
+    monkeypatch.setattr(sandbox, "site_settings", lambda: settings)
+    return settings
+
+
+def test_a_location_that_a_subclass_chooses_is_replaced(site_settings, store_folder: Path) -> None:
+    site_settings.CACHES = {"default": {"BACKEND": f"{__name__}.FixedLocationCache", "FOLDER": store_folder}}
+    held = caches["default"]
+    held.set("whose", "the site's")
+    with sandbox.Sandbox():
+        assert held.add("whose", "the test's")
+        assert caches.create_connection("default").get("whose") == "the test's"
+    assert held.get("whose") == "the site's"
+
+
+def test_scripts_loaded_at_startup_stay_loaded(site_settings, store_folder: Path) -> None:
+    site_settings.CACHES = {"default": {"BACKEND": BACKEND, "LOCATION": store_folder}}
+    caches["default"]._runtime.scripts["mine"] = "return 1"
+    with sandbox.Sandbox():
+        assert caches.create_connection("default")._runtime.scripts == {"mine": "return 1"}
+
+
+@pytest.mark.parametrize(
+    ("location", "options", "is_replaced"),
+    [
+        ("keyspace://127.0.0.1:1,127.0.0.1:2/0", {"database": 20}, True),
+        ("127.0.0.1:2", {}, True),
+        ("keyspace://127.0.0.1:1/3", {}, True),
+        ("keyspace://127.0.0.1:1/4", {}, False),
+        ("keyspace://127.0.0.1:3/0", {}, False),
+    ],
+)
+def test_only_the_sites_databases_on_a_node_are_replaced(site_settings, location, options, is_replaced) -> None:
+    entry = {"BACKEND": BACKEND, "LOCATION": ["127.0.0.1:1", "127.0.0.1:2"], "OPTIONS": {"database": 3}}
+    site_settings.CACHES = {"default": entry}
+    with sandbox.Sandbox():
+        assert make_config(location, options).is_remote != is_replaced
+        if is_replaced:
+            assert KeyspaceCache(location, {"OPTIONS": options}).set("key", 1)
+
+
+def test_clearing_spares_a_store_that_the_helper_did_not_make(settings, store_folder: Path) -> None:
+    with isolated_caches() as aliases:
+        with override_settings(CACHES={**aliases, "own": {"BACKEND": BACKEND, "LOCATION": store_folder}}):
+            for alias in ("default", "own"):
+                caches[alias].set("key", 1)
+            clear_caches()
+            assert (caches["default"].get("key"), caches["own"].get("key")) == (None, 1)
+
+
+@pytest.mark.slow
+def test_the_plugin_imports_no_django_in_other_projects(tmp_path: Path) -> None:
+    (tmp_path / "test_other.py").write_text(
+        "import sys\ndef test_it(): assert not {'django', 'lmdb'} & set(sys.modules)"
+    )
+    environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-p", "django_keyspace.pytest_plugin", "-p", "no:cacheprovider"]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert "1 passed" in done.stdout, done.stdout

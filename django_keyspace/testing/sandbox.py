@@ -47,8 +47,10 @@ class Sandbox:
 
     def __enter__(self) -> Self:
         sandboxes.append(self)
-        self.read_settings()
-        _reattach_caches()
+        if self._site is None:
+            self.read_settings()
+        else:
+            _reattach_caches()
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -81,13 +83,15 @@ class Sandbox:
                 keyspace = getattr(site, "KEYSPACE", {})
                 if not isinstance(keyspace, Mapping) or keyspace.get("ISOLATE_TESTS") is not False:
                     self._site = aliases_by_address(site.CACHES)
+                    if self._site:
+                        _reattach_caches()
             return self._site or {}
 
     def redirect(self, config: Config) -> Config:
         """Return a configuration with a temporary store in place of the site's. Other locations are kept."""
         site = self.read_settings()
         alias = next((site[address] for address in addresses(config.location) if address in site), None)
-        if alias is not None:
+        if alias is not None and _database_in(config.location) in site:
             config = replace(self._stand_in(alias, config), tls=None, replica=None, original=config)
         if self.owns(config.location):
             self.databases[config.location, config.database] = config
@@ -124,40 +128,49 @@ def addresses(location: str) -> tuple[Hashable, ...]:
     return tuple(parse_location(location).endpoints) if is_remote(location) else (os.path.realpath(location),)
 
 
+def _database_in(location: str) -> int:
+    from django_keyspace.locations import find_place
+
+    return find_place(location).database or 0
+
+
 def aliases_by_address(entries: Mapping[str, Mapping[str, Any]]) -> dict[Hashable, str]:
-    """Return the first alias of each store in ``CACHES``, under every address of that store."""
+    """Return the first alias of each store in ``CACHES``, under every address of that store.
+
+    The numbers of the databases in use are keys, too: a URL with another number is a location of the test's own.
+    """
     found: dict[Hashable, str] = {}
     for alias, entry in entries.items():
-        for location in _locations(entry):
+        for location, database in _locations(entry):
             known = addresses(location)
             first = next((found[address] for address in known if address in found), alias)
-            found = dict.fromkeys(known, first) | found
+            found = dict.fromkeys((*known, database, _database_in(location)), first) | found
     return found
 
 
-def _locations(entry: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the location in an entry of this package, and the one that a subclass's ``__init__`` makes of it."""
+def _locations(entry: Mapping[str, Any]) -> Iterator[tuple[str, Hashable]]:
+    """Yield the location and the database in an entry of this package, and those that a subclass's ``__init__`` chooses."""
     if str(entry.get("BACKEND")).startswith("django.core."):
         return
     from django.core.exceptions import ImproperlyConfigured
     from django.utils.module_loading import import_string
 
     from django_keyspace.aliases import is_keyspace_entry
+    from django_keyspace.backend.settings import native_options
     from django_keyspace.exceptions import ConfigurationError
     from django_keyspace.locations import find_place
 
     if not is_keyspace_entry(entry):
         return
-    with contextlib.suppress(ConfigurationError):  # the system checks and the alias's first use report it
-        yield find_place(entry.get("LOCATION")).location
+    invalid = (ConfigurationError, ImproperlyConfigured, ImportError)  # the checks and the alias's first use report it
+    with contextlib.suppress(*invalid):
+        yield find_place(entry.get("LOCATION")).location, native_options(entry).get("database", 0)
     backend = import_string(entry["BACKEND"])
     if not backend.__init__.__module__.startswith("django_keyspace."):
         params = {name: value for name, value in entry.items() if name not in ("BACKEND", "LOCATION")}
-        with contextlib.suppress(ConfigurationError, ImproperlyConfigured, ImportError, AttributeError):
-            yield backend(entry.get("LOCATION", ""), params)._runtime.config.as_written.location
-        from django_keyspace.backend.alias import forget_runtimes
-
-        forget_runtimes()
+        with contextlib.suppress(*invalid):
+            config = backend(entry.get("LOCATION", ""), params)._runtime.config.as_written
+            yield config.location, config.database
 
 
 def _reattach_caches() -> None:

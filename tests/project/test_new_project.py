@@ -89,7 +89,7 @@ def test_stock_commands_are_silent_and_keep_the_data(tmp_path: Path, has_model: 
     loaded = "print([name for name in sys.modules if name.startswith('django_keyspace.kv')][:1])"
     output = site.python("-c", COMMANDS + loaded, *commands)
     assert not re.search("warning|keyspace\\.[EWI]", output, re.IGNORECASE)
-    assert output.endswith("[]\n") != has_model or not has_model
+    assert output.endswith("[]\n") != has_model
     look = "from django.core.cache import caches; print(caches['default'].get('page'), caches['records'].get('order'))"
     assert site.shell(look + "; print(Player.objects.count())" * has_model) == "1 2" + "\n2" * has_model
 
