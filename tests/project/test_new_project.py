@@ -54,13 +54,16 @@ def site(seeded: Site) -> Iterator[Site]:
         pytest.param(f'-c "{SPAWN}" test --parallel 2', marks=exhaustive),
         pytest.param(f'-c "{SPAWN}" test --parallel 2 {RUNNER}', marks=exhaustive),
     ],
+    ids=["serial", "parallel", "our-runner", "spawned", "spawned-with-our-runner"],
 )
 def test_djangos_runner(site: Site, command: str) -> None:
     output = site.python(*shlex.split(command))
     assert f"Ran {13 if site.has_model else 3} tests" in output and "no issues" in output
 
 
-@pytest.mark.parametrize("flags", ["", pytest.param("-n 2 --dist loadscope", marks=exhaustive)])
+@pytest.mark.parametrize(
+    "flags", ["", pytest.param("-n 2 --dist loadscope", marks=exhaustive)], ids=["serial", "xdist"]
+)
 @pytest.mark.parametrize("conftest", ["", pytest.param(FIXTURE, marks=exhaustive)], ids=["plain", "fixture"])
 def test_pytest(site: Site, flags: str, conftest: str) -> None:
     site.write("conftest.py", conftest)
@@ -139,6 +142,7 @@ def test_a_site_without_the_app_is_isolated(tmp_path: Path) -> None:
     assert site.files() == before
 
 
+@exhaustive
 def test_a_setting_gives_tests_the_configured_stores(tmp_path: Path) -> None:
     site = Site(tmp_path, has_model=True, settings="KEYSPACE = {'ISOLATE_TESTS': False}")
     site.write(
@@ -188,6 +192,7 @@ def test_moving_to_a_node_needs_only_a_new_location(tmp_path: Path) -> None:
         assert "Start the node with --durability commit" in site.manage("check", "--deploy", "--tag", "caches")
 
 
+@exhaustive
 def test_the_hint_of_w101_moves_the_objects(tmp_path: Path) -> None:
     site = Site(tmp_path, has_model=True, settings="del CACHES['records']")
     models = (tmp_path / "shop/models.py").read_text()
