@@ -175,6 +175,17 @@ def test_a_location_that_a_subclass_chooses_is_replaced(site_settings, store_fol
     assert held.get("whose") == "the site's"
 
 
+def test_settings_that_cannot_be_read_never_fall_back_on_the_sites_store(site_settings, store_folder: Path) -> None:
+    site_settings.CACHES = {
+        "default": {"BACKEND": BACKEND, "LOCATION": store_folder},
+        "broken": {"BACKEND": f"{__name__}.FixedLocationCache"},
+    }
+    broken = sandbox.Sandbox()
+    for _ in range(2):
+        with pytest.raises(KeyError, match="FOLDER"):
+            broken.redirect(make_config(store_folder, {}))
+
+
 def test_scripts_loaded_at_startup_stay_loaded(site_settings, store_folder: Path) -> None:
     site_settings.CACHES = {"default": {"BACKEND": BACKEND, "LOCATION": store_folder}}
     caches["default"]._runtime.scripts["mine"] = "return 1"
@@ -202,7 +213,7 @@ def test_only_the_sites_databases_on_a_node_are_replaced(site_settings, location
 
 
 def test_clearing_spares_a_store_that_the_helper_did_not_make(settings, store_folder: Path) -> None:
-    with isolated_caches() as aliases:
+    with isolated_caches(store_folder.parent) as aliases:
         with override_settings(CACHES={**aliases, "own": {"BACKEND": BACKEND, "LOCATION": store_folder}}):
             for alias in ("default", "own"):
                 caches[alias].set("key", 1)

@@ -85,15 +85,13 @@ class _SettingsSandbox(Sandbox):
                 kept = {name: value for name, value in options[alias].items() if name not in _OF_THE_REAL_NODE}
                 entries[alias]["OPTIONS"] = options[alias] = kept | {"database": numbers[alias]}
             self._moved[alias] = read_config(locations[first], options[alias])
+            self._made.add(self._moved[alias].location)
         # An override that was built before this block still names the site's stores, or those of an enclosing block.
         enclosing: dict[Hashable, str] = aliases_by_address(site_settings().CACHES)
         for outer in sandboxes:
             enclosing |= outer.read_settings()
         self._site = enclosing | present
         return entries
-
-    def owns(self, location: str) -> bool:
-        return super().owns(location) or any(location == config.location for config in self._moved.values())
 
     def _stand_in(self, alias: str, config: Config) -> Config:
         moved = self._moved.get(alias)

@@ -41,6 +41,7 @@ class Sandbox:
     def __init__(self, folder: Path | str | None = None) -> None:
         self.root = Path(folder or Path(tempfile.gettempdir(), f"keyspace-tests-{os.urandom(8).hex()}")).resolve()
         self.databases: dict[tuple[str, int], Config] = {}
+        self._made: set[str] = set()
         self._cleaner_pid = None if folder else os.getpid()
         self._site: dict[Hashable, str] | None = None
         self._lock = threading.RLock()
@@ -73,18 +74,22 @@ class Sandbox:
 
     def owns(self, location: str) -> bool:
         """Return True if a location is one of this sandbox's stores."""
-        return Path(location).is_relative_to(self.root)
+        return location in self._made
 
     def read_settings(self) -> dict[Hashable, str]:
         """Return an alias for each address of the site's stores. The settings are read once, as soon as Django has them."""
         with self._lock:
             if self._site is None and (site := site_settings()) is not None:
-                self._site = {}  # finding a subclass's location creates its cache, which comes back here
                 keyspace = getattr(site, "KEYSPACE", {})
-                if not isinstance(keyspace, Mapping) or keyspace.get("ISOLATE_TESTS") is not False:
-                    self._site = aliases_by_address(site.CACHES)
-                    if self._site:
-                        _reattach_caches()
+                is_off = isinstance(keyspace, Mapping) and keyspace.get("ISOLATE_TESTS") is False
+                self._site = {}  # finding a subclass's location creates its cache, which comes back here
+                try:
+                    self._site = {} if is_off else aliases_by_address(site.CACHES)
+                except BaseException:
+                    self._site = None  # the next test must fail as well, rather than reach the site's stores
+                    raise
+                if self._site:
+                    _reattach_caches()
             return self._site or {}
 
     def redirect(self, config: Config) -> Config:
@@ -105,7 +110,8 @@ class Sandbox:
             store = replace(store, databases=MODELS_BASE)
         # A process can open a folder with only one set of options, and a test may override them.
         name = zlib.crc32(repr((alias, replace(store, lock_wait_ms=0))).encode())
-        return replace(config, location=str(self.root / f"{name:08x}"), is_remote=False, store=store, secret=None)
+        self._made.add(location := str(self.root / f"{name:08x}"))
+        return replace(config, location=location, is_remote=False, store=store, secret=None)
 
 
 def site_settings() -> Any:
