@@ -45,6 +45,7 @@ def make_visitors(base: Any, alias: str, number: int) -> Any:
         "list_filter": ["city", "active"],
         "date_hierarchy": "joined",
         "actions": None,
+        "has_change_permission": lambda self, request: True,
         "get_queryset": lambda self, request: visitors.all(),
     }
     parent = admin.ModelAdmin if base is models.Model else kv.ModelAdmin

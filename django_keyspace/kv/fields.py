@@ -534,6 +534,8 @@ def _typed(kind: type, stored: Any) -> Any:
     """Return a stored value as a column of some type would. Like SQLite, a column keeps what it cannot convert."""
     if kind in (object, bytes, type(stored)) or kind not in STOCK_PLANS or isinstance(stored, bytes | dict | list):
         return stored
+    if kind is bool and isinstance(stored, str):  # such as "t", which the field's own hook expects back
+        return stored
     try:
         value = STOCK_PLANS[kind].loaded(stored)
     except ModelChanged:

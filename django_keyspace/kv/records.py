@@ -37,6 +37,10 @@ class ModelState:
 
         return FETCH_ONE
 
+    @fetch_mode.setter
+    def fetch_mode(self, mode: object) -> None:
+        """Ignore the mode that Django passes on when it follows a ``GenericForeignKey``."""
+
     @property
     def revision(self) -> int:
         """The record's revision; 0 without one."""

@@ -51,6 +51,7 @@ def custom(base: Any, prepare: Any = None, load: Any = None, **methods: Any) -> 
         (custom(f.IntegerField, lambda price: int(price * 100), lambda cents: Decimal(cents) / 100), Decimal("1.5")),
         (custom(f.DateField, load=datetime.date.fromisoformat), DAY),
         (custom(f.DurationField, lambda span: span.days, datetime.timedelta), datetime.timedelta(3)),
+        (custom(f.BooleanField, {True: "t", False: "f"}.get, {"t": True, "f": False}.get), True),
         (custom(f.JSONField, sorted, set), {"a", "b"}),
         (custom(f.Field, load=lambda price: price + 0, db_type=lambda *_: "numeric(5, 2)"), Decimal("1.5")),
     ],
@@ -61,6 +62,18 @@ def test_values_and_none_read_back(field: Any, value: Any) -> None:
         items.create(x=each)
     assert [each.x for each in items.all()] == [value, None, None]
     assert [items.filter(**lookup).count() for lookup in ({"x": value}, {"x": None}, {"x__isnull": True})] == [1, 2, 2]
+
+
+def test_the_output_field_decides_how_a_result_is_loaded() -> None:
+    cents = custom(f.IntegerField, lambda price: int(price * 100), lambda cents: Decimal(cents) / 100)
+    items = define(x=cents(), day=f.DateField(default=DAY)).objects
+    items.create(x=Decimal("1.5"))
+    results = items.values_list(
+        f.ExpressionWrapper(f.F("x") * 2, cents()),
+        f.ExpressionWrapper(f.F("x"), f.IntegerField()),
+        f.ExpressionWrapper(f.F("day"), f.Field()),
+    )
+    assert results.get() == (Decimal(3), 150, DAY)
 
 
 def test_none_is_not_hashed_but_may_be_replaced() -> None:

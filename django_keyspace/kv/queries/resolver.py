@@ -61,9 +61,9 @@ _KEEP_FIELD: Final = frozenset({"Coalesce", "NullIf", "Greatest", "Least", "Abs"
 
 
 class Declared(Function):
-    """An expression whose ``output_field`` is a custom field, or takes the place of one."""
+    """An expression whose ``output_field`` is a custom field, or (without a plan) takes the place of one."""
 
-    def __init__(self, plan: FieldPlan, term: Term) -> None:
+    def __init__(self, plan: FieldPlan | None, term: Term) -> None:
         super().__init__("output", partial(functions.cast, object), term.kind, term)
         self.plan = plan
 
@@ -134,7 +134,7 @@ class Resolver:
         elif isinstance(term, Choice):
             sources = (*term.children[1::2], term.children[-1])
         elif isinstance(term, Declared):
-            return term.plan if term.plan.is_custom else None
+            return term.plan
         else:
             sources = term.children if isinstance(term, Function) and term.name in _KEEP_FIELD else ()
         first = next((each for each in sources if not isinstance(each, Constant) or each.value is not None), None)
@@ -198,7 +198,8 @@ class Resolver:
         elif plan.kind is not _output_kind(term):
             term = Function("output", partial(functions.cast, object), term.kind, term)
             term.output_kind = plan.kind
-        return Declared(plan, term) if plan.is_custom or self._output_plan(term) else term
+        converts = plan.is_custom and type(plan.field) is not models.Field
+        return Declared(plan if converts else None, term) if converts or self._output_plan(term) else term
 
     def _composed(self, item: Any, node: django_internals.Node, declared: type | None) -> Term:
         if node.role == "lookup":
