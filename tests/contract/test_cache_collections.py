@@ -11,7 +11,7 @@ import pytest
 from django.db.models import IntegerChoices
 from django.utils.safestring import mark_safe
 
-from django_keyspace.exceptions import CannotSerialize, CommandError, InvalidArgument, NotANumber, WrongType
+from django_keyspace.exceptions import CannotSerialize, CommandError, InvalidArgument, WrongType
 from tests.contract.faces import Face
 
 pytestmark = pytest.mark.contract
@@ -49,7 +49,7 @@ def test_hashes(face: Face) -> None:
     assert dict(zip(face.hkeys("h"), face.hvals("h"), strict=True)) == face.hgetall("h")
     assert face.hget("h", "none", 1) is None and face.hget("h", "other", 1) == 1
     assert face.hmget("h", [7, "other"]) == [5, None]
-    assert (face.hdel("h", "day"), face.hexists("h", "day"), face.hlen("h")) == (1, False, 2)
+    assert (face.hdel("h", "other", "day"), face.hexists("h", "day"), face.hlen("h")) == (1, False, 2)
     assert face.hlen("h", version=2) == 0 and face.ttl("h") is None
 
 
@@ -153,6 +153,19 @@ def test_a_new_secret_key_hides_only_pickled_items(face: Face, settings: Any) ->
     assert face.sismember("s", (1, "a")) and face.hgetall("h") == {"plain": 1}
 
 
+def test_limits_and_wrong_arguments(face: Face) -> None:
+    limit_bytes = face.cache._runtime.codec.limit_bytes
+    for name, arguments, message in [
+        ("sadd", ("s", *range(20_001)), "at most 20,000 members"),
+        ("rpush", ("l", "x" * (limit_bytes + 1)), "limit"),
+        ("sinter", (), "number of arguments"),
+        ("zadd", ("z", ["a"]), "must be a dict"),
+    ]:
+        with pytest.raises(InvalidArgument, match=message):
+            getattr(face, name)(*arguments)
+    assert face.count() == 0
+
+
 def test_blocks(face: Face) -> None:
     face.set("text", "x")
     with face.block("batch") as block:
@@ -171,7 +184,8 @@ def test_plain_methods_treat_a_collection_as_a_key_without_a_value(face: Face) -
     assert face.get("s", "miss") == "miss" and face.get_many(["s"]) == face.list_key_values("s") == {}
     assert not face.add("s", 1) and not face.cas("s", None, 1) and not face.cas("s", 1, 2)
     assert face.get_or_set("s", 1) == face.get_or_set("s", lambda: 1, lock=5) == 1
-    with pytest.raises((WrongType, NotANumber)):
+    assert face.length("s") > 5000
+    with pytest.raises(WrongType):
         face.incr("s", default=0)
     with pytest.raises(WrongType):
         face.append("s", "x")

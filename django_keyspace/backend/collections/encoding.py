@@ -18,7 +18,7 @@ import msgpack
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.backend.values.codec import Codec
 from django_keyspace.exceptions import CannotSerialize
-from django_keyspace.operations import INT64_MAX, INT64_MIN, Value
+from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
 from django_keyspace.store.plain_values import is_integer, text_tag_of
 from django_keyspace.store.record import Tag, pack_header
 
@@ -113,7 +113,10 @@ def decode_field(data: bytes) -> str:
 def encode_item(codec: Codec, value: object) -> bytes:
     """Return the bytes of a hash value or a list element. Raises what :meth:`Codec.encode` raises."""
     data = _simple(value, is_exact=True)
-    return item_of(codec.encode(value)) if data is None else data
+    data = item_of(codec.encode(value)) if data is None else data
+    if len(data) > codec.limit_bytes:
+        raise value_too_large(len(data), codec.limit_bytes)
+    return data
 
 
 def decode_item(codec: Codec, data: bytes) -> Any:

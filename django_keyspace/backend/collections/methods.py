@@ -26,7 +26,7 @@ from django_keyspace.backend.twins import twins
 from django_keyspace.backend.values.codec import Unreadable
 from django_keyspace.exceptions import InvalidArgument, error_from_code
 from django_keyspace.operations import Call
-from django_keyspace.operations.collections import collection_call
+from django_keyspace.operations.collections import check_command, collection_call
 from django_keyspace.operations.steps import Steppable, Steps
 from django_keyspace.protocol.redis_patterns import Pattern
 
@@ -50,7 +50,12 @@ class CollectionMethods(KeyMethods, Steppable):
     _database: int
 
     def _command(self, name: str, key: object, version: Version, *words: bytes) -> Call:
-        return collection_call(self._database, name, [self._key(key, version), *words], self._runtime.codec.flags)
+        return self._checked_call(name, [self._key(key, version), *words])
+
+    def _checked_call(self, name: str, words: list[bytes]) -> Call:
+        call = collection_call(self._database, name, words, self._runtime.codec.flags)
+        check_command(call)  # a store in this process trusts its callers
+        return call
 
     def _item(self, data: bytes | None, default: object = None) -> Any:
         if data is not None:
@@ -78,7 +83,7 @@ class CollectionMethods(KeyMethods, Steppable):
         """Set a field, or those of a mapping. Returns how many were new."""
         if field is None and mapping is None:
             raise InvalidArgument("hset needs a field and a value, or mapping=. Nothing was changed.")
-        pairs = [*([] if field is None else [(field, value)]), *(mapping or {}).items()]
+        pairs = [*([] if field is None else [(field, value)]), *_pairs(mapping or {})]
         words = [word for name, item in pairs for word in (encode_field(name), encode_item(self._runtime.codec, item))]
         return ((yield self._command("hset", key, version, *words)) or 0) if words else 0
 
@@ -137,9 +142,9 @@ class CollectionMethods(KeyMethods, Steppable):
 
     hexists, ahexists = twins(_hexists)
 
-    def _hdel(self, key: object, field: object, version: Version = None) -> Steps[int]:
-        """Delete a field. Returns 1 if it existed, otherwise 0."""
-        return (yield self._command("hdel", key, version, encode_field(field))) or 0
+    def _hdel(self, key: object, field: object, *fields: object, version: Version = None) -> Steps[int]:
+        """Delete fields. Returns how many existed."""
+        return (yield self._command("hdel", key, version, *map(encode_field, (field, *fields)))) or 0
 
     hdel, ahdel = twins(_hdel)
 
@@ -212,8 +217,7 @@ class CollectionMethods(KeyMethods, Steppable):
     srandmember, asrandmember = twins(_srandmember)
 
     def _on_sets(self, name: str, keys: Iterable[object], version: Version, *destination: bytes) -> Call:
-        words = [*destination, *(self._key(key, version) for key in keys)]
-        return collection_call(self._database, name, words, self._runtime.codec.flags)
+        return self._checked_call(name, [*destination, *(self._key(key, version) for key in keys)])
 
     def _sdiff(self, *keys: object, version: Version = None) -> Steps[set[Any]]:
         """Return the members of the first set that are in none of the others."""
@@ -260,7 +264,7 @@ class CollectionMethods(KeyMethods, Steppable):
         cursor, page = (yield self._command("sscan", key, version, cursor, b"COUNT", _SCAN_MEMBERS)) or (b"0", ())
         members = _members(page)
         if match:
-            matches = Pattern(match.encode(errors="surrogatepass")).matches
+            matches = Pattern(encode_field(match)).matches
             members = [one for one in members if type(one) is str and matches(one.encode(errors="surrogatepass"))]
         return b"" if cursor == b"0" else cursor, members
 
@@ -322,7 +326,7 @@ class CollectionMethods(KeyMethods, Steppable):
             for word, is_on in zip(b"NX XX CH INCR GT LT".split(), (nx, xx, ch, incr, gt, lt), strict=True)
             if is_on
         ]
-        words = [word for member, score in mapping.items() for word in (_number(score), encode_member(member))]
+        words = [word for member, score in _pairs(mapping) for word in (_number(score), encode_member(member))]
         answer = (yield self._command("zadd", key, version, *options, *words)) if words else None
         return answer if incr else answer or 0
 
@@ -596,6 +600,12 @@ def _number(number: object) -> bytes:
     if isinstance(number, Real) and not isinstance(number, int):
         return repr(float(number)).encode()
     raise InvalidArgument(f"Expected a number, not a {type(number).__name__}. For a datetime, pass its timestamp().")
+
+
+def _pairs(mapping: object) -> Iterable[tuple[Any, Any]]:
+    if not isinstance(mapping, Mapping):
+        raise InvalidArgument(f"mapping must be a dict, not a {type(mapping).__name__}. Nothing was changed.")
+    return mapping.items()
 
 
 def _optional(count: int | None) -> list[bytes]:

@@ -522,6 +522,8 @@ def _add_collection_method(name: str) -> None:
     @functools.wraps(inherited)
     def steps(self: DjangoRedisCache, /, *args: Any, client: object = None, **kwargs: Any) -> Steps[Any]:
         self._check_client(client)
+        if name == "hdel" and len(args) > 2:  # django-redis reads a third argument as the version
+            raise NotSupported("hdel takes one field here. Pass version by name, or delete several in cache.atomic().")
         try:
             return (yield from inherited(self, *args, **kwargs))
         except (WrongType, CommandError, NotANumber, NumberOverflow) as error:

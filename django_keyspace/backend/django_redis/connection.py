@@ -7,6 +7,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import redis
@@ -24,6 +25,7 @@ from django_keyspace.exceptions import (
     error_from_code,
 )
 from django_keyspace.operations import BLOCKS, RUNS, WRITES, Call, Limits, check_call
+from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.operations.steps import Steps, run_steps
 from django_keyspace.store.collections.words import score_text
 from django_keyspace.store.redis.errors import error_reply
@@ -149,14 +151,14 @@ class InProcessConnection(redis.Connection):
             self._execute(("exists", session.database, UNCOUNTED_KEY))
         elif name == "hello" and b"3" in request[1:2]:
             return ErrorReply("NOPROTO this client supports only RESP2")
-        reply = self._reply(session.execute(request))
+        reply = self._reply(session, session.execute(request))
         if name in SUBSCRIPTIONS:  # redis-py does not wait for their replies
             raise self._converted(reply, False)
         return reply
 
-    def _reply(self, steps: Steps[object]) -> object:
+    def _reply(self, session: Session, steps: Steps[object]) -> object:
         try:
-            return run_steps(steps, self._execute)
+            return run_steps(steps, partial(self._execute_checked, session.limits))
         except _LOST:
             raise
         except (ErrorReply, KeyspaceError) as error:
@@ -187,8 +189,15 @@ class InProcessConnection(redis.Connection):
                 return [self._run(session, request) for request in requests]
             answers = [(error.code, str(error))] * len(waiting)
         for (index, (steps, _)), (word, result) in zip(waiting.items(), answers, strict=True):
-            replies[index] = self._reply(_resumed(steps, result if word == "ok" else error_from_code(word, result)))
+            replies[index] = self._reply(
+                session, _resumed(steps, result if word == "ok" else error_from_code(word, result))
+            )
         return replies
+
+    def _execute_checked(self, limits: Limits, call: Call) -> Any:
+        if not passes_fast_check(call, limits):  # a store in this process trusts its callers
+            check_call(call, limits)
+        return self._execute(call)
 
     def _execute(self, call: Call) -> Any:
         runtime, name = self._cache._runtime, call[0]

@@ -40,6 +40,7 @@ from django_keyspace.backend.values.read_cache import Payload, clear_read_caches
 from django_keyspace.conf import COMPRESS_MIN_BYTES_DEFAULT, Config
 from django_keyspace.exceptions import CannotSerialize, DamagedStore
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
+from django_keyspace.store.collections import size_of
 from django_keyspace.store.record import (
     COLLECTION_TYPES,
     HEADER_BYTES,
@@ -421,7 +422,7 @@ class Codec:
         if type(record) is Current:
             record = inner_record(record)
         if not record[1] & _COMPRESSED or not record[1] & _AUTOMATIC:
-            return len(record) - HEADER_BYTES
+            return size_of(record) - HEADER_BYTES
         start = _SIGNED_FROM if record[1] & _SIGNED else HEADER_BYTES
         return start - HEADER_BYTES + len(inflate(record[start:], self.limit_bytes))
 

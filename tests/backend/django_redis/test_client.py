@@ -191,3 +191,15 @@ def test_collection_methods_during_an_outage(closed_port):
     assert ignoring.sadd("s", 1) is None and ignoring.smembers("s") is None
     with pytest.raises(redis.ConnectionError):
         cache_with().zadd("z", {"a": 1})
+
+
+def test_limits_apply_in_every_form(cache, client):
+    too_large = b"x" * (cache._runtime.codec.limit_bytes + 1)
+    for words in [("SET", "", 1), ("GET", "k" * 1025), ("SET", "a", too_large), ("SADD", "a", *range(20_001))]:
+        with pytest.raises(redis.ResponseError):
+            client.execute_command(*words)
+        with pytest.raises(redis.ResponseError):
+            client.pipeline().set("b", 1).execute_command(*words).execute()
+    assert client.dbsize() == 0
+    with pytest.raises(NotSupported, match="one field"):
+        cache.hdel("h", "a", 2)
