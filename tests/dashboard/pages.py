@@ -94,6 +94,14 @@ def test_every_listed_prefix_is_found(naming: dict[str, Any], tmp_path: Path, se
     assert sorted(values) == ["a cart", "a user", "another version"]
 
 
+def test_a_collection_is_shown_with_its_first_members(place: Place) -> None:
+    caches["default"].rpush("queue", HOSTILE, *range(500))
+    client = client_of("view_store")
+    assert "list" in client.get(STORE, {"prefix": "queue"}).content.decode()
+    page = client.get(key_page("queue")).content.decode()
+    assert "list of 501 members (the first 100 are shown)" in page and "97, 98]" in page and "<script>alert" not in page
+
+
 def test_charts(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     with place_of("folder", request, tmp_path / "place") as place, caches_at(place.location):
         client = client_of("view_store")

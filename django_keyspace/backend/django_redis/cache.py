@@ -102,7 +102,7 @@ class DjangoRedisCache(KeyspaceCache):
         return Client(self, self._given_options.get("CONNECTION_POOL_KWARGS") or {})
 
     def _check_client(self, client: object) -> None:
-        if client is not None and client is not self.client.get_client():
+        if client is not None and not self.client.is_own(client):
             raise NotSupported(
                 "This cache cannot use a pipeline or another Redis client. Remove the argument, or use cache.batch()."
             )

@@ -40,8 +40,18 @@ class Client:
         if self._redis is None:
             # Django creates a cache object for each thread and task. They share one connection pool.
             identity = (self._backend._runtime, *self._options.items())
-            self._redis = _shared.get(identity) or _shared.setdefault(identity, self._new_client())
+            client = _shared.get(identity)
+            # A test run may have moved the cache behind a shared client to another store.
+            if client is None or not self.is_own(client):
+                client = _shared[identity] = self._new_client()
+            self._redis = client
         return self._redis
+
+    def is_own(self, client: Any) -> bool:
+        """Return whether an object is a Redis client of this alias, and not a pipeline."""
+        options = getattr(getattr(client, "connection_pool", None), "connection_kwargs", {})
+        is_same_store = getattr(options.get("backend"), "_runtime", None) is self._backend._runtime
+        return is_same_store and not hasattr(client, "command_stack")
 
     def _new_client(self) -> Redis:
         try:

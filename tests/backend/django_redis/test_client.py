@@ -203,3 +203,15 @@ def test_limits_apply_in_every_form(cache, client):
     assert client.dbsize() == 0
     with pytest.raises(NotSupported, match="one field"):
         cache.hdel("h", "a", 2)
+    with pytest.raises(NotSupported, match="pipeline"):
+        cache.set("a", 1, client=client.pipeline())
+
+
+def test_the_client_follows_its_cache_to_a_temporary_store(store_folder, tmp_path):
+    cache, other = DjangoRedisCache(store_folder, {}), DjangoRedisCache(tmp_path / "other", {})
+    client = cache.client.get_client()
+    client.set("real", 1)
+    cache._attach(other._runtime)
+    client.flushall()
+    assert DjangoRedisCache(store_folder, {}).client.get_client().get("real") == b"1"
+    other.shutdown()
