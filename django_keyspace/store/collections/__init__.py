@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgpack import UnpackException
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import KeyspaceError, LocalError, WrongType
 from django_keyspace.operations import Call, Expire
 from django_keyspace.store import replies
@@ -88,6 +89,7 @@ def _run(scope: Scope, name: str, words: Sequence[bytes]) -> Any:
     except KeyspaceError:
         raise
     except (TypeError, ValueError, LookupError, UnpackException) as error:
+        reraise_interrupt(error)
         # A client can store any bytes under a collection's tag. That must not stop the nodes that apply the command.
         raise WrongType("The value under the key is not a valid collection. Nothing was changed.") from error
     return result

@@ -17,8 +17,6 @@ from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
-from msgpack import unpackb
-
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import DamagedStore, InvalidArgument, WrongType
 from django_keyspace.operations import Expire
@@ -257,8 +255,9 @@ class Collection:
         return self._pages.size_bytes > 0
 
     def _open_tree(self, index: int, has_values: bool) -> Tree:
-        root = unpackb(self._roots[index]) if self._roots[index] else [[], [] if has_values else None]
-        tree = self._trees[index] = Tree(self._pages, root, self.tag != LIST)
+        tree = self._trees[index] = Tree(
+            self._pages, self._roots[index], is_sorted=self.tag != LIST, has_values=has_values
+        )
         return tree
 
     def changed(self, added: int = 0) -> None:

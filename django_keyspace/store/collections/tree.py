@@ -24,12 +24,38 @@ PAGE_BYTES: Final = 1700
 _SPARSE_BYTES: Final = PAGE_BYTES // 4
 _BRANCH: Final = 3
 """The length of a branch node."""
+_BRANCH_HEADER: Final = 0x90 + _BRANCH
+"""The first byte of a list of that length in MessagePack."""
 
 Node = list[Any]
 Chunk = tuple[list[bytes], Any]
 """Consecutive keys, and their values or None."""
 _Piece = tuple[bytes, int, bytes]
 """A node that fits into a page: its separator, its number of entries and its bytes."""
+
+_DECODED_MAX: Final = 256
+_decoded: Final[dict[bytes, Node]] = {}
+"""Roots and branches by their bytes: most commands need the same ones. Only copies of them are changed."""
+
+
+def _decode(packed: bytes, is_root: bool = False) -> Node:
+    if len(packed) > PAGE_BYTES or not (is_root or packed[0] == _BRANCH_HEADER):
+        node: Node = unpackb(packed)
+    elif (known := _decoded.get(packed)) is not None:
+        node = _copy(known)
+    else:
+        _remember(packed, node := unpackb(packed))
+    return node
+
+
+def _remember(packed: bytes, node: Node) -> None:
+    if len(_decoded) >= _DECODED_MAX:
+        _decoded.clear()
+    _decoded[packed] = _copy(node)
+
+
+def _copy(node: Node) -> Node:
+    return [None if column is None else column[:] for column in node]
 
 
 class Pages:
@@ -42,15 +68,17 @@ class Pages:
 
     Attributes:
         nodes: the pages that were read, by number.
+        branches: the bytes of the branches among them.
         dirty: the numbers of those that were changed and are not packed yet.
         writes: the new bytes of pages, or None for freed ones.
     """
 
-    __slots__ = ("dirty", "next_number", "nodes", "read", "size_bytes", "sizes", "writes")
+    __slots__ = ("branches", "dirty", "next_number", "nodes", "read", "size_bytes", "sizes", "writes")
 
     def __init__(self, read: Callable[[int, bool], bytes], next_number: int, size_bytes: int) -> None:
         self.read, self.next_number, self.size_bytes = read, next_number, size_bytes
         self.nodes: dict[int, Node] = {}
+        self.branches: dict[int, bytes] = {}
         self.sizes: dict[int, int] = {}
         self.dirty: set[int] = set()
         self.writes: dict[int, bytes | None] = {}
@@ -61,13 +89,17 @@ class Pages:
         if node is None:
             packed = self.writes.get(number) or self.read(number, True)
             self.sizes[number] = len(packed)
-            node = self.nodes[number] = unpackb(packed)
+            node = self.nodes[number] = _decode(packed)
+            if len(node) == _BRANCH:
+                self.branches[number] = packed
         return node
 
     def write(self, number: int, packed: bytes | None) -> None:
         """Replace a page that was loaded, or free it."""
-        self.size_bytes += len(packed or b"") - self.sizes.get(number, 0)
-        self.sizes[number], self.writes[number] = len(packed or b""), packed
+        if packed != self.branches.pop(number, b""):
+            size_bytes = len(packed or b"")
+            self.size_bytes += size_bytes - self.sizes.get(number, 0)
+            self.sizes[number], self.writes[number] = size_bytes, packed
         self.nodes.pop(number, None)
         self.dirty.discard(number)
 
@@ -83,7 +115,7 @@ class Pages:
         if node is None:
             packed = self.read(number, False)
             self.sizes[number] = len(packed)
-            node = unpackb(packed) if packed[0] == 0x90 + _BRANCH else []  # MessagePack's header of a list
+            node = unpackb(packed) if packed[0] == _BRANCH_HEADER else []
         for child in node[1] if len(node) == _BRANCH else ():
             self.free_subtree(child)
         self.write(number, None)
@@ -95,13 +127,11 @@ class Tree:
     Without values, an entry's key stands for its value.
     """
 
-    __slots__ = ("_is_sorted", "_pages", "_root")
+    __slots__ = ("_is_sorted", "_pages", "_root", "_stored_root")
 
-    def __init__(self, pages: Pages, root: Node, is_sorted: bool) -> None:
-        self._pages, self._root, self._is_sorted = pages, root, is_sorted
-
-    def __len__(self) -> int:
-        return _count(self._root)
+    def __init__(self, pages: Pages, root: bytes, *, is_sorted: bool, has_values: bool) -> None:
+        self._pages, self._stored_root, self._is_sorted = pages, root, is_sorted
+        self._root = _decode(root, True) if root else [[], [] if has_values else None]
 
     # ------------------------------------------------------------------------------------------------- by key
 
@@ -229,8 +259,9 @@ class Tree:
     def pack(self) -> bytes:
         """Hand the changed nodes to :class:`Pages`, and return the bytes of the root. The tree must not be empty."""
         pages, root, pack = self._pages, self._root, Packer(buf_size=4 * PAGE_BYTES).pack
+        stored = self._stored_root
         while True:
-            pieces = self._pieces(root, pack)
+            pieces, stored = self._pieces(root, pack, stored), b""
             if len(pieces) > 1:
                 separators, counts, packed = zip(*pieces, strict=True)
                 root = [list(separators), list(map(pages.add, packed)), list(counts)]
@@ -239,20 +270,29 @@ class Tree:
                 root = pages.load(number)
                 pages.write(number, None)
             else:
+                if not is_branch(root) and len(pieces[0][2]) <= PAGE_BYTES:
+                    _remember(pieces[0][2], root)
                 return pieces[0][2]
 
-    def _pieces(self, node: Node, pack: Callable[[Node], bytes]) -> list[_Piece]:
-        """Store the changed nodes below a node, and return the node itself in pieces that fit into pages."""
+    def _pieces(self, node: Node, pack: Callable[[Node], bytes], stored: bytes = b"") -> list[_Piece]:
+        """Store the changed nodes below a node, and return the node itself in pieces that fit into pages.
+
+        ``stored`` are the bytes that the node had, which it keeps if only its children have changed.
+        """
         if len(node) == _BRANCH:
             for number in sorted(self._pages.dirty.intersection(node[1])):
                 if number in self._pages.dirty:  # not merged into its neighbour meanwhile
                     self._store_child(node, number, pack)
+        if len(stored) <= PAGE_BYTES and stored in _decoded:
+            if _decoded.get(stored) == node:
+                return [(b"", _count(node), stored)]
+            _decoded.pop(stored, None)
         return self._split(node, b"", pack) if node[0] else []
 
     def _store_child(self, branch: Node, number: int, pack: Callable[[Node], bytes]) -> None:
         pages, (separators, children, counts) = self._pages, branch
         at, node = children.index(number), pages.nodes[number]
-        pieces = self._pieces(node, pack)
+        pieces = self._pieces(node, pack, pages.branches.get(number, b""))
         if len(pieces) == 1 and len(pieces[0][2]) < min(_SPARSE_BYTES, pages.sizes[number]) and len(children) > 1:
             at = max(at - 1, 0)
             left, right = pages.load(children[at]), pages.load(children[at + 1])
@@ -277,6 +317,8 @@ class Tree:
     def _split(self, node: Node, separator: bytes, pack: Callable[[Node], bytes]) -> list[_Piece]:
         packed, keys = pack(node), node[0]
         if len(packed) <= PAGE_BYTES or len(keys) < (4 if is_branch(node) else 2):
+            if is_branch(node) and len(packed) <= PAGE_BYTES:
+                _remember(packed, node)
             return [(separator, _count(node), packed)]
         del packed
         half = len(keys) // 2
