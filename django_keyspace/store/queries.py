@@ -83,24 +83,24 @@ def _with_checked_tags(txn: Any, store: Environment, database: int, record: byte
 def get_many(txn: Any, store: Environment, now_ms: int, database: int, keys: Sequence[bytes]) -> list[bytes | None]:
     """The records under many keys, in their order. Raises :class:`ValueTooLarge` at a node's reply limit."""
     records: list[bytes | None] = []
-    found, room_bytes = 0, store.options.reply_bytes_max
+    misses, room_bytes = 0, store.options.reply_bytes_max
     for record in map(txn.get, keys, repeat(None), repeat(store.databases[database])):
-        tag, deadline_ms = (0, 0) if record is None else tag_and_deadline(record)
-        if record is None or 0 < deadline_ms <= now_ms:
-            records.append(None)
-            continue
-        if tag == PLACEHOLDER:
-            record = _with_checked_tags(txn, store, database, record)
-            found -= type(record) is not Current
-        records.append(record)
-        found += 1
-        room_bytes -= len(record)
-        if room_bytes < 0:
-            raise reply_too_large(store.options.reply_bytes_max)
+        if record is not None:
+            tag, deadline_ms = tag_and_deadline(record)
+            if deadline_ms > now_ms or not deadline_ms:
+                if tag == PLACEHOLDER:
+                    record = _with_checked_tags(txn, store, database, record)
+                    misses += type(record) is not Current
+                records.append(record)
+                if (room_bytes := room_bytes - len(record)) < 0:
+                    raise reply_too_large(store.options.reply_bytes_max)
+                continue
+        records.append(None)
+        misses += 1
     usage = store.usage
     if keys and not keys[-1].startswith(RESERVED_PREFIX):
-        usage.hits += found
-        usage.misses += len(records) - found
+        usage.hits += len(records) - misses
+        usage.misses += misses
     if usage.scores is not None:
         for key, record in zip(keys, records, strict=True):
             if record is not None:

@@ -6,6 +6,7 @@ A store in this process does that itself for ``get`` and ``get_many``. The mark 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from operator import itemgetter
 from typing import Any, Final
 
 from django_keyspace.backend.fallbacks import OUTAGES
@@ -19,6 +20,7 @@ UNCHECKED_IN_FOLDER: Final = frozenset({"remove", "list", "at"})
 UNCHECKED_ON_NODE: Final = UNCHECKED_IN_FOLDER | {"get", "get_many"}
 """The operations whose answers need :func:`checked`. The planner sees to those that it carries out."""
 _KEYS_PER_READ: Final = 20_000
+_tag_of: Final = itemgetter(0)
 
 _Replace = Callable[[bytes], bytes]
 
@@ -27,6 +29,8 @@ def has_tagged_values(call: Call, answer: Any) -> bool:
     """Return whether an answer may need :func:`checked`."""
     if call[0] == "get":
         return bool(answer) and answer[0] == PLACEHOLDER
+    if call[0] == "get_many":
+        return PLACEHOLDER in map(_tag_of, filter(None, answer))
     found: list[bytes] = []
     _replaced(call, answer, lambda record: found.append(record) or record)  # type: ignore[func-returns-value]
     return bool(found)
