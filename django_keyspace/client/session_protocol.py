@@ -237,7 +237,7 @@ def shape_result(name: str, arguments: Sequence[Any], result: Any) -> Any:
     Raises:
         ProtocolError: it is not a result of that operation.
     """
-    shape = _SHAPES.get(name)
+    shape = SHAPES.get(name)
     if shape is None:
         return result
     try:
@@ -248,7 +248,7 @@ def shape_result(name: str, arguments: Sequence[Any], result: Any) -> Any:
 
 def _shape(call: Sequence[Any], result: Any) -> Any:
     """Shape the result of a call within another one."""
-    shape = _SHAPES.get(call[0])
+    shape = SHAPES.get(call[0])
     return result if shape is None else shape(call[1:], result)
 
 
@@ -283,7 +283,7 @@ def _shape_atomic(arguments: Sequence[Any], result: Any) -> Any:
     return True, [_shape(call, answer) for call, answer in zip(arguments[1], result[1], strict=True)]
 
 
-_SHAPES: Final[dict[str, Callable[[Sequence[Any], Any], Any]]] = {
+SHAPES: Final[dict[str, Callable[[Sequence[Any], Any], Any]]] = {
     "get_many": lambda _arguments, result: list(result),
     "list": _shape_rows,
     "match_regex": _shape_rows,

@@ -18,7 +18,7 @@ from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.process_id import process_id
 from django_keyspace.client.deduplication import Request, Sessions
 from django_keyspace.client.retries import Ask, Pause, SingleNode, Steps
-from django_keyspace.client.session_protocol import Answer, Failure, Link, shape_result
+from django_keyspace.client.session_protocol import SHAPES, Answer, Failure, Link, shape_result
 from django_keyspace.client.sync_connection import BlockingConnection as BlockingConnection
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import CHANGES
@@ -123,7 +123,7 @@ class BlockingPool:
                         connection.used_at_s = now_s
                         self._idle.append(connection)
                     if answer[1] == OK:
-                        return shape_result(name, arguments, answer[2])
+                        return shape_result(name, arguments, answer[2]) if name in SHAPES else answer[2]
             request = request or Request(self._sessions, name, arguments)
             failure = failure if answer is None else request.refused(*answer[1:])
             return carry_out(self._retries.steps(request, failure, monotonic(), deadline_at_s), self.ask)

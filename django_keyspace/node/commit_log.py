@@ -199,7 +199,7 @@ class LocalLog:
         self._flush_scheduled = False
         self._groups = 0
         self._callbacks: list[Callable[[int], None]] = []
-        self._on_group = on_group
+        self._note_group = on_group or (lambda calls, seconds: None)
         self._barrier = ScriptBarrier(lambda: not self._groups, self._flush)
         self._write_here_from_s = 0.0 if may_write_here else float("inf")
         self._away_s = AWAY_S_MIN
@@ -290,13 +290,13 @@ class LocalLog:
             return None
         except KeyspaceError as error:
             results = [error] * len(calls)
-        ended_s = monotonic()
-        if ended_s - began_s > HERE_MS_MAX / 1000:
-            self._write_here_from_s = ended_s + self._away_s
+        took_s = monotonic() - began_s
+        if took_s > HERE_MS_MAX / 1000:
+            self._write_here_from_s = began_s + took_s + self._away_s
             self._away_s = min(2 * self._away_s, AWAY_S_MAX)
-        elif self._away_s > AWAY_S_MIN:
+        else:
             self._away_s = AWAY_S_MIN
-        self._note_group(len(calls), ended_s - began_s)
+        self._note_group(len(calls), took_s)
         return results
 
     def _handover(self, group: list[Proposal], size: int, began_s: float) -> Done:
@@ -320,10 +320,6 @@ class LocalLog:
         self._barrier.look()
         if self._queue.is_waiting:
             self._flush()
-
-    def _note_group(self, calls: int, seconds: float) -> None:
-        if self._on_group is not None:
-            self._on_group(calls, seconds)
 
     def _deliver(self, group: list[Proposal], results: list[Any]) -> None:
         self._queue.deliver(group, results)

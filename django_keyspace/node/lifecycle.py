@@ -99,7 +99,7 @@ class StandaloneNode(Node):
     def __init__(self, config: NodeConfig, folder: DataFolder, loop: asyncio.AbstractEventLoop, store: Store) -> None:
         super().__init__(config, folder, loop)
         self._store, self._metrics, self._scheduler = store, Metrics(), LoopScheduler(loop)
-        store.keeps_history = True
+        store.keeps_history, store.may_lose_descriptors = True, False
         self._log = LocalLog(
             store, loop, may_write_here=config.durability != "commit", on_group=self._metrics.group_written
         )

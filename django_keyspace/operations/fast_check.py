@@ -35,11 +35,10 @@ def passes_fast_check(call: Any, limits: Limits) -> bool:
     Returns:
         False if the call needs ``check_call``. It may still be valid.
     """
-    name = call[0]
-    if type(name) is not str:
+    try:
+        return _ORDINARY[call[0]](call, limits)
+    except (LookupError, TypeError, ValueError):  # another operation, or another number of arguments
         return False
-    found = _ORDINARY.get(name)
-    return found is not None and found(call, limits)
 
 
 def _is_of_key(call: Any, limits: Limits) -> bool:
@@ -54,9 +53,13 @@ def _is_of_key(call: Any, limits: Limits) -> bool:
 
 
 def _is_get(call: Any, limits: Limits) -> bool:
-    if len(call) == 4:
-        return type(call[3]) is bytes and len(call[3]) <= KEY_BYTES_MAX and _is_of_key(call[:3], limits)
-    return _is_of_key(call, limits)
+    _, database, key, held = call if len(call) == 4 else (*call, b"")
+    return (
+        type(database) is int
+        and 0 <= database < limits.databases
+        and type(key) is type(held) is bytes
+        and 0 < len(key) <= KEY_BYTES_MAX >= len(held)
+    )
 
 
 def _is_of_keys(call: Any, limits: Limits) -> bool:
@@ -72,10 +75,8 @@ def _are_keys(keys: Any) -> bool:
 
 
 def _is_set(call: Any, limits: Limits) -> bool:
-    if len(call) != 6:
-        return False
     _, database, key, value, expire, presence = call
-    if type(value) is not tuple or len(value) != 3:
+    if type(value) is not tuple:
         return False
     tag, flags, payload = value
     return (
@@ -122,54 +123,43 @@ def _are_payloads(payloads: tuple[Any, ...], limits: Limits) -> bool:
 
 
 def _is_incr(call: Any, limits: Limits) -> bool:
-    if len(call) != 7 or not _is_of_key(call[:3], limits):
-        return False
-    _, _, _, delta, default, expire, flags = call
+    _, database, key, delta, default, expire, flags = call
     return (
-        type(delta) is int
+        type(database) is type(delta) is type(flags) is int
+        and 0 <= database < limits.databases
+        and type(key) is bytes
+        and 0 < len(key) <= KEY_BYTES_MAX
         and INT64_MIN <= delta <= INT64_MAX
         and (default is None or (type(default) is int and INT64_MIN <= default <= INT64_MAX))
         and (expire is None or (type(expire) is int and 0 <= expire <= DEADLINE_MS_MAX))
-        and type(flags) is int
         and 0 <= flags <= 255
     )
 
 
 def _is_once(call: Any, limits: Limits) -> bool:
-    if len(call) != 7:
-        return False
     _, session, sequence, lowest, again, inner, answer = call
-    if type(inner) is not tuple or not inner or type(inner[0]) is not str:
-        return False
-    check = _ORDINARY_WRITES.get(inner[0])
     return (
-        check is not None
+        type(inner) is tuple
         and type(session) is bytes
         and len(session) == SESSION_ID_BYTES
         and type(sequence) is type(lowest) is int
-        and 1 <= sequence <= INT64_MAX
-        and 1 <= lowest <= INT64_MAX
+        and 1 <= lowest <= sequence <= INT64_MAX
         and type(again) is bool
         and answer is None
-        and check(inner, limits)
+        and _ORDINARY_WRITES[inner[0]](inner, limits)
     )
 
 
 def _is_at(call: Any, limits: Limits) -> bool:
-    if len(call) != 5:
-        return False
     _, level, min_index, max_staleness_ms, inner = call
-    if type(inner) is not tuple or not inner or type(inner[0]) is not str:
-        return False
-    check = _ORDINARY_READS.get(inner[0])
     return (
-        check is not None
+        type(inner) is tuple
         and type(level) is str
         and level in LEVELS
         and type(min_index) is int
         and 0 <= min_index <= INT64_MAX
         and (max_staleness_ms is None or (type(max_staleness_ms) is int and 0 <= max_staleness_ms <= INT64_MAX))
-        and check(inner, limits)
+        and _ORDINARY_READS[inner[0]](inner, limits)
     )
 
 

@@ -70,7 +70,7 @@ Body = bytes | ArrivingBody
 """The body of a frame. A large one is parsed as it arrives."""
 
 _pack_length: Final = struct.Struct(">I").pack
-_length_at: Final = struct.Struct(">I").unpack_from
+length_at: Final = struct.Struct(">I").unpack_from
 
 
 def frame_bytes_max_for(value_bytes_max: int) -> int:
@@ -112,9 +112,7 @@ class Encoder:
         if size > _PACKER_KEPT_BYTES:
             # A packer never shrinks its buffer.
             self._pack = msgpack.Packer(use_bin_type=True).pack
-            if size > self.frame_bytes_max:
-                raise _frame_too_large_to_send(size, self.frame_bytes_max)
-        elif size > self.frame_bytes_max:
+        if size > self.frame_bytes_max:
             raise _frame_too_large_to_send(size, self.frame_bytes_max)
         return _pack_length(size) + body
 
@@ -157,7 +155,7 @@ class Decoder:
         self._tell = unpacker.tell
         self._expected_bytes = 0
 
-    def decode(self, body: Body) -> Any:
+    def decode(self, body: Body | memoryview) -> Any:
         """Return the message in a frame's body.
 
         Arguments:
@@ -173,7 +171,7 @@ class Decoder:
                 if isinstance(body, ArrivingBody):
                     _check_parts(body.small)
                     return body.decode(options)
-                _check_parts(body)
+                _check_parts(bytes(body))
                 return msgpack.unpackb(body, **options)
             self._feed(body)
             message = self._unpack()
@@ -229,7 +227,7 @@ class FrameReader:
         end = len(data)
         if not pending and end > HEADER_BYTES:
             # Fast path: the data is nearly always exactly one frame.
-            (size,) = _length_at(data)
+            (size,) = length_at(data)
             if size == end - HEADER_BYTES <= self.frame_bytes_max:
                 return [data[HEADER_BYTES:]]
         elif pending:
@@ -237,7 +235,7 @@ class FrameReader:
             end = len(pending)
             if end < self._wanted_bytes:
                 return []
-            if _length_at(pending)[0] == end - HEADER_BYTES <= self.frame_bytes_max and end > HEADER_BYTES:
+            if length_at(pending)[0] == end - HEADER_BYTES <= self.frame_bytes_max and end > HEADER_BYTES:
                 self._wanted_bytes = HEADER_BYTES
                 body = bytes(memoryview(pending)[HEADER_BYTES:])  # a frame that came in pieces: one copy less
                 pending.clear()
@@ -248,7 +246,7 @@ class FrameReader:
         bodies: list[Body] = []
         begin = 0
         while end - begin >= HEADER_BYTES:
-            (size,) = _length_at(data, begin)
+            (size,) = length_at(data, begin)
             if not 0 < size <= self.frame_bytes_max:
                 raise self._bad_length(size)
             frame_end = begin + HEADER_BYTES + size

@@ -59,7 +59,8 @@ RESULTS_BYTES_MAX: Final = 2**26
 ``max_bytes``, and the same on all members of a cluster whatever their options say: what is kept is part of their state."""
 STORE_SHARE: Final = 16
 """The same for a store that has no log: one part in so many of its ``max_bytes``."""
-_CACHED_MAX: Final = 4_096
+CACHED_MAX: Final = 4_096
+"""With more sessions than this in memory, a process forgets them after a commit."""
 
 _HEAD = struct.Struct("<QQ")
 _SMALL = struct.Struct("<QH")
@@ -91,7 +92,7 @@ class Session:
 
     def pack(self) -> bytes:
         """The session's record."""
-        return b"".join((_HEAD.pack(self.used_ms, self.lowest), *self.small.values()))
+        return _HEAD.pack(self.used_ms, self.lowest) + b"".join(self.small.values())
 
     @classmethod
     def unpack(cls, record: bytes) -> Session:
@@ -189,15 +190,10 @@ def kept_answer(txn: Any, environment: Any, session_id: bytes, sequence: int) ->
 
 def flush(context: WriteContext) -> None:
     """Put the sessions that a transaction has used, just before it is committed."""
-    put, handle = context.txn.put, context.store.sessions
-    for session_id in sorted(context.used_sessions):  # in an order that is the same everywhere
-        put(session_id, context.sessions[session_id].pack(), True, True, False, handle)
-    context.used_sessions.clear()
-
-
-def remembered(context: WriteContext) -> Sessions:
-    """Return what to remember after a commit."""
-    return context.sessions if len(context.sessions) <= _CACHED_MAX else {}
+    used = context.used_sessions
+    for session_id in used if len(used) == 1 else sorted(used):  # in an order that is the same everywhere
+        context.txn.put(session_id, context.sessions[session_id].pack(), True, True, False, context.store.sessions)
+    used.clear()
 
 
 # ------------------------------------------------------------------------------------------------------- expiry
@@ -269,14 +265,17 @@ def _keep(
         session = context.sessions[session_id] = Session(birth_ms, lowest)
     if context.log_time_ms > session.used_ms:
         session.used_ms = context.log_time_ms
-    if lowest > session.lowest:
+    if lowest - session.lowest == 1 and not session.apart:  # Fast path: the client has had the previous answer
+        session.small.pop(session.lowest, None)
+        session.lowest = lowest
+    elif lowest > session.lowest:
         _forget_below(context, session_id, session, lowest)
     if result is True or type(result) is int:
         content = b"T" if result is True else b"i%d" % result
     else:
         content = _LOST if size_of(result, item_bytes=0) > SESSION_BYTES_MAX else encode(result)
-    if len(content) > SMALL_BYTES_MAX and not _has_room(context, session, len(content)):
-        content = _LOST
+        if len(content) > SMALL_BYTES_MAX and not _has_room(context, session, len(content)):
+            content = _LOST
     if len(content) <= SMALL_BYTES_MAX:
         session.small[sequence] = _SMALL.pack(sequence, len(content)) + content
     else:
@@ -300,9 +299,7 @@ def _has_room(context: WriteContext, session: Session, size_bytes: int) -> bool:
 
 def _forget_below(context: WriteContext, session_id: bytes, session: Session, lowest: int) -> None:
     small = session.small
-    if lowest - session.lowest == 1:  # what nearly always comes
-        small.pop(session.lowest, None)
-    elif lowest - session.lowest <= len(small):
+    if lowest - session.lowest <= len(small):
         for sequence in range(session.lowest, lowest):
             small.pop(sequence, None)
     else:

@@ -142,6 +142,8 @@ class Store:
     """This boot of the machine, where the host is not to be asked."""
     keeps_history = False
     """Whether commits are noted in the environment's ``history``."""
+    may_lose_descriptors = True
+    """Whether the program may close all descriptors, as a daemon does. A node's event loop would not survive that."""
 
     def __init__(self, path: str, options: StoreOptions) -> None:
         self.path = path
@@ -448,7 +450,8 @@ class Store:
         context, lock, active, ident = self._plain_context, handle.lock, self._active, get_ident()
         if context is None or lock is None or ident in active or handle.pid != process_id() or lock.is_mine():
             return _NOT_DONE
-        if (0 if name == "incr" else _single_bytes(name, arguments)) >= self._admission.room_bytes:
+        is_incr = (arguments[4][0] if name == "once" else name) == "incr"
+        if (0 if is_incr else _single_bytes(name, arguments)) >= self._admission.room_bytes:
             return _NOT_DONE
         if self._reads is not READS or not self._maintenance.is_running:
             return _NOT_DONE
@@ -457,7 +460,8 @@ class Store:
             if not lock.try_acquire():
                 return _NOT_DONE
             active[ident] = "write"
-            if context.store is handle.environment and not self.gate.is_shut and not context.store.readers.is_lost():
+            is_current = context.store is handle.environment and not self.gate.is_shut
+            if is_current and not (self.may_lose_descriptors and context.store.readers.is_lost()):
                 result = self._transact_one(context, lock, name, arguments)
             active.pop(ident, None)
             lock.release()
@@ -702,14 +706,13 @@ class Store:
             elif self not in exit_guard.stores and self.options.durability == "interval":
                 exit_guard.watch(self)
         flags = flags | META_OVERLAY if context.has_overlay else flags & ~META_OVERLAY
-        sessions = deduplication.remembered(context) if context.sessions else context.sessions
         meta = (version, flags, context.revision, log_ms, boot_ms)
         txn.put(META_KEY, pack_meta(*meta))
         if context.store.changes.is_wanted:
             context.store.changes.commit(txn, context.revision, self.options.replicated)
         else:
             txn.commit()
-        self._sessions = sessions
+        self._sessions = context.sessions if len(context.sessions) <= deduplication.CACHED_MAX else {}
         # After the sessions: what a reentrant call finds between the two is not taken for current.
         self._last_commit = txn_id + 1, meta
         self._floor_ms = log_ms

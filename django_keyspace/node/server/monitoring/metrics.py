@@ -96,7 +96,9 @@ class Metrics:
     def group_written(self, calls: int, seconds: float) -> None:
         """Count a group of writes."""
         self.writes += calls
-        self.groups.observe(seconds)
+        groups = self.groups  # Fast path: observe(), without the call
+        groups.counts[bisect_left(BUCKETS_S, seconds)] += 1
+        groups.total_s += seconds
 
     def took(self, call: Call, seconds: float, client: Client) -> None:
         """Count how long a call took.
@@ -106,11 +108,13 @@ class Metrics:
             seconds: from its arrival to its answer.
             client: who has called.
         """
-        call = unwrap(call)
+        call = call[5] if call[0] == "once" else unwrap(call)  # Fast path: saves a write two calls
         name = call[0]
         if name in CONTROLS:
             return
-        self.durations[name].observe(seconds)
+        durations = self.durations[name]  # as in group_written()
+        durations.counts[bisect_left(DURATIONS_S, seconds)] += 1
+        durations.total_s += seconds
         if seconds >= SLOW_S:
             self.slow_calls.note(call, seconds, client)
 
