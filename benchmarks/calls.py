@@ -25,6 +25,7 @@ from benchmarks import data, peers
 from benchmarks.django_setup import configure
 from benchmarks.servers import Workspace, used_ns
 
+BACKENDS = ",".join(name for name in peers.TITLES if not name.endswith("request"))
 HOT = 10
 COLD = 1_000
 """Pages that are read in a cycle: almost four times what the read cache holds by default."""
@@ -90,7 +91,7 @@ def measure(running: dict[str, peers.Peer], rounds: int, share: float) -> Figure
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", default=",".join(peers.TITLES), help="these backends (%(default)s)")
+    parser.add_argument("--only", default=BACKENDS, help="these backends (%(default)s)")
     parser.add_argument("--rounds", type=int, default=9, help="turns of each backend (%(default)s)")
     parser.add_argument("--quick", action="store_true", help="a hundredth of the work, to see that it runs")
     parser.add_argument("--json", type=Path, help="write the figures to this file, too")

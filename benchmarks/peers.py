@@ -22,8 +22,10 @@ TITLES = {
     "folder": "Folder",
     "full": "Full folder",
     "node": "Node",
+    "request": "Node, `request`",
     "local": "Node, local reads",
     "cluster": "Three nodes",
+    "cluster-request": "Three nodes, `request`",
     "cluster-local": "Three nodes, local reads",
     "memcached": "memcached",
     "redis": "django-redis",
@@ -76,6 +78,9 @@ def _start(name: str, workspace: Workspace, stack: ExitStack) -> Peer:
     if name in ("folder", "full"):
         options = {"max_bytes": FULL_BYTES} if name == "full" else {}
         return Peer({"BACKEND": KEYSPACE, "LOCATION": str(workspace.folder(name)), "OPTIONS": options})
+    if name.endswith("request"):
+        peer = _start(name.removesuffix("request").rstrip("-") or "node", workspace, stack)
+        return Peer(peer.settings | {"OPTIONS": peer.settings["OPTIONS"] | {"consistency": "request"}}, peer.pids)
     if name in ("node", "local"):
         node = stack.enter_context(running_node())
         location = node.location if name == "node" else f"keyspace+unix://{node.data}/node.sock"

@@ -1,4 +1,9 @@
-"""The site that ``whole_site.py`` serves. Each request makes two ``get`` calls, one ``get_many`` and one ``incr``."""
+"""The site that ``whole_site.py`` serves.
+
+The small page makes two ``get`` calls, one ``get_many`` and one ``incr``. The shop's page reads a session, six settings, four
+fragments and 20 products, popular ones more often, and counts the visit. One request in 20 saves its session, and one in 100 a
+product. A miss is an error.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +17,7 @@ from django.core.wsgi import get_wsgi_application
 from django.http import HttpRequest, HttpResponse
 from django.urls import path
 
+from benchmarks import shop
 from benchmarks.data import ROWS
 from benchmarks.django_setup import SECRET_KEY
 
@@ -30,7 +36,28 @@ async def async_view(request: HttpRequest) -> HttpResponse:
     )
 
 
-urlpatterns = [path("gunicorn", view), path("uvicorn", async_view)]
+def shop_view(request: HttpRequest) -> HttpResponse:
+    keys, products, writes = shop.draw_request()
+    values, rows = [cache.get(key) for key in keys], cache.get_many(products)
+    for key in writes:
+        cache.set(key, shop.RECORDS[key], None)
+    return HttpResponse(f"{shop.render(values, rows)} {cache.incr('count')} pid={os.getpid()};")
+
+
+async def async_shop_view(request: HttpRequest) -> HttpResponse:
+    keys, products, writes = shop.draw_request()
+    values, rows = [await cache.aget(key) for key in keys], await cache.aget_many(products)
+    for key in writes:
+        await cache.aset(key, shop.RECORDS[key], None)
+    return HttpResponse(f"{shop.render(values, rows)} {await cache.aincr('count')} pid={os.getpid()};")
+
+
+urlpatterns = [
+    path("gunicorn/small", view),
+    path("uvicorn/small", async_view),
+    path("gunicorn/shop", shop_view),
+    path("uvicorn/shop", async_shop_view),
+]
 _CACHE = json.loads(os.environ["BENCHMARK_CACHE"])
 settings.configure(
     SECRET_KEY=SECRET_KEY,
@@ -38,6 +65,7 @@ settings.configure(
     ROOT_URLCONF=__name__,
     CACHES={"default": _CACHE},
     # Session reads are set up as docs/consistency.md describes.
-    MIDDLEWARE=["django_keyspace.middleware.SessionTokenMiddleware"] * ("consistency" in _CACHE.get("OPTIONS", {})),
+    MIDDLEWARE=["django_keyspace.middleware.SessionTokenMiddleware"]
+    * (_CACHE.get("OPTIONS", {}).get("consistency") == "session"),
 )
 wsgi, asgi = get_wsgi_application(), get_asgi_application()

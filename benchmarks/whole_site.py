@@ -1,6 +1,6 @@
-"""Measure a whole site under gunicorn and uvicorn: requests a second, p99 latency, and memory per worker.
+"""Measure a whole site under gunicorn and uvicorn: requests a second, p99 latency, memory, and processor time.
 
-The view is in ``site_app.py``. Each backend has its own workers, and the backends take turns in each round. The load generator
+The views are in ``site_app.py``. Each backend has its own workers, and the backends take turns in each round. The load generator
 opens a connection for each request and sends no cookies. Linux only.
 """
 
@@ -21,12 +21,12 @@ if __name__ == "__main__":
 
 from django.core.cache import caches
 
-from benchmarks import data, peers
+from benchmarks import data, peers, shop
 from benchmarks.django_setup import configure
 from benchmarks.figures import percentile
 from benchmarks.servers import Server, ServerFailed, Workspace, used_ns
 
-BACKENDS = "folder,local,node,cluster-local,cluster,memcached,vcache,redis"
+BACKENDS = "folder,local,request,node,cluster-local,cluster-request,cluster,memcached,vcache,redis"
 CONCURRENCY = 16
 TIMEOUT_S = 60
 
@@ -40,6 +40,7 @@ class Site:
     rates: list[float] = field(default_factory=list)
     latencies_ms: list[float] = field(default_factory=list)
     processor_us: list[float] = field(default_factory=list)
+    server_us: list[float] = field(default_factory=list)
 
 
 def serve(kind: str, name: str, peer: peers.Peer, workers: int, workspace: Workspace) -> Site:
@@ -61,9 +62,9 @@ def serve(kind: str, name: str, peer: peers.Peer, workers: int, workspace: Works
     return Site(workspace.start_server(f"{kind}-{name}", command))
 
 
-def load(kind: str, site: Site, seconds: float) -> list[float]:
+def load(page: str, site: Site, seconds: float) -> list[float]:
     """Keep :data:`CONCURRENCY` requests in flight for a while. Returns their latencies in milliseconds."""
-    request = f"GET /{kind} HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n".encode()
+    request = f"GET /{page} HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n".encode()
     latencies_ms, ends_s = [], time.monotonic() + seconds
     with selectors.DefaultSelector() as selector:
 
@@ -106,18 +107,24 @@ def measure(
 ) -> dict[str, dict[str, float]]:
     """Return the figures of each backend under one web server."""
     sites = {name: serve(kind, name, peer, options.workers, workspace) for name, peer in running.items()}
+    page = f"{kind}/{options.page}"
     for name, site in sites.items():
+        caches[name].set_many(shop.RECORDS if options.page == "shop" else {}, None)
         caches[name].set_many({"session": data.SESSION, "fragment": data.html(4_000), "count": 0, **data.ROWS}, None)
         give_up_s = time.monotonic() + TIMEOUT_S
         while len(site.workers) < options.workers and time.monotonic() < give_up_s:
-            load(kind, site, options.seconds / 4)
+            load(page, site, options.seconds / 4)
+        load(page, site, options.seconds)  # fills the workers' read caches
     for _ in range(options.rounds):
         for name, site in sites.items():
+            servers_ns = {pid: used_ns(pid) for pid in running[name].pids}
             pids = (*site.workers, *running[name].pids)
             began_s, began_ns = time.monotonic(), sum(map(used_ns, pids))
-            latencies_ms = load(kind, site, options.seconds)
+            latencies_ms = load(page, site, options.seconds)
             site.rates.append(len(latencies_ms) / (time.monotonic() - began_s))
             site.processor_us.append((sum(map(used_ns, pids)) - began_ns) / len(latencies_ms) / 1000)
+            busiest_ns = max((used_ns(pid) - before for pid, before in servers_ns.items()), default=0)
+            site.server_us.append(busiest_ns / len(latencies_ms) / 1000)
             site.latencies_ms += latencies_ms
     found = {
         name: {
@@ -125,6 +132,7 @@ def measure(
             "p99_ms": percentile(site.latencies_ms, 0.99),
             "worker_mb": statistics.mean(map(worker_megabytes, site.workers)),
             "processor_us": statistics.median(site.processor_us),
+            "server_us": statistics.median(site.server_us),
         }
         for name, site in sites.items()
     }
@@ -137,6 +145,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", default=BACKENDS, help="these backends (%(default)s)")
     parser.add_argument("--servers", nargs="+", choices=("gunicorn", "uvicorn"), default=["gunicorn", "uvicorn"])
+    parser.add_argument("--page", choices=("shop", "small"), default="shop", help="the view (%(default)s)")
     parser.add_argument("--workers", type=int, default=4, help="processes of each site (%(default)s)")
     parser.add_argument("--rounds", type=int, default=5, help="turns of each backend (%(default)s)")
     parser.add_argument("--seconds", type=float, default=1.5, help="length of a turn (%(default)s)")
@@ -148,7 +157,9 @@ def main() -> None:
         for name in {"folder", "full"} & set(running):
             caches[name].shutdown()
     for kind, rows in found.items():
-        print(f"\n| {kind} | Requests/s | p99, ms | MB per worker | Processor time, µs |\n|---|{'---:|' * 4}")
+        print(
+            f"\n| {kind} | Requests/s | p99, ms | MB per worker | All processes, µs | Busiest server, µs |\n|---|{'---:|' * 5}"
+        )
         for name, row in rows.items():
             print(f"| {peers.TITLES[name]} | {' | '.join(f'{figure:,.0f}' for figure in row.values())} |")
     if options.json:

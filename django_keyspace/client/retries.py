@@ -54,6 +54,7 @@ _ANYWHERE: Final = frozenset({"session", "dirty"})
 _OTHER_WAYS: Final = frozenset({"members", "script"})
 """Operations that are not done at the leader, or get more time there."""
 _NO_LEADER_HERE: Final = (NotLeader, NoLeader)
+_ROUNDS_PER_PAUSE: Final = 5
 _SCRIPT_S: Final = 2.0
 
 
@@ -436,7 +437,9 @@ class Route(RetryLimits):
         if self._leader_timeout_ms is None and not self.may_be_done and not self._reached:
             if self._rounds >= ATTEMPTS_MAX or (self._rounds == 1 and self._cluster.is_given_up):
                 raise last or self._no_connection()
-        pause_s = min(self._pause_s(self._rounds - 1), max(self.connect_by_s - self._now_s, 0.001))
+        # While nodes answer, an election is under way, and long pauses would outlast it.
+        pause_s = self._pause_s((self._rounds - 1) // (_ROUNDS_PER_PAUSE if self._reached else 1))
+        pause_s = min(pause_s, max(self.connect_by_s - self._now_s, 0.001))
         self._asked.clear()
         _, self._now_s = yield Pause(pause_s)
 

@@ -20,7 +20,7 @@ from django_keyspace.management.transfer.collection_copy import CollectionChange
 from django_keyspace.management.transfer.record_pages import Database, write_all
 from django_keyspace.operations import KEEP, Call
 from django_keyspace.operations.collections import collection_call
-from django_keyspace.store.record import COLLECTION_TYPES, Flag, unchanged
+from django_keyspace.store.record import COLLECTION_TYPES, Flag, is_signed, unchanged
 
 UNKNOWN_KEY_REMEDY: Final = "Add the old key to SECRET_KEY_FALLBACKS, then run manage.py keyspace_resign."
 _PASSES_MAX: Final = 20
@@ -141,7 +141,7 @@ def _item_writes(
 
 def _outdated(rows: list[tuple[bytes, bytes]], counts: SignatureCounts) -> list[tuple[bytes, bytes]]:
     """Return the rows signed with a fallback key, and count those signed with an unknown one."""
-    signed = [(key, record, signing_key_index(record)) for key, record in rows if record[1] & Flag.SIGNED]
+    signed = [(key, record, signing_key_index(record)) for key, record in rows if is_signed(record)]
     counts.unknown += sum(index is None and not record[1] & Flag.EVICTABLE for _, record, index in signed)
     return [(key, record) for key, record, index in signed if index]
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from django_keyspace.exceptions import WrongType
 from django_keyspace.operations import INT64_MAX, INT64_MIN
-from django_keyspace.store.record import COLLECTION_TYPES, Flag, Tag, inflate, payload_of, unpack_header
+from django_keyspace.store.record import COLLECTION_TYPES, Flag, Tag, inflate, is_signed, payload_of, unpack_header
 
 _SIGNATURE_BYTES: Final = 16
 """Of a pickle that Django's cache has signed."""
@@ -47,6 +47,6 @@ def plain_bytes(record: bytes, bytes_max: int) -> bytes:
         raise WrongType(f"The key holds a {COLLECTION_TYPES[record[0]]}, not a single value.")
     flags = unpack_header(record)[1]
     data = payload_of(record)
-    if flags & Flag.SIGNED:
+    if is_signed(record):
         data = data[_SIGNATURE_BYTES:]
     return inflate(data, bytes_max) if flags & Flag.COMPRESSED else data

@@ -30,6 +30,7 @@ from django_keyspace.store.replies import NO_LIMIT, ReplyBudget, reply_too_large
 from django_keyspace.store.retention.expiry import may_have_expired
 from django_keyspace.store.tag_records import (
     CHECK_TAGS,
+    LOG_KEY,
     PLACEHOLDER,
     RESERVED_PREFIX,
     UNCOUNTED_KEY,
@@ -102,7 +103,9 @@ def get_many(txn: Any, store: Environment, now_ms: int, database: int, keys: Seq
         usage.hits += len(records) - misses
         usage.misses += misses
     if usage.scores is not None:
-        for key, record in zip(keys, records, strict=True):
+        # Storing a tagged value reads its tag records and the log. That must not protect them for longer than the value.
+        first = -1 if keys and keys[-1] == LOG_KEY else 0
+        for key, record in zip(keys[first:], records[first:], strict=True):
             if record is not None:
                 usage.note_read(database, key)
     return records

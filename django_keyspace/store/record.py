@@ -46,6 +46,9 @@ class Tag(IntEnum):
     JSON = 17
     MSGPACK = 18
     RAW = 19
+    LARGE_PICKLE = 20
+    """An evictable, uncompressed pickle after a BLAKE3 signature. It lacks the flag ``SIGNED``, so that earlier releases take it
+    for another serializer's value, which is a quiet miss."""
     PLACEHOLDER = 32
     """With ``LEASE``, reserves a missing key while single flight computes its value. Without, see ``tag_records.py``."""
     HASH = 48
@@ -89,6 +92,7 @@ SIGNATURE_BYTES: Final = 16
 FINGERPRINT_BYTES: Final = HEADER_BYTES + SIGNATURE_BYTES
 """The header and the signature: what a client sends of a record that it holds."""
 _SIGNED: Final = int(Flag.SIGNED)
+_LARGE_PICKLE: Final = int(Tag.LARGE_PICKLE)
 _signed_content_of = struct.Struct(f"<BBI20x{SIGNATURE_BYTES}s").unpack_from
 pack_header = _HEADER.pack
 """``pack_header(tag, flags, checksum, revision, deadline_ms, bucket)``: a record is this and its payload."""
@@ -118,10 +122,15 @@ def unchanged(key: bytes, record: bytes | None) -> tuple[Any, ...]:
     return ("absent", key) if record is None else ("revision", key, revision_of(record)[0])
 
 
+def is_signed(record: bytes) -> bool:
+    """Return whether a record's payload begins with a signature."""
+    return bool(record[1] & _SIGNED) or record[0] == _LARGE_PICKLE
+
+
 def same_signature(one: bytes, other: bytes) -> bool:
     """Return whether two records, or their fingerprints, are signed and have the same type, flags, checksum and signature."""
-    is_signed = len(one) >= FINGERPRINT_BYTES <= len(other) and one[1] & _SIGNED
-    return bool(is_signed) and _signed_content_of(one) == _signed_content_of(other)
+    are_whole = len(one) >= FINGERPRINT_BYTES <= len(other)
+    return are_whole and is_signed(one) and _signed_content_of(one) == _signed_content_of(other)
 
 
 def with_deadline(record: bytes, revision: int, deadline_ms: int, bucket: int) -> bytes:

@@ -266,7 +266,7 @@ def test_a_restore_is_noticed(address: str, tmp_path: Path) -> None:
 
     (cache, _), other = connect(address), OtherProcess(address)
     other.set("k", "last night")
-    manage("keyspace_backup", tmp_path / "backup")
+    manage("keyspace_backup", "--to", tmp_path / "backup")
     other.set_many({"k": "today", "l": "today"})
     assert cache.get_many("kl") == {"k": "today", "l": "today"}
     manage("keyspace_restore", tmp_path / "backup", "--replace", "--yes")

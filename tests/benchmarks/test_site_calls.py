@@ -43,5 +43,5 @@ def test_tags(tmp_path: Path) -> None:
 
 
 def test_a_whole_site(tmp_path: Path) -> None:
-    found = run("whole_site.py", tmp_path, "--only=folder", "--servers=gunicorn", "--workers=1", "--seconds=0.1")
-    assert min(found["gunicorn"]["folder"].values()) > 0
+    found = run("whole_site.py", tmp_path, "--only=request", "--servers=gunicorn", "--workers=1", "--seconds=0.1")
+    assert min(found["gunicorn"]["request"].values()) > 0

@@ -6,6 +6,7 @@ alias's serializer.
 
 A pickled payload begins with a keyed BLAKE2b tag. The key comes from ``SECRET_KEY`` (``SECRET_KEY_FALLBACKS`` are accepted
 for reading), so whoever can write to the store's folder but does not know the key cannot make this site unpickle anything.
+Large evictable pickles use BLAKE3 instead, which is four times as fast there, and have a type of their own.
 The tag covers the payload and its type, not the cache key, since a record can be renamed: somebody with write access can
 still swap two values of the same site.
 
@@ -50,6 +51,7 @@ from django_keyspace.store.record import (
     content_of,
     deadline_of,
     inflate,
+    is_signed,
 )
 from django_keyspace.store.record import SIGNATURE_BYTES as SIGNATURE_BYTES
 from django_keyspace.store.tag_records import PLACEHOLDER, Current, inner_record
@@ -58,6 +60,11 @@ try:
     from isal.isal_zlib import compress as igzip
 except ImportError:  # there is no wheel for this processor
     igzip = None  # type: ignore[assignment]
+
+try:
+    from blake3 import blake3
+except ImportError:  # likewise
+    blake3 = None  # type: ignore[assignment, misc]
 
 logger = logging.getLogger("django_keyspace.codec")
 security_logger = logging.getLogger("django.security.django_keyspace")
@@ -78,6 +85,9 @@ _INTEGER: Final = int(Tag.INTEGER)
 _FLOAT: Final = int(Tag.FLOAT)
 _BOOLEAN: Final = int(Tag.BOOLEAN)
 _PICKLE: Final = int(Tag.PICKLE)
+_LARGE_PICKLE: Final = int(Tag.LARGE_PICKLE)
+_PICKLES: Final = (_PICKLE, _LARGE_PICKLE)
+_LARGE_BYTES_MIN: Final = 8192
 _AUTO_SHARE_MAX: Final = 2 / 3
 """The compressor ``auto`` has to save at least a third."""
 _AUTO_FROM: Final = 512
@@ -174,13 +184,16 @@ def _deflate(payload: bytes, level: int) -> bytes:
 @lru_cache(maxsize=64)
 def _hasher(key: bytes, tag: int, compressed: int) -> Any:
     """A hash that has taken in the key already; it is copied for each payload."""
-    return blake2b(key=key, digest_size=SIGNATURE_BYTES, salt=b"%d.%d" % (tag, compressed))
+    salt = b"%d.%d" % (tag, compressed)
+    if tag == _LARGE_PICKLE and blake3 is not None:
+        return blake3(key=blake2b(b"blake3", key=key, digest_size=32, salt=salt).digest())
+    return blake2b(key=key, digest_size=SIGNATURE_BYTES, salt=salt)
 
 
 def _sign(key: bytes, payload: bytes | memoryview, tag: int, compressed: int) -> bytes:
     hasher = _hasher(key, tag, compressed).copy()
     hasher.update(payload)
-    signature: bytes = hasher.digest()
+    signature: bytes = hasher.digest()[:SIGNATURE_BYTES]
     return signature
 
 
@@ -313,6 +326,8 @@ class Codec:
                 if self._config.compressor == "auto":
                     flags |= _AUTOMATIC
         if flags & _SIGNED:
+            if len(payload) >= _LARGE_BYTES_MIN and flags == _SIGNED and self.flags & _EVICTABLE and blake3 is not None:
+                tag, flags = _LARGE_PICKLE, 0
             payload = _sign(self._keys()[0], payload, tag, flags & _COMPRESSED) + payload
         return tag, flags | self.flags, payload
 
@@ -342,8 +357,11 @@ class Codec:
             Unreadable: this alias cannot or must not read it.
         """
         tag, flags, checksum = content_of(record)
-        if tag == PLACEHOLDER:
-            return self._decode_tagged(record, key)
+        if tag > _PICKLE:
+            if tag == PLACEHOLDER:
+                return self._decode_tagged(record, key)
+            if tag == _LARGE_PICKLE:
+                flags |= _SIGNED
         try:
             if key and (flags & _ENCLOSED or (len(record) >= _HELD_BYTES_MIN and self._config.is_remote)):
                 address = (self._identity, key)
@@ -355,7 +373,7 @@ class Codec:
                 return text.decode()  # Fast path: saves a call and a memoryview.
             else:
                 payload = self._unpack(record, tag, flags, checksum)
-            if tag == _PICKLE:
+            if tag in _PICKLES:
                 return pickle.loads(payload)
             return _NATIVE_LOADERS.get(tag, self._load)(bytes(payload))
         except Unreadable:
@@ -394,7 +412,7 @@ class Codec:
             return record
         if record is None or len(record) < _HELD_BYTES_MIN:
             return None
-        return record if record[1] & _SIGNED or deadline_of(record)[0] else None
+        return record if is_signed(record) or deadline_of(record)[0] else None
 
     def counts_as_missing(self, record: bytes | None) -> bool:
         """Return True if there is no record, or an evictable value that this alias cannot read."""
@@ -441,7 +459,7 @@ class Codec:
                 # Fast paths for plain text and for verified pickles: they save a call for each record.
                 if tag == _TEXT and not flags & _ENCLOSED and checksum_of(payload := record[HEADER_BYTES:]) == checksum:
                     values[key] = payload.decode()
-                elif tag == _PICKLE and (verified := held((identity, stored_key), record)) is not None:
+                elif tag in _PICKLES and (verified := held((identity, stored_key), record)) is not None:
                     values[key] = loads(verified)
                 else:
                     values[key] = decode(record, stored_key)
@@ -453,7 +471,11 @@ class Codec:
 
     def _unpack(self, record: bytes, tag: int, flags: int, checksum: int) -> Payload:
         """Verify and decompress a record. A signature also serves as its checksum."""
-        if tag != self._tag and tag not in NATIVE_TAGS:
+        if tag == _LARGE_PICKLE and self._tag == _PICKLE:
+            if blake3 is None:
+                raise Unreadable("its signature needs the package blake3")
+            flags |= _SIGNED
+        elif tag != self._tag and tag not in NATIVE_TAGS:
             raise Unreadable(f"it was written by another serializer (tag {tag})")
         payload: Payload
         if flags & _SIGNED:

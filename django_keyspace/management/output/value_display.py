@@ -24,7 +24,7 @@ NOT_READ: Final = object()
 """Stands for a value that must not or cannot be decoded here."""
 INVALIDATED: Final = "invalidated"
 """The kind of a tagged value that the site reads as a miss."""
-_KINDS: Final = {tag.value: tag.name.lower() for tag in Tag}
+_KINDS: Final = {tag.value: tag.name.lower() for tag in Tag} | {Tag.LARGE_PICKLE.value: "pickle"}
 _LOADERS: Final[dict[int, Callable[[bytes], Any]]] = {
     Tag.BYTES: bytes,
     Tag.TEXT: bytes.decode,

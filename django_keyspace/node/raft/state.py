@@ -197,10 +197,14 @@ class State:
         self.timeout_ticks = self.config.election_ticks + self.random.randrange(self.config.election_ticks)
 
     def leader_is_gone(self) -> None:
-        """Replace the election timeout with a short random delay. Works only once until the leader is heard again."""
+        """Replace the election timeout with a short delay. Works only once until the leader is heard again.
+
+        The other voters take turns, a tick apart, so that they do not split the vote.
+        """
         if self.elapsed_ticks < self.config.election_ticks:
+            earlier = sum(voter < self.node for voter in self.membership.voters if voter != self.leader)
             self.elapsed_ticks = self.config.election_ticks
-            self.timeout_ticks = self.elapsed_ticks + 1 + self.random.randrange(self.config.election_ticks // 2)
+            self.timeout_ticks = self.elapsed_ticks + 1 + earlier
 
     def try_again_soon(self) -> None:
         """Shorten the wait before the next attempt to a brief delay, derived from the random timeout."""

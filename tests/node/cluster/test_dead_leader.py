@@ -30,6 +30,17 @@ def test_a_leader_that_is_gone_is_replaced_before_its_time_is_over(cluster: Clus
     assert successor.write(incr()) == [2]
 
 
+def test_followers_take_turns_and_need_one_election(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    leader.write(incr())
+    cluster.run(ELECTION_MS)
+    first, term = min(follower.id for follower in cluster.followers()), leader.runtime.raft.term
+    leader.end()
+    report(cluster, leader.id)
+    cluster.run(ELECTION_MS * 0.2)
+    assert [(node.id, node.runtime.raft.term) for node in cluster if node.is_up and node.leads] == [(first, term + 1)]
+
+
 def test_a_leader_that_was_thought_to_be_gone_leads_on(cluster: Cluster) -> None:
     leader = cluster.leader()
     term = leader.runtime.raft.term
