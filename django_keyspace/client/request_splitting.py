@@ -61,7 +61,7 @@ def in_parts(call: Call, error: KeyspaceError, node: NodeHello | None) -> Steps[
     parts = _parts(division.items)
     certainly_unsent = len(division.items) > BATCH_OPERATIONS_MAX or _size(division.items) > node.frame_bytes_max
     if call[0] == "batch" and not (division.is_read or certainly_unsent):
-        raise error  # it was done, and only its answer is too large
+        raise error  # a node of 0.2.0 has applied it, and only its answer is too large
     if len(parts) == 1:
         if not division.is_read or not isinstance(error, ValueTooLarge) or len(division.items) == 1:
             raise error

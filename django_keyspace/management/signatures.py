@@ -131,7 +131,7 @@ def _item_writes(
     writes = []
     for place, item in zip(places, items, strict=True):
         record = record_in(item)
-        if record is not None and record[1] & Flag.SIGNED:
+        if record is not None and is_signed(record):
             signers.add(index := signing_key_index(record))
             if index:
                 resigned = item_of((record[0], record[1], resigned_payload(record)))

@@ -1,8 +1,8 @@
 """The stored form of tags.
 
-Each tag in use has a *tag record* with random bytes. A *tagged value* wraps an ordinary record with the keys of its tag records
-and a digest of them. It is current only while all these records are unchanged, so deleting one, for whatever reason, turns its
-values into misses. ``backend/tagging/`` writes these records.
+Each tag in use has a *tag record*: eight random bytes, and four with the size by which eviction weighs it. A *tagged value* wraps
+an ordinary record with the keys of its tag records and a digest of them. It is current only while all these records are unchanged,
+so deleting one, for whatever reason, turns its values into misses. ``backend/tagging/`` writes these records.
 
 A tagged value has the type ``PLACEHOLDER`` without the flag ``LEASE``, which earlier releases read as a miss. Its payload:
 
@@ -19,6 +19,7 @@ record         the ordinary record, without revision and deadline
 
 from __future__ import annotations
 
+import secrets
 import struct
 from collections.abc import Sequence
 from hashlib import blake2b
@@ -61,6 +62,16 @@ def tag_key(key_prefix: str, name: str) -> bytes:
     if len(key) > KEY_BYTES_MAX:
         raise key_too_long(len(key))
     return key
+
+
+def new_tag_record(value_bytes: int) -> Value:
+    """Return a tag record that differs from all earlier ones."""
+    return int(Tag.BYTES), int(Flag.EVICTABLE), secrets.token_bytes(8) + value_bytes.to_bytes(4, "little")
+
+
+def value_bytes_of(tag_record: bytes) -> int:
+    """Return the size by which eviction weighs a tag record."""
+    return int.from_bytes(tag_record[HEADER_BYTES + 8 : HEADER_BYTES + 12], "little")
 
 
 def is_tagged(record: bytes) -> bool:

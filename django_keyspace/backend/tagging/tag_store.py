@@ -23,7 +23,7 @@ from django_keyspace.exceptions import NoSpace
 from django_keyspace.operations import Value, ops, value_too_large
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, revision_of, unchanged
-from django_keyspace.store.tag_records import LOG_KEY, OUTDATED, tag_key, tagged_value
+from django_keyspace.store.tag_records import LOG_KEY, OUTDATED, new_tag_record, tag_key, tagged_value
 
 _ENTRY_BYTES: Final = 8
 """Four random bytes, and a hash of the tag's key."""
@@ -73,9 +73,9 @@ def with_tags(database: int, values: Sequence[Value], tags: Dependencies, limit_
     keys = sorted(tag_key(tags.key_prefix, name) for name in tags.names)
     *records, log = yield from _read(database, [*keys, LOG_KEY])
     if missing := [key for key, record in zip(keys, records, strict=True) if record is None]:
-        yield from ops.batch(
-            [("set", database, key, _bytes(secrets.token_bytes(8)), None, "absent") for key in missing]
-        )
+        # A little less than the value takes, so that eviction tends to take the value first.
+        value_bytes = (min(len(value[2]) for value in values) + sum(map(len, keys))) * 3 // 4
+        yield from ops.batch([("set", database, key, new_tag_record(value_bytes), None, "absent") for key in missing])
         *records, log = yield from _read(database, [*keys, LOG_KEY])
     found = {key: record for key, record in zip(keys, records, strict=True) if record is not None}
     if len(found) < len(keys) or (tags.start is not None and _may_be_invalidated(found, tags.start, log)):

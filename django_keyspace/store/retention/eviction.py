@@ -23,7 +23,7 @@ from django_keyspace.store.collections import size_of
 from django_keyspace.store.record import Flag, deadline_of, flags_and_revision, unpack_header
 from django_keyspace.store.retention.access_frequency import HALF_LIFE, UNKNOWN
 from django_keyspace.store.retention.expiry import bucket_of, due_entries
-from django_keyspace.store.tag_records import TAG_PREFIX
+from django_keyspace.store.tag_records import TAG_PREFIX, value_bytes_of
 
 if TYPE_CHECKING:
     from django_keyspace.store.write_transaction import WriteContext
@@ -54,8 +54,6 @@ _SCALE: Final = 256
 """Makes whole numbers of logarithms."""
 _READ_BONUS: Final = 2 * _SCALE
 """A read mark makes a record worth four times as much."""
-_IDLE_TAG_SPAN: Final = 12 * _SCALE
-"""An idle tag record is worth as little as an idle record of 4 kB."""
 _FEW: Final = 8
 """Victims are few if they are at most one in this many idle records."""
 _NARROWINGS_MAX: Final = 12
@@ -295,8 +293,10 @@ class Evictor:
                 rarity -= _READ_BONUS
                 if score >= -_RECENT_TICKS:
                     tier = _READ
-            if tier == _IDLE and key.startswith(TAG_PREFIX):  # most belong to values that are long gone
-                return tier, -rarity - _IDLE_TAG_SPAN, revision - latest, size_bytes
+            if key.startswith(TAG_PREFIX):  # it should last as long as its value: not shorter, and not much longer
+                weight = value_bytes_of(record)
+                span = int(_SCALE * log2(footprint(weight))) if weight > large else _SPANS[weight]
+                return tier, -rarity - span, revision - latest, size_bytes
             if size_bytes > large:  # LMDB gives it pages of its own
                 size_bytes = footprint(size_bytes)
                 return tier, -rarity - int(_SCALE * log2(size_bytes)), revision - latest, size_bytes
