@@ -7,7 +7,7 @@ from importlib import import_module
 
 from django_keyspace.former_names import FormerNames
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 sys.meta_path.append(FormerNames())
 # By name, because this is no dependency of the layers that import the version: the hooks load nothing until tests run.

@@ -1,7 +1,7 @@
 """The stored form of tags.
 
 Each tag in use has a *tag record*: eight random bytes, and four with the size by which eviction weighs it. A *tagged value* wraps
-an ordinary record with the keys of its tag records and a digest of them. It is current only while all these records are unchanged,
+an ordinary record with the keys of its tag records and a digest of them. It is current only while they are all unchanged,
 so deleting one, for whatever reason, turns its values into misses. ``backend/tagging/`` writes these records.
 
 A tagged value has the type ``PLACEHOLDER`` without the flag ``LEASE``, which earlier releases read as a miss. Its payload:
