@@ -22,7 +22,7 @@ from django_keyspace.operations import Call, is_retry
 from django_keyspace.store import clock, deduplication
 from django_keyspace.store.apply import apply
 from django_keyspace.store.collections.pages import LostPages
-from django_keyspace.store.concurrency.locking import LockClosed, WriterLock
+from django_keyspace.store.concurrency.locking import WriterLock
 from django_keyspace.store.digest import digest
 from django_keyspace.store.environment import META_OVERLAY, Environment
 from django_keyspace.store.errors import DAMAGE, explain
@@ -33,7 +33,7 @@ from django_keyspace.store.replies import NO_LIMIT, drop_excess, size_of
 from django_keyspace.store.retention import expiry
 from django_keyspace.store.retention.capacity import grows, incoming_bytes
 from django_keyspace.store.retention.eviction import Address
-from django_keyspace.store.store import ATTEMPTS_MAX, Store
+from django_keyspace.store.store import Store
 from django_keyspace.store.write_transaction import WriteContext
 
 logger = logging.getLogger("django_keyspace.store")
@@ -143,56 +143,24 @@ class ReplicatedStore(Store):
         """
         if not entries:
             return []
-        for _ in range(ATTEMPTS_MAX):
-            self._opened()
-            lock = self._lock
-            if lock is None:
-                continue
-            try:
-                lock.acquire(self._lock_wait_s)
-            except LockClosed:
-                continue
-            try:
-                return self._apply_held(lock, entries)
-            except lmdb.Error as error:
-                self._recover(error, lock)
-            finally:
-                lock.release()
-        raise StorageError(
-            f"Entries could not be applied to {self.path} in {ATTEMPTS_MAX} attempts. See the log for why."
-        )
+        return self._write(lambda environment: self._apply_entries(environment, entries), self._lock_wait_s)
 
-    def _apply_held(self, lock: WriterLock, entries: Sequence[LogEntry]) -> list[list[Any]]:
-        self.gate.enter("apply")
-        try:
-            environment = self._environment
-            if environment is None or lock is not self._lock:
-                raise StorageError(f"The store {self.path} was closed while entries were applied. Nothing was changed.")
-            return self._apply_inside_gate(environment, entries)
-        finally:
-            self.gate.leave()
-
-    def _apply_inside_gate(self, environment: Environment, entries: Sequence[LogEntry]) -> list[list[Any]]:
-        txn = environment.begin(None, None, True)
-        try:
-            txn_id = txn.id()
-            meta = environment.read_meta(txn)
-            context = WriteContext(txn, environment, meta.log_ms, meta.revision, bool(meta.flags & META_OVERLAY))
-            if self._last_commit[0] == txn_id:
-                context.sessions = self._sessions
-            results: list[list[Any]] = []
-            reply_bytes = 0
-            for entry in entries:
-                reply_bytes += size_of(results[-1]) if results else 0
-                if reply_bytes + context.written_bytes > _TRANSACTION_BYTES_MAX:
-                    break
-                results.append(self._apply_entry(context, entry))
-            self._commit(context, txn_id, meta.format, meta.flags, self._boot_ms())
-        except BaseException:
-            self._cancel_copies()  # an abort waits for their end
-            txn.abort()
-            self._sessions = {}
-            raise
+    def _apply_entries(self, environment: Environment, entries: Sequence[LogEntry]) -> list[list[Any]]:
+        txn, lock = self._begin_write(environment)
+        txn_id = txn.id()
+        meta = environment.read_meta(txn)
+        context = WriteContext(txn, environment, meta.log_ms, meta.revision, bool(meta.flags & META_OVERLAY))
+        if self._last_commit[0] == txn_id:
+            context.sessions = self._sessions
+        results: list[list[Any]] = []
+        reply_bytes = 0
+        for entry in entries:
+            reply_bytes += size_of(results[-1]) if results else 0
+            if reply_bytes + context.written_bytes > _TRANSACTION_BYTES_MAX:
+                break
+            results.append(self._apply_entry(context, entry))
+        self._commit(context, txn_id, meta.format, meta.flags, self._boot_ms())
+        lock.begin.cache_clear()
         self._applied_index = context.revision
         self.counters.writes += sum(map(len, results))
         if self._upkeep and not self._maintenance.is_running:
