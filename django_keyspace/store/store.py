@@ -192,9 +192,6 @@ class Store:
     def _close(self, *, close_lock: bool = True) -> None:
         self.handle.close(close_lock=close_lock)
 
-    def _cancel_copies(self) -> None:
-        self.handle.cancel_copies()
-
     def _open_files(self) -> tuple[Environment, WriterLock | None]:
         environment, lock = open_with_lock(
             self.folder, self.options, self._open_environment, on_lost=lambda: self._close(close_lock=False)
@@ -726,7 +723,9 @@ class Store:
         if any(context.kept.values()):
             keeps = context.store.change_kept_records(context.txn, context.kept)
             if keeps and not self.folder.state.keeps_records:
-                if not flags & META_CLEAN and context.store.checkpoints.is_possible():
+                # The flag is set first, so a kill or an interrupt can leave it in a store that still counts as unsynced.
+                is_unsynced = not flags & META_CLEAN or self.folder.refresh().clean is False
+                if is_unsynced and context.store.checkpoints.is_possible():
                     raise UnsyncedFile("the cache has unsynced writes")
                 self.folder.mark_keeps_records()
 

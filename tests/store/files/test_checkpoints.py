@@ -294,3 +294,20 @@ def test_a_write_that_is_aborted_without_a_pin_does_not_disable_later_pins(
         put(store, b"later%d" % number, bytes(3000))
     cut_power(store)
     assert got(store, b"synced") == b"v"
+
+
+def test_the_first_kept_record_waits_for_a_sync_that_an_interrupt_has_cut_short(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    store = make(tmp_path)
+    put(store, b"cached")
+    for owner, name in ((store.folder, "mark_clean"), (checkpoints, "save_checkpoint")):
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(owner, name, interrupt)
+            put(store, b"kept", kept=True)
+    cut_power(store)
+    assert got(store, b"kept") is None
+    store.shutdown()
