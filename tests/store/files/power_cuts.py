@@ -138,12 +138,14 @@ def limit_files(size_bytes: int, pid: int = 0) -> None:
 
 
 def interrupt_at(line: int) -> None:
-    """Raise KeyboardInterrupt at the n-th line of the store from now on. Waiting loops do not count, so that seeds repeat."""
+    """Raise KeyboardInterrupt at the n-th line of the store. Lines that depend on time or process ids do not count."""
     lines = itertools.count(1)
 
     def trace(frame: Any, event: str, argument: Any) -> Any:
         module = frame.f_globals["__name__"]
         if not module.startswith("django_keyspace.store") or module.endswith(("_thread", "exit_guard")):
+            return None
+        if frame.f_code.co_name in ("_locked_bytes", "_is_locked", "note_in_folder"):
             return None
         if event == "line" and next(lines) == line:
             raise KeyboardInterrupt

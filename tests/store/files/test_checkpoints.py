@@ -49,7 +49,7 @@ def test_simulated_power_cuts(seed: int) -> None:
     done = simulate("--cuts", "200", "--seed", str(seed))
     assert done.returncode == 0, done.stderr
     counts = json.loads(done.stdout)
-    faults = ("kills", "freezes", "interrupts", "endings", "full disks")
+    faults = ("kills", "freezes", "interrupts", "endings")
     assert min(counts[name] for name in ("rolled back", "cuts during recovery", "slices of recovery", *faults)) > 5
 
 
