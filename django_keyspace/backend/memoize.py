@@ -324,11 +324,13 @@ def _model_identity(instance: Any, name: str) -> object:
         )
     pk = loaded_pk(instance)
     database = getattr(getattr(instance, "_state", None), "db", None)
-    if database in settings.DATABASES:
+    if hasattr(instance._meta, "using"):  # a key-value model
+        database = database or instance._meta.using
+    elif hasattr(instance._meta, "db_table"):
         from django.db import router
 
         # A replica has its primary's rows. Independent databases have different rows with the same primary key.
-        database = router.db_for_write(type(instance), instance=instance)
+        database = router.db_for_write(instance.__class__, instance=instance)
         entry: dict[str, Any] = settings.DATABASES.get(database, {})
         database = entry.get("TEST", {}).get("MIRROR") or database
     return pk if database in (None, "default") else {database: pk}

@@ -27,6 +27,7 @@ from django_keyspace.operations.searches import count_keys, match_regex, match_s
 from django_keyspace.operations.steps import R, Steppable, Steps
 from django_keyspace.store.kyoto.records import chunks, get_records, modify
 from django_keyspace.store.record import Tag, unchanged, unpack_header
+from django_keyspace.store.tag_records import PLACEHOLDER
 
 GET_KEYS_MAX = 10_000
 """Larger bulk reads are split."""
@@ -191,7 +192,7 @@ class Client(Steppable):
             record: bytes | None = self._run_read("get", database, encode_key(key))
         except EmptyKey:
             return None
-        return None if record is None or record[0] == Tag.PLACEHOLDER else record
+        return None if record is None or record[0] == PLACEHOLDER else record
 
     def _get(self, database: int, key: Any) -> Any:
         record = self._get_record(database, key)
@@ -284,7 +285,8 @@ class Client(Steppable):
             answered: list[Any] = keys  # the keys as they were given are the keys as they are answered
         else:
             answered = self._user_keys(full)
-        return {key: decode(record) for key, record in zip(answered, records, strict=True) if record is not None}
+        rows = zip(answered, records, strict=True)
+        return {key: decode(record) for key, record in rows if record is not None and record[0] != PLACEHOLDER}
 
     def _set_bulk(self, database: int, data: Mapping[Any, Any], expire: Expire, encode_values: bool = True) -> int:
         if not data:

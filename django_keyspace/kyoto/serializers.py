@@ -33,6 +33,7 @@ from django_keyspace.kyoto.errors import ImproperlyConfigured, as_kt_error
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
 from django_keyspace.store.options import StoreOptions
 from django_keyspace.store.record import COLLECTION_TYPES, HEADER_BYTES, Flag, Tag, inflate, payload_of, unpack_header
+from django_keyspace.store.tag_records import PLACEHOLDER
 
 KT_BINARY: Final = "binary"
 """Text as UTF-8; whatever is stored is read as text."""
@@ -64,6 +65,8 @@ def stored_form(record: bytes, limit_bytes: int) -> tuple[int, bytes]:
     tag, flags, checksum, _, _, _ = unpack_header(record)
     if tag in COLLECTION_TYPES:
         raise as_kt_error(WrongType(f"The key holds a {COLLECTION_TYPES[tag]} of Django's cache, not a single value."))
+    if tag == PLACEHOLDER:  # its bytes may hold a value whose tags were invalidated
+        return tag, b""
     payload = record[HEADER_BYTES:]
     try:
         if crc32(payload) != checksum:
@@ -258,9 +261,9 @@ class BinarySerializer(Serializer):
         return _BYTES, 0, super().encode_stored(payload)[2]
 
     def decode(self, record: bytes) -> Any:
-        _, flags, checksum, _, _, _ = unpack_header(record)
+        tag, flags, checksum, _, _, _ = unpack_header(record)
         payload = record[HEADER_BYTES:]
-        if flags & (_COMPRESSED | _SIGNED) or crc32(payload) != checksum:
+        if tag == PLACEHOLDER or flags & (_COMPRESSED | _SIGNED) or crc32(payload) != checksum:
             payload = stored_form(record, self.limit_bytes)[1]
         try:
             return payload.decode()

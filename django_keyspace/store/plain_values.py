@@ -45,6 +45,8 @@ def plain_bytes(record: bytes, bytes_max: int) -> bytes:
     """
     if record[0] in COLLECTION_TYPES:
         raise WrongType(f"The key holds a {COLLECTION_TYPES[record[0]]}, not a single value.")
+    if record[0] == Tag.PLACEHOLDER:  # its bytes may hold a value whose tags were invalidated
+        return b""
     flags = unpack_header(record)[1]
     data = payload_of(record)
     if is_signed(record):

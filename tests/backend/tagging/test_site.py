@@ -26,6 +26,9 @@ from django_keyspace import kv, tags
 from django_keyspace.backend.tagging import computations
 from django_keyspace.checks.tags import check_tag_middleware
 from django_keyspace.exceptions import InvalidArgument, NoConnection, NotSupported
+from django_keyspace.kyoto import KT_NONE, KyotoTycoon, TokyoTyrant
+from django_keyspace.store import tag_records
+from django_keyspace.store.record import pack_header
 from django_keyspace.testing import running_node
 from tests.waiting import await_condition
 
@@ -172,6 +175,25 @@ def test_a_page_beyond_the_limit_is_served_and_logged(caplog: pytest.LogCaptureF
     assert "at most 10,000 tags" in caplog.text
     data["title"] = "Plum"
     assert get("/cached/") == "Plum 3 old"
+
+
+def test_the_other_apis_do_not_reveal_an_invalidated_value(location: str) -> None:
+    cache.set("k", "outdated", tags="t")
+    cache.invalidate_tags("t")
+    tycoon, tyrant = KyotoTycoon(location, serializer=KT_NONE), TokyoTyrant(location, serializer=KT_NONE)
+    found = [client.get(":1:k") or client.get_bulk([":1:k"]) for client in (tycoon, tyrant)]
+    assert "outdated" not in repr([found, tyrant.get_part(":1:k"), tyrant.misc("getlist", [":1:k"])])
+    assert found[0] == {}
+
+
+def test_a_stored_sample_of_format_1_is_read() -> None:
+    tag = pack_header(1, 4, 0, 7, 0, 0) + bytes(12)
+    record = pack_header(32, 4, 0, 8, 0, 0) + bytes.fromhex(
+        "013938b26320a7029eb7f1862eb88409f20e000000ff746167733a74fd707269636573"
+        "0204c7a78b3b000000000000000000000000000000000000000074657874"
+    )
+    assert tag_records.is_tagged(record) and tag_records.is_current(record, [tag])
+    assert (tag_records.tag_names(record), cache._decode(tag_records.Current(record))) == (["prices"], "text")
 
 
 def test_the_check_finds_a_missing_or_late_middleware(settings: Any) -> None:
