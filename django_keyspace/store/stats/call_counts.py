@@ -26,7 +26,7 @@ from django_keyspace.operations import CHANGES, Call, unwrap
 from django_keyspace.store.clock import wall_ms
 from django_keyspace.store.files.closed_descriptors import map_file
 from django_keyspace.store.files.disk_space import create_with_room
-from django_keyspace.store.files.file_ownership import create_file, make_folders
+from django_keyspace.store.files.file_ownership import create_file, ignore_os_errors, make_folders
 from django_keyspace.store.queries import READS
 from django_keyspace.store.stats.size_by_prefix import group_of
 from django_keyspace.store.stats.slow_calls import describe
@@ -151,7 +151,7 @@ class CountingReads(dict[str, Callable[..., Any]]):
         number = next(self._numbers)
         place = self._places.setdefault((database, key), number)
         if place == number < KEYS_MAX:
-            with contextlib.suppress(OSError):  # the watch is over, or the disk is full
+            with ignore_os_errors():  # the watch is over, or the disk is full
                 descriptor = create_file(f"{self._path}.keys", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
                 try:
                     os.write(descriptor, _KEY_HEAD.pack(place, database, len(key)) + key)
@@ -162,7 +162,7 @@ class CountingReads(dict[str, Callable[..., Any]]):
     def remove(self) -> None:
         """Delete this process's files, in case the watcher was killed."""
         for kind in ("counts", "keys"):
-            with contextlib.suppress(OSError):
+            with ignore_os_errors():
                 os.remove(f"{self._path}.{kind}")
 
 
@@ -181,7 +181,7 @@ def reads_for(folder: str, reads: Reads) -> Reads:
         reads.remove()
         reads = READS
     if end_ns:
-        with contextlib.suppress(OSError):
+        with ignore_os_errors():
             return CountingReads(path, end_ns)
     return reads
 

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from django_keyspace.operations import OPERATIONS, Call
 from django_keyspace.operations.collections import command_of
-from django_keyspace.store.files.file_ownership import create_file
+from django_keyspace.store.files.file_ownership import create_file, ignore_os_errors
 
 SLOW_S: Final = 0.01
 """Calls that take at least this long are recorded."""
@@ -61,7 +61,7 @@ def note_in_folder(folder: str, calls: Sequence[Call], seconds: float) -> None:
     fields = slow_call(call, seconds, str(os.getpid()))._asdict()
     fields["keys"] = [key.decode(errors="surrogateescape") for key in fields["keys"]]
     path = os.path.join(folder, SLOW_FILE)
-    with contextlib.suppress(OSError):
+    with ignore_os_errors():
         if os.path.exists(path) and os.path.getsize(path) > _FILE_BYTES_MAX:
             os.replace(path, f"{path}.old")
         descriptor = create_file(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
