@@ -49,7 +49,7 @@ async def test_frames_arrive_in_order_and_say_who_sent_them(started: Any) -> Non
     assert b.runtime.received == [(a.node, frame) for frame in frames]
     assert a.runtime.received == [(c.node, ("ack", 7))]
     assert a.peers.connected() == [b.node, c.node]
-    assert a.peers.entry_versions == {b.node: 2, c.node: 2}
+    assert a.peers.entry_versions == {b.node: 1, c.node: 1}
 
 
 def append(size_bytes: int, number: int = 1) -> tuple[Any, ...]:
