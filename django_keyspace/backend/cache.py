@@ -467,10 +467,11 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         if default is not None:
             default = checked_int64("default", default)
         expire = None if default is None and timeout is DEFAULT_TIMEOUT else self._expire(timeout)
-        call = ("incr", self._database, self._key(key, version), delta, default, expire, self._runtime.codec.flags)
+        full, flags = self._key(key, version), self._runtime.codec.flags
         try:
-            number: int = self._write(*call)
+            number: int = self._write("incr", self._database, full, delta, default, expire, flags)
         except KeyspaceError as error:
+            call = ("incr", self._database, full, delta, default, expire, flags)
             try:
                 # The planner finds out whether the record is an unreadable one.
                 answer: int = self._execute(call) if isinstance(error, NotANumber) else self._failed(call, error)

@@ -48,6 +48,8 @@ class KeyMethods(BaseCache):
         # Django warns about keys that memcached would refuse. Ordinary keys are told apart at C speed.
         if len(full) > _WARN_CHARACTERS_MAX or " " in full or not full.isprintable():
             self.validate_key(full)
+        elif full and key != "" and full.isascii():
+            return full.encode()  # Fast path: it can be encoded, and is shorter than the limit
         if key == "":
             raise InvalidKey(_EMPTY)
         try:

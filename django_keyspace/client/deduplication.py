@@ -39,6 +39,7 @@ from django_keyspace.operations import CHANGES, SESSION_WINDOW
 
 _ASK_AGAIN: Final = (Overloaded, SessionExpired, NotLeader, NoLeader, LeadershipLost, TooStale)
 """Refusals that do not end a call: the same node later, or another one, may do it."""
+_NUMBERED: Final = CHANGES - {"once"}
 FRESH_S: Final = 600.0
 """A session that is refused although it is younger than this was born by a clock that the node's has left behind."""
 
@@ -172,25 +173,15 @@ class Request:
         again: whether it may have been sent before.
     """
 
-    __slots__ = (
-        "__weakref__",
-        "_lowest",
-        "_sequence",
-        "_session",
-        "_sessions",
-        "_wants_session",
-        "again",
-        "arguments",
-        "name",
-    )
+    __slots__ = ("__weakref__", "_lowest", "_sequence", "_session", "_sessions", "again", "arguments", "name")
+    _sequence: int  # both are set with the session
+    _lowest: int
 
     def __init__(self, sessions: Sessions, name: str, arguments: Sequence[Any]) -> None:
         self._sessions = sessions
         self.name = name
         self.arguments = arguments
-        self._wants_session = name in CHANGES and name != "once"
         self._session: ClientSession | None = None
-        self._sequence = self._lowest = 0
         self.again = False
 
     @property
@@ -200,18 +191,15 @@ class Request:
 
     def parts(self) -> tuple[str, Sequence[Any]]:
         """Name and arguments to send. A write takes its sequence here, when there is a session to be had."""
-        if not self._wants_session:
-            return self.name, self.arguments
         session = self._session
         if session is None:
             # A first copy without a session cannot be told from a second one with it.
-            taken = None if self.again else self._sessions.take(ref(self))
+            taken = self._sessions.take(ref(self)) if self.name in _NUMBERED and not self.again else None
             if taken is None:
                 return self.name, self.arguments
             session, self._sequence, self._lowest = taken
             self._session = session
-        call = (self.name, *self.arguments)
-        return "once", (session.id, self._sequence, self._lowest, self.again, call, None)
+        return "once", (session.id, self._sequence, self._lowest, self.again, (self.name, *self.arguments), None)
 
     def refused(self, status: str, result: Any) -> Failure:
         """A node's refusal, if that does not end the call. Raises it otherwise."""

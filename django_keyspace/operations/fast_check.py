@@ -24,6 +24,7 @@ from django_keyspace.operations.arguments import (
 _BYTES: Final = {bytes}
 _INT: Final = {int}
 _TUPLE: Final = {tuple}
+_ONCE_TYPES: Final = (bytes, int, int, bool, tuple)
 
 
 def passes_fast_check(call: Any, limits: Limits) -> bool:
@@ -139,12 +140,9 @@ def _is_incr(call: Any, limits: Limits) -> bool:
 def _is_once(call: Any, limits: Limits) -> bool:
     _, session, sequence, lowest, again, inner, answer = call
     return (
-        type(inner) is tuple
-        and type(session) is bytes
+        (type(session), type(sequence), type(lowest), type(again), type(inner)) == _ONCE_TYPES
         and len(session) == SESSION_ID_BYTES
-        and type(sequence) is type(lowest) is int
         and 1 <= lowest <= sequence <= INT64_MAX
-        and type(again) is bool
         and answer is None
         and _ORDINARY_WRITES[inner[0]](inner, limits)
     )

@@ -59,8 +59,7 @@ RESULTS_BYTES_MAX: Final = 2**26
 ``max_bytes``, and the same on all members of a cluster whatever their options say: what is kept is part of their state."""
 STORE_SHARE: Final = 16
 """The same for a store that has no log: one part in so many of its ``max_bytes``."""
-CACHED_MAX: Final = 4_096
-"""With more sessions than this in memory, a process forgets them after a commit."""
+_CACHED_MAX: Final = 4_096
 
 _HEAD = struct.Struct("<QQ")
 _SMALL = struct.Struct("<QH")
@@ -194,6 +193,8 @@ def flush(context: WriteContext) -> None:
     for session_id in used if len(used) == 1 else sorted(used):  # in an order that is the same everywhere
         context.txn.put(session_id, context.sessions[session_id].pack(), True, True, False, context.store.sessions)
     used.clear()
+    if len(context.sessions) > _CACHED_MAX:
+        context.sessions.clear()
 
 
 # ------------------------------------------------------------------------------------------------------- expiry

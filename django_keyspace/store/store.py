@@ -447,8 +447,9 @@ class Store:
         context, lock, active, ident = self._plain_context, handle.lock, self._active, get_ident()
         if context is None or lock is None or ident in active or handle.pid != process_id() or lock.is_mine():
             return _NOT_DONE
-        is_incr = (arguments[4][0] if name == "once" else name) == "incr"
-        if (0 if is_incr else _single_bytes(name, arguments)) >= self._admission.room_bytes:
+        if (
+            0 if name == "incr" or (name == "once" and arguments[4][0] == "incr") else _single_bytes(name, arguments)
+        ) >= self._admission.room_bytes:
             return _NOT_DONE
         if self._reads is not READS or not self._maintenance.is_running:
             return _NOT_DONE
@@ -457,8 +458,11 @@ class Store:
             if not lock.try_acquire():
                 return _NOT_DONE
             active[ident] = "write"
-            is_current = context.store is handle.environment and not self.gate.is_shut
-            if is_current and not (self.may_lose_descriptors and context.store.readers.is_lost()):
+            if (
+                context.store is handle.environment
+                and not self.gate.is_shut
+                and not (self.may_lose_descriptors and context.store.readers.is_lost())
+            ):
                 result = self._transact_one(context, lock, name, arguments)
             active.pop(ident, None)
             lock.release()
@@ -483,7 +487,7 @@ class Store:
             log_ms, boot_ms, context.log_time_ms = clock.log_time(log_ms, boot_ms)
             context.revision, context.sessions = revision + 1, self._sessions
             context.changed, context.written_bytes = False, 0
-            if not (flags & ~META_CLEAN or lock.overtaken or log_ms < self._floor_ms):
+            if not ((flags and flags != META_CLEAN) or lock.overtaken or log_ms < self._floor_ms):
                 if flags:
                     context.touched, context.needs_checkpoint = 1, False
                     context.store.checkpoints.pin(txn, txn_id, self._admission.limit_bytes)
@@ -702,14 +706,17 @@ class Store:
                 flags ^= META_CLEAN
             elif self not in exit_guard.stores and self.options.durability == "interval":
                 exit_guard.watch(self)
-        flags = flags | META_OVERLAY if context.has_overlay else flags & ~META_OVERLAY
+        if context.has_overlay:
+            flags |= META_OVERLAY
+        elif flags:
+            flags &= ~META_OVERLAY
         meta = (version, flags, context.revision, log_ms, boot_ms)
         txn.put(META_KEY, pack_meta(*meta))
         if context.store.changes.is_wanted:
             context.store.changes.commit(txn, context.revision, self.options.replicated)
         else:
             txn.commit()
-        self._sessions = context.sessions if len(context.sessions) <= deduplication.CACHED_MAX else {}
+        self._sessions = context.sessions
         # After the sessions: what a reentrant call finds between the two is not taken for current.
         self._last_commit = txn_id + 1, meta
         self._floor_ms = log_ms

@@ -257,14 +257,14 @@ class ClientConnection(BaseConnection):
         request_id, _, call, began_s = pending
         self._took(call, perf_counter() - began_s, self)
         if not isinstance(result, Exception):
-            index = (
-                (self._reads.applied_index,) if self._reads is not None and self._handshake.hello.wants_index else ()
-            )
+            reply: tuple[Any, ...] = request_id, OK, result
+            if self._reads is not None and self._handshake.hello.wants_index:
+                reply += (self._reads.applied_index,)
             if call[0] in CONTROLS:
-                return self._answer(request_id, OK, result, *index)
+                return self._answer(*reply)
             try:
                 # Not checked against the output budget: it is too late to refuse.
-                return self._encode((request_id, OK, result, *index))
+                return self._encode(reply)
             except (ValueTooLarge, MemoryError):
                 result = dropped_reply()
         if type(result) is UnknownOutcome and not changes_data(call):
@@ -301,7 +301,7 @@ class ClientConnection(BaseConnection):
         """Pass each request to ``note``. None stops that, and leaves no overhead."""
         decode = Decoder().decode
 
-        def noted(body: Body) -> Any:
+        def noted(body: Body | memoryview) -> Any:
             message = decode(body)
             if note is not None:
                 note(message)
