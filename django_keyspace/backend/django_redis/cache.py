@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
+import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
@@ -530,6 +531,9 @@ def _add_collection_method(name: str) -> None:
             raise as_redis_error(error, "ResponseError") from None
 
     steps.__name__ = f"_redis_{name}"
+    signature = inspect.signature(inherited)
+    client = inspect.Parameter("client", inspect.Parameter.KEYWORD_ONLY, default=None)
+    vars(steps)["__signature__"] = signature.replace(parameters=[*signature.parameters.values(), client])
     method, amethod = _methods(steps)
     setattr(DjangoRedisCache, name, method)
     setattr(DjangoRedisCache, f"a{name}", amethod)

@@ -186,7 +186,7 @@ def test_outages(ignore, closed_port, runner):
 def test_signatures():
     names = [name for name in vars(DjangoRedisCache) if not name.startswith("_") and name in vars(RedisCache)]
     assert len(names) > 20
-    for name in set(names) - {"clear", "client"}:
+    for name in set(names) - {"clear", "client", "hdel"}:  # hdel refuses a third positional argument
         ours, theirs = (inspect.signature(getattr(kind, name)).parameters for kind in (DjangoRedisCache, DefaultClient))
         assert list(ours)[: len(theirs)] == list(theirs), name
         assert all(one.default in (one.empty, ours[word].default) for word, one in theirs.items()), name
