@@ -127,6 +127,15 @@ def test_another_process_may_write_in_between(tmp_path: Path, store: Store) -> N
 # --- Bounds
 
 
+def test_sessions_dropped_from_memory_keep_their_results(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(deduplication, "_CACHED_MAX", 2)
+    sessions = [session_id(store, number) for number in range(7)]
+    for count, session in enumerate(sessions, 1):
+        assert once(store, session, 1) == count
+        assert len(store._sessions) <= 2
+    assert [once(store, session, 1, again=True) for session in sessions] == list(range(1, 8))
+
+
 def test_a_group_of_one_session_is_one_record(store: Store) -> None:
     session = session_id(store)
     calls = [("once", session, number, 1, False, COUNT, None) for number in range(1, 101)]
