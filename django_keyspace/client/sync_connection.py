@@ -18,7 +18,7 @@ from time import monotonic
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from django_keyspace._utils.file_identity import identity_of
+from django_keyspace._utils.file_identity import identity_of_socket
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.process_id import process_id
 from django_keyspace.client.errors import closed_before_hello, connection_broke, socket_error, socket_errors
@@ -30,7 +30,7 @@ from django_keyspace.exceptions import (
     Overloaded,
     ProtocolError,
 )
-from django_keyspace.protocol.frames import HEADER_BYTES, OK
+from django_keyspace.protocol.frames import HEADER_BYTES, OK, length_at
 from django_keyspace.protocol.security import Security
 
 RECEIVE_BYTES: Final = 64 * 1024
@@ -83,11 +83,11 @@ class BlockingConnection:
 
     __slots__ = (
         "__weakref__",
+        "_buffer",
         "_identity",
         "_own_timeout_s",
         "_patience_s",
         "_poller",
-        "_receive",
         "_socket",
         "is_hurried",
         "is_silent",
@@ -108,9 +108,9 @@ class BlockingConnection:
         self.used_at_s = monotonic()
         self._patience_s = patience_s(timeout_ms)
         self._socket = self._connect(deadline_at_s, security.context())
-        self._identity = identity_of(self._socket.fileno())
+        self._identity = identity_of_socket(self._socket)
         _claim_descriptor(self._socket)
-        self._receive = self._socket.recv
+        self._buffer = memoryview(bytearray(RECEIVE_BYTES))
         self._poller: Any = None
         try:
             with socket_errors(link.endpoint, timeout_ms, is_connected=True):
@@ -140,7 +140,7 @@ class BlockingConnection:
             self._socket.sendall(self.link.hello())
             while self.link.node is None:
                 self._socket.settimeout(max(deadline_at_s - monotonic(), 0.001))
-                data = self._receive(RECEIVE_BYTES)
+                data = self._socket.recv(RECEIVE_BYTES)
                 if not data:
                     raise ConnectionResetError
                 self.link.receive(data)
@@ -176,12 +176,12 @@ class BlockingConnection:
             self._send_large(frame, deadline_at_s)
         self.sent = True
         try:
-            data = self._receive(RECEIVE_BYTES)
+            size = self._socket.recv_into(self._buffer)
         except (BlockingIOError, TimeoutError) as error:
             reraise_interrupt(error)
             return self._receive_rest(b"", deadline_at_s, may_be_silent=len(frame) < HEAVY_FRAME_BYTES)
-        if len(data) == HEADER_BYTES + int.from_bytes(data[:HEADER_BYTES], "big"):
-            message = link.decode(data[HEADER_BYTES:])
+        if size == HEADER_BYTES + length_at(self._buffer)[0]:
+            message = link.decode(self._buffer[HEADER_BYTES:size])
             if type(message) is tuple and len(message) == 3 and message[0] == link.last_id and message[1] == OK:
                 self.usable = True  # what nearly always comes
                 return message
@@ -189,8 +189,8 @@ class BlockingConnection:
             if answer is not None and answer[0] == link.last_id:
                 self.usable = True
                 return answer
-        elif data:
-            return self._receive_rest(data, deadline_at_s)
+        elif size:
+            return self._receive_rest(bytes(self._buffer[:size]), deadline_at_s)
         raise link.ended_by or connection_broke(link.endpoint, "the node closed it")
 
     def exchange_within(self, name: str, arguments: Sequence[Any], deadline_at_s: float) -> Answer:
@@ -251,7 +251,7 @@ class BlockingConnection:
                 raise TimeoutError
             self._socket.settimeout(min(left_s, self._patience_s))
             try:
-                data, is_asked = self._receive(4 * RECEIVE_BYTES), False
+                data, is_asked = self._socket.recv(4 * RECEIVE_BYTES), False
             except (BlockingIOError, TimeoutError) as error:
                 reraise_interrupt(error)
                 if is_asked:
@@ -291,14 +291,10 @@ class BlockingConnection:
             return Failure(found, self.sent, reached=True)
         raise error
 
-    def _has_lost_descriptor(self) -> bool:
-        """Return True if a daemon has closed the socket. Its number may now belong to a file, or lead to another node."""
-        return identity_of(self._socket.fileno()) != self._identity
-
     def is_stale(self) -> bool:
         """Return True if the node or a daemon has closed an idle connection, or the node has sent something unexpected."""
-        if self._has_lost_descriptor():
-            return True
+        if identity_of_socket(self._socket) != self._identity:
+            return True  # its number may now belong to a file, or lead to another node
         if self._poller is None:
             if not hasattr(select, "poll"):  # Windows
                 return bool(select.select([self._socket], [], [], 0)[0])
@@ -309,7 +305,7 @@ class BlockingConnection:
     def close(self) -> None:
         """Close the connection; in a forked child, this process's copy of it."""
         self.usable = False
-        if self._has_lost_descriptor():
+        if identity_of_socket(self._socket) != self._identity:
             self._socket.detach()
         self._socket.close()
 
