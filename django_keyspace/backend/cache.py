@@ -731,7 +731,9 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     def _tags_of(self, key: Any, version: Any = None) -> Steps[list[str]]:
         """Return the tags of a key's value, in order. A missing or invalidated value has none."""
         (record,) = yield from latest_records(self._database, [self._key(key, version)])
-        return tag_names(record) if type(record) is Current else []
+        return (
+            tag_names(record) if type(record) is Current and not self._runtime.codec.counts_as_missing(record) else []
+        )
 
     tags_of, atags_of = twins(_tags_of)
 

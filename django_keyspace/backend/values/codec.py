@@ -386,17 +386,21 @@ class Codec:
             raise Unreadable(f"it cannot be loaded: {error!r}") from error
 
     def _decode_tagged(self, record: bytes, key: bytes) -> Any:
-        if type(record) is not Current or not accept_hit(record):
+        if type(record) is not Current:
             raise Unreadable("it is being computed, or one of its tags was invalidated")
-        if not (key and self._config.is_remote):
-            return self.decode(inner_record(record), key)
-        # The whole record is held, so that the next read needs only a fingerprint and one round trip.
-        address = (self._identity, key)
-        inner = self._read_cache.payload(address, record)
-        if inner is None:
-            inner = inner_record(record)
-            self._read_cache.offer(address, record, inner)
-        return self.decode(bytes(inner), key + _INNER)
+        if key and self._config.is_remote:
+            # The whole record is held, so that the next read needs only a fingerprint and one round trip.
+            address = (self._identity, key)
+            inner = self._read_cache.payload(address, record)
+            if inner is None:
+                inner = inner_record(record)
+                self._read_cache.offer(address, record, inner)
+            value = self.decode(bytes(inner), key + _INNER)
+        else:
+            value = self.decode(inner_record(record), key)
+        if not accept_hit(record):
+            raise Unreadable("this thread's transaction has changed what it shows")
+        return value
 
     def _load_again(self, record: bytes) -> Any:
         tag, flags, checksum = content_of(record)
