@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from django_keyspace.backend.batch import METHODS
+from django_keyspace.backend.collections.methods import METHOD_NAMES
 from django_keyspace.exceptions import (
     ConditionFailed,
     InvalidArgument,
@@ -79,7 +80,7 @@ ARGUMENTS: dict[str, tuple[object, ...]] = {
 
 
 @covers("batch")
-@pytest.mark.parametrize("method", sorted(METHODS))
+@pytest.mark.parametrize("method", sorted(METHODS - METHOD_NAMES))  # collections have tests of their own
 def test_a_batch_answers_what_the_cache_answers(face: Face, method: str) -> None:
     args = ARGUMENTS.get(method, ("k",))
 

@@ -31,6 +31,7 @@ from django_keyspace.node.server.connection import ClientConnection
 from django_keyspace.node.server.monitoring.metrics import Metrics
 from django_keyspace.node.server.output_memory import OutputBudget
 from django_keyspace.node.server.unauthenticated import UnauthenticatedConnections
+from django_keyspace.node.server.write_admission import WriteAdmission
 from django_keyspace.operations import Limits
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import (
@@ -235,6 +236,7 @@ class Service:
         self.connections_max, self.draining = 10, False
         self.unflushed: set[ClientConnection] = set()
         self.unauthenticated, self.outputs = UnauthenticatedConnections(), OutputBudget(monotonic)
+        self.admission = WriteAdmission(self)
 
     def members(self) -> dict[str, Any]:
         return {"cluster": None, "leader": "n1", "nodes": []}
