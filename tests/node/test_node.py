@@ -184,7 +184,7 @@ def test_values_and_frames_above_the_limit() -> None:
             engine.execute("set", 0, b"k", value(b"x" * (20 * 2**20)), None, "always")
         put(engine, b"k", b"x" * 1000)
         # An answer above the limit is an error of its call and not the end of the connection.
-        with pytest.raises(ValueTooLarge, match="one frame"):
+        with pytest.raises(ValueTooLarge, match="Read fewer values"):
             engine.execute("atomic", [], [("get", 0, b"k")] * 20_000)
         assert len(engine.execute("get_many", 0, [b"k"] * 20_000)) == 20_000
 

@@ -178,7 +178,7 @@ def test_a_transaction_beyond_the_limits_has_no_effect(client: Any, reads_first:
 
 def test_pcall_does_not_hide_an_unsupported_command(client: Any) -> None:
     with pytest.raises(redis.ResponseError, match="Unknown Redis command"):
-        client.eval("redis.call('SET', 'a', 1) return redis.pcall('HGET', 'a', 'b') and 'found'", 0)
+        client.eval("redis.call('SET', 'a', 1) return redis.pcall('XLEN', 'a') and 'found'", 0)
     assert client.dbsize() == 0
 
 
@@ -231,8 +231,8 @@ def test_other_apis_do_not_see_the_internals_of_the_cache(redis_node: RunningNod
 
 
 def test_what_is_not_there_is_refused(client: Any) -> None:
-    with pytest.raises(redis.ResponseError, match="unknown command 'LPUSH'"):
-        client.lpush("list", 1)
+    with pytest.raises(redis.ResponseError, match="unknown command 'XADD'"):
+        client.xadd("stream", {"a": 1})
     with pytest.raises(redis.ResponseError, match="wrong number of arguments for 'get' command"):
         client.execute_command("GET")
     with pytest.raises(redis.ResponseError, match="DB index is out of range"):
@@ -326,8 +326,8 @@ def test_scripts(client: Any) -> None:
     )
     assert [double(["n"]), double(["n"])] == [2, 4]
     assert client.incr("n") == 5 and client.pttl("n") <= 90_000
-    with pytest.raises(redis.ResponseError, match="Unknown Redis command called from script: LPUSH"):
-        client.eval("redis.call('SET', 'n', 0) return redis.call('LPUSH', 'a', 1)", 0)
+    with pytest.raises(redis.ResponseError, match="Unknown Redis command called from script: XADD"):
+        client.eval("redis.call('SET', 'n', 0) return redis.call('XADD', 'a', 1)", 0)
     assert client.get("n") == b"5"
     with pytest.raises(redis.ResponseError, match="user_script"):
         client.eval("return +", 0)
