@@ -40,8 +40,8 @@ from tests.store.strategies import (
 NEVER = ("incr", 0, b"never there", 1, None, None, 0)
 ELSEWHERE = {"once", "expire_sessions", "collection_read", "collection_write"}
 """Operations that other tests try against a model of their own, or against Redis."""
-ABOUT_NODES = {"at", "members"}
-"""Operations that no store does by itself."""
+ABOUT_NODES = {"at", "members", "changes", "revisions_at"}
+"""Operations that serve the clients of nodes. The contract tests them."""
 TRIED = (
     {"sweep", "status", "batch", "atomic"}
     | ELSEWHERE
@@ -294,4 +294,4 @@ TestStoreAgainstModel.settings = settings(
 
 
 def test_writes_of_the_table_are_all_known_to_the_model() -> None:
-    assert {name for name in WRITES if not hasattr(Model, f"op_{name}")} == {"sweep"} | ELSEWHERE
+    assert {name for name in WRITES if not hasattr(Model, f"op_{name}")} == {"sweep"} | (ELSEWHERE & WRITES)

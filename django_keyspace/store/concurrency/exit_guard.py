@@ -26,6 +26,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.store.clock import steady_s
 from django_keyspace.store.concurrency.background_thread import BackgroundThread
 from django_keyspace.store.files.closed_descriptors import Identity, close_unless_reused, identity_of
 from django_keyspace.store.files.file_ownership import move_up
@@ -68,8 +69,10 @@ class ExitGuard(BackgroundThread):
             self.stores.add(store)
             _wrap_exits()
             if _can_catch_sigterm() and self.start():
-                while not _get_handler(signal.SIGTERM) and (self.is_running or self.is_starting):
+                until_s = steady_s() + _QUIET_WAIT_S
+                while not self._handler and (self.is_running or self.is_starting) and steady_s() < until_s:
                     time.sleep(0.0001)
+                self._rearm()
         except BaseException:
             self.stores.discard(store)  # an interrupt: the next write tries again
             raise
@@ -92,12 +95,14 @@ class ExitGuard(BackgroundThread):
         reading, writing = self._pipe
         try:
             os.set_blocking(writing, False)
+            if not _get_handler(signal.SIGTERM):
+                faulthandler.unregister(signal.SIGTERM)  # otherwise it may believe that its handler is installed
             faulthandler.register(signal.SIGTERM, writing, all_threads=False)
             self._handler = _get_handler(signal.SIGTERM)
             poll = select.poll()
             poll.register(reading, select.POLLIN)
             while not (self.is_stopping or poll.poll(_POLL_MS)):
-                pass
+                self._rearm()
             if self._has_caught_signal():
                 _run_briefly(self._terminate)
                 self._kill()
@@ -135,6 +140,13 @@ class ExitGuard(BackgroundThread):
         """Keep the child's SIGTERM from reaching the parent, in case another thread wrote during the fork."""
         self._release()
         ExitGuard.__init__(self)
+
+    def _rearm(self) -> None:
+        """Catch SIGTERM again after the program has installed a handler and restored what it took for the default."""
+        if (handler := self._handler) and not _get_handler(signal.SIGTERM):
+            _set_handler(signal.SIGTERM, handler)
+            if not self._handler and _get_handler(signal.SIGTERM) == handler:  # the thread has just stopped
+                _set_handler(signal.SIGTERM, 0)
 
     def _has_caught_signal(self) -> bool:
         reading, identity = next(iter(self._pipe.items()))

@@ -141,3 +141,20 @@ def test_a_reader_takes_the_checkpoint_of_a_killed_writer(tmp_path: Path, kind: 
             checkpoints = store._opened().checkpoints
             await_condition(lambda: (kind == "idle" or got(store, b"0")) and not checkpoints.is_behind())
     assert count_after_a_power_cut(tmp_path) == 20
+
+
+@pytest.mark.slow
+def test_a_restored_default_handler_blocks_no_write(tmp_path: Path) -> None:
+    program = """
+import os, signal, sys, time
+from django_keyspace.store import open_store
+from django_keyspace.store.concurrency import exit_guard
+for name in "ab":
+    signal.signal(signal.SIGTERM, signal.signal(signal.SIGTERM, print))
+    open_store(os.path.join(sys.argv[1], name)).write("set", 0, b"k", (1, 0, b"kept"), None, "always")
+print(bool(exit_guard._get_handler(signal.SIGTERM)), flush=True)
+os.kill(os.getpid(), signal.SIGTERM)
+time.sleep(60)
+"""
+    done = subprocess.run([sys.executable, "-c", program, tmp_path], capture_output=True, text=True, timeout=50)
+    assert (done.stdout, done.returncode) == ("True\n", -signal.SIGTERM), done.stderr

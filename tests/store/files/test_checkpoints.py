@@ -44,7 +44,7 @@ def simulate(*flags: str) -> subprocess.CompletedProcess[str]:
 @on_linux
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("seed", [8, 20])
+@pytest.mark.parametrize("seed", [8, pytest.param(20, marks=pytest.mark.exhaustive)])
 def test_simulated_power_cuts(seed: int) -> None:
     done = simulate("--cuts", "200", "--seed", str(seed))
     assert done.returncode == 0, done.stderr
