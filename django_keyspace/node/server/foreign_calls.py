@@ -99,6 +99,9 @@ class StepRunner:
                 service.scripts.submit(call, partial(self._finish_alone, job))
                 return
             if service.log.reads is not None:
+                if name in ("get", "get_many"):
+                    # Reads that wait for an election may all be forwarded at once, and the leader's replies cannot be held back.
+                    self._reserve(job)
                 service.log.reads.read("safe", partial(self._read, job))
                 return
             result = service.store.read(*call)
@@ -145,8 +148,6 @@ class StepRunner:
         if isinstance(result, Exception):
             if isinstance(result, NotLeader) and result.address and service.forwarder and not job.is_forwarded:
                 job.is_forwarded = True
-                if job.call[0] in ("get", "get_many"):
-                    self._reserve(job)  # the leader's replies cannot be held back
                 service.forwarder.forward(result.address, job.call, partial(self._finish_alone, job))
                 return
             if not isinstance(result, KeyspaceError):
