@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from pathlib import Path
 from time import sleep
+from types import SimpleNamespace
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -236,7 +237,8 @@ def test_a_waiter_computes_after_two_computations_that_stored_nothing(
 ) -> None:
     holders = iter(range(100))
     local.set("flight:k", "first")
-    monkeypatch.setattr(time, "sleep", lambda pause_s: local.set("flight:k", next(holders)))
+    clock = SimpleNamespace(monotonic=time.monotonic, sleep=lambda pause_s: local.set("flight:k", next(holders)))
+    monkeypatch.setattr("django_keyspace.backend.waiting_steps.time", clock)
     assert local.get_or_set("k", "made", lock=600) == "made"
     assert next(holders) == 3 and not local.has_key("k")
 
