@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import resource
+import signal
 import socket
 import struct
 import sys
@@ -175,6 +177,25 @@ def test_no_request_exhausts_the_memory_of_a_member(seed: int, count: int) -> No
         assert await_found(lambda: len(digests(cluster)) == 1 or None)
         for node in cluster.nodes.values():
             assert "MemoryError" not in node.errors()
+
+
+def test_reads_that_wait_for_slow_followers_are_not_answered_all_at_once() -> None:
+    with running_cluster(3, value_bytes_max=2 * MIB, election_timeout_ms=3_000, redis="127.0.0.1:0") as cluster:
+        Requests(cluster, 1)
+        leader = cluster.nodes[cluster.leader().node_id]
+        resource.prlimit(leader.pid, resource.RLIMIT_DATA, (DATA_BYTES_MAX, DATA_BYTES_MAX))
+        address = "127.0.0.1", int(re.findall(r":(\d+)", leader.facts["redis"])[0])
+        with socket.create_connection(address, 120) as connection, connection.makefile("rb") as replies:
+            with contextlib.ExitStack() as stack:
+                for node in cluster.nodes.values():
+                    if node is not leader:
+                        os.kill(node.pid, signal.SIGSTOP)
+                        stack.callback(os.kill, node.pid, signal.SIGCONT)
+                connection.sendall(b"PING\r\n" + b"GET plain\r\n" * 520)
+                assert replies.readline() == b"+PONG\r\n"
+            for _ in range(520):
+                assert replies.readline() == b"$%d\r\n" % MIB
+                replies.read(MIB + 2)
 
 
 @pytest.mark.exhaustive
