@@ -53,7 +53,7 @@ def measure(call: Callable[[Any], object], rounds: int, count: int) -> dict[str,
             cache, began_s, began_bytes = caches[alias], time.process_time(), disk_bytes()
             for _ in range(count):
                 call(cache)
-            cache._runtime.engine.store.sync()  # otherwise the next turn would pay for it
+            cache._alias_state.engine.store.sync()  # otherwise the next turn would pay for it
             if turn:  # the first one warms up
                 total[0] += (time.process_time() - began_s) * 1e6 / (rounds * count)
                 total[1] += (disk_bytes() - began_bytes) / 1e3 / (rounds * count)

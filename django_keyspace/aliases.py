@@ -56,7 +56,7 @@ def alias_config(alias: str) -> Config:
     Raises:
         ConfigurationError: see :func:`keyspace_cache`.
     """
-    return keyspace_cache(alias)._runtime.config
+    return keyspace_cache(alias)._alias_state.config
 
 
 def valid_configs() -> dict[str, Config]:

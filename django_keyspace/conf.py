@@ -21,7 +21,7 @@ from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.units import checked_integer, duration_s, meant_duration, parse_size
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.foreign_options import advice, restore_case
-from django_keyspace.locations import EMBEDDED_SCHEME, find_place
+from django_keyspace.locations import EMBEDDED_SCHEME, parse_store_location
 from django_keyspace.operations import LEVELS
 from django_keyspace.protocol.security import NO_SECURITY, Security, Tls, make_security
 from django_keyspace.redirects import redirected
@@ -194,7 +194,7 @@ def read_config(location: Any, options: Mapping[str, Any]) -> Config:
     Raises:
         ConfigurationError: something is missing, unknown, contradictory or out of range.
     """
-    address, is_remote, url_database, is_relative = find_place(location)
+    address, is_remote, url_database, is_relative = parse_store_location(location)
     options = restore_case(options, OPTIONS)
     _refuse_unknown(options, is_remote)
     for name, choices in _CHOICES.items():

@@ -37,7 +37,7 @@ class StoreLocation(NamedTuple):
     is_relative: bool = False
 
 
-def find_place(location: Any) -> StoreLocation:
+def parse_store_location(location: Any) -> StoreLocation:
     """Parse a ``LOCATION`` without opening anything.
 
     Arguments:
@@ -63,14 +63,14 @@ def find_place(location: Any) -> StoreLocation:
     addresses, slash, database = location.strip().partition("/")
     nodes = parse_addresses(addresses) if not slash or (":" in addresses and database.isdigit()) else None
     if nodes is not None:
-        return find_place(f"keyspace://{','.join(map(str, nodes))}/{database or 0}")
+        return parse_store_location(f"keyspace://{','.join(map(str, nodes))}/{database or 0}")
     _refuse_url(location)
     return _folder(location, location)
 
 
 def find_folder(location: Any) -> str:
     """Return the absolute path of a location that must be a folder. Raises :class:`ConfigurationError`."""
-    found = find_place(location)
+    found = parse_store_location(location)
     if found.is_remote:
         raise ConfigurationError(f"{shown(location)} is the address of a node. Give the path of a folder.")
     return found.location

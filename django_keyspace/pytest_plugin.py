@@ -48,7 +48,7 @@ def _keyspace_rollback() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def _keyspace_places(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, dict[str, Any]]]:
+def _keyspace_stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, dict[str, Any]]]:
     from django_keyspace.testing.isolation import isolated_caches
 
     objects = rollback.dump_objects()
@@ -58,12 +58,12 @@ def _keyspace_places(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[
 
 
 @pytest.fixture
-def keyspace_caches(_keyspace_places: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+def keyspace_caches(_keyspace_stores: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
     """Give every alias a temporary store without cache records."""
     from django_keyspace.testing.isolation import clear_caches
 
     clear_caches()
-    return _keyspace_places
+    return _keyspace_stores
 
 
 @pytest.fixture

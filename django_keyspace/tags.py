@@ -197,7 +197,7 @@ def _invalidate_or_log(names: Collection[str]) -> None:
 
 
 def _invalidate(names: Collection[str]) -> bool:
-    caches = {(cache._runtime.store_id, cache.key_prefix): cache for cache in _caches()}
+    caches = {(cache._alias_state.store_id, cache.key_prefix): cache for cache in _caches()}
     is_done, errors = True, dict[KeyspaceCache, KeyspaceError]()
     # Until the last alias is done, a page in an earlier one can pick up its old fragments. A second round removes those.
     for cache in [*caches.values(), *list(caches.values())[:-1]]:
@@ -212,4 +212,4 @@ def _invalidate(names: Collection[str]) -> bool:
 
 
 def _caches() -> list[KeyspaceCache]:
-    return [cache for cache in map(keyspace_cache, keyspace_aliases()) if cache._runtime.config.evictable]
+    return [cache for cache in map(keyspace_cache, keyspace_aliases()) if cache._alias_state.config.evictable]

@@ -13,7 +13,7 @@ import pytest
 from django_keyspace._utils.quoting import printable, shown
 from django_keyspace._utils.textfiles import decode_text, plain_secret, read_text
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.locations import find_place
+from django_keyspace.locations import parse_store_location
 from django_keyspace.management.output.files import writing
 from django_keyspace.protocol.addresses import Endpoint, parse_address
 
@@ -140,7 +140,7 @@ def test_locations_as_people_write_them(
 ) -> None:
     monkeypatch.setenv("HOME", "/home/anna")
     monkeypatch.chdir(tmp_path)
-    assert find_place(location).location == wanted
+    assert parse_store_location(location).location == wanted
 
 
 @pytest.mark.parametrize(
@@ -161,7 +161,7 @@ def test_locations_as_people_write_them(
 )
 def test_locations_that_are_refused_by_name(location: Any, remedy: str) -> None:
     with pytest.raises(ConfigurationError, match=remedy) as caught:
-        find_place(location)
+        parse_store_location(location)
     assert "hidden" not in str(caught.value)
 
 
@@ -172,7 +172,7 @@ def test_a_folder_that_holds_a_store_is_opened_whatever_its_name(
     monkeypatch.chdir(tmp_path)
     (tmp_path / name).mkdir()
     (tmp_path / name / "data.mdb").touch()
-    assert find_place(name)[:2] == (str(tmp_path / name), False)
+    assert parse_store_location(name)[:2] == (str(tmp_path / name), False)
 
 
 def test_addresses() -> None:

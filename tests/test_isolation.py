@@ -188,9 +188,9 @@ def test_settings_that_cannot_be_read_never_fall_back_on_the_sites_store(site_se
 
 def test_scripts_loaded_at_startup_stay_loaded(site_settings, store_folder: Path) -> None:
     site_settings.CACHES = {"default": {"BACKEND": BACKEND, "LOCATION": store_folder}}
-    caches["default"]._runtime.scripts["mine"] = "return 1"
+    caches["default"]._alias_state.scripts["mine"] = "return 1"
     with sandbox.Sandbox():
-        assert caches.create_connection("default")._runtime.scripts == {"mine": "return 1"}
+        assert caches.create_connection("default")._alias_state.scripts == {"mine": "return 1"}
 
 
 @pytest.mark.parametrize(

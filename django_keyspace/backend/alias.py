@@ -71,9 +71,11 @@ class AliasState:
                 from django_keyspace.client.replica_engine import LocalReplicaEngine, leveled
 
                 self.replica = replica_of(remote, config.replica, config.security, config.replica_by_default)
-                self.engine = self.safe_engine = beside = LocalReplicaEngine(remote, self.replica)
+                self.engine = self.safe_engine = reading_engine = LocalReplicaEngine(remote, self.replica)
                 if config.node_level != "safe":
-                    self.engine = leveled(beside, config.consistency, config.max_staleness_ms, self.last_read.set)
+                    self.engine = leveled(
+                        reading_engine, config.consistency, config.max_staleness_ms, self.last_read.set
+                    )
             elif config.node_level != "safe":
                 self.engine = LeveledEngine(
                     self.safe_engine, config.consistency, config.max_staleness_ms, self.last_read.set

@@ -192,7 +192,7 @@ class Atomic(Batch):
 
     def require_value(self, key: Any, value: Any, version: Any = None) -> None:
         """Require that the key holds exactly this str, bytes, int, float or bool."""
-        content = self._cache._runtime.codec.content(self._cache._encode(value))
+        content = self._cache._alias_state.codec.content(self._cache._encode(value))
         if content is None:
             raise NotSupported("Serialized values cannot be compared. Use require_revision().")
         self._require(f"{key!r} has the given value", "value", key, version, *content)

@@ -104,36 +104,36 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         if type(location) is str and "," in location:
             list_addresses(location)
         try:
-            runtime = get_runtime(location, params.get("OPTIONS") or _NO_OPTIONS)
+            state = get_runtime(location, params.get("OPTIONS") or _NO_OPTIONS)
         except (ConfigurationError, ImproperlyConfigured, ImportError) as error:
             if not runs_checks():
                 raise
             self._refusal = error
             self.__class__ = RefusedCache
             return
-        self._attach(runtime)
+        self._attach(state)
         # BaseCache's default of 300 entries is not ours: only what the settings say counts.
-        self._culls = runtime.config.max_entries is not None or "MAX_ENTRIES" in params or "max_entries" in params
+        self._culls = state.config.max_entries is not None or "MAX_ENTRIES" in params or "max_entries" in params
         self._sets_slowly = self._culls or self._limits_timeouts
 
-    def _attach(self, runtime: AliasState) -> None:
+    def _attach(self, state: AliasState) -> None:
         """Use an alias's shared state. A test run calls this again, to move existing objects to a temporary store."""
-        config = runtime.config
-        self._runtime = runtime
+        config = state.config
+        self._alias_state = state
         self._database = config.database
-        self._do = runtime.engine.execute
-        self._ado = runtime.engine.aexecute
-        self._read = runtime.engine.read
-        self._write = runtime.engine.write
-        self._reads_inline = runtime.engine.reads_inline
+        self._do = state.engine.execute
+        self._ado = state.engine.aexecute
+        self._read = state.engine.read
+        self._write = state.engine.write
+        self._reads_inline = state.engine.reads_inline
         self._revalidates = config.is_remote and config.replica is None and config.consistency != REQUEST
         self._is_remote = config.is_remote
         self._unchecked = checking.UNCHECKED_ON_NODE if config.is_remote else checking.UNCHECKED_IN_FOLDER
-        self._encode = runtime.codec.encode
-        self._decode = runtime.codec.decode
-        self._counters = runtime.counters
-        self._note = runtime.last_status.set
-        self._held_record = runtime.codec.held_record
+        self._encode = state.codec.encode
+        self._decode = state.codec.decode
+        self._counters = state.counters
+        self._note = state.last_status.set
+        self._held_record = state.codec.held_record
         self._reverse = config.reverse_key_function
 
     # ------------------------------------------------------------------------------------------- operations
@@ -168,20 +168,22 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     def _plan(self, call: Call) -> Steps[Any]:
         entry_limit = (max(self._max_entries, 0), self._cull_frequency) if self._culls else None
-        return Planner(self._runtime.codec, self._database, entry_limit, self._runtime.config.node_level).steps(call)
+        return Planner(self._alias_state.codec, self._database, entry_limit, self._alias_state.config.node_level).steps(
+            call
+        )
 
     def _checked(self, call: Call, answer: Any) -> Steps[Any]:
-        return checking.checked(self._database, call, answer, self._runtime.config.consistency)
+        return checking.checked(self._database, call, answer, self._alias_state.config.consistency)
 
     def _failed(self, call: Call, error: KeyspaceError) -> Any:
         """Raise an operation's error; or, with ``on_error="miss"``, make an outage a miss."""
         self._note(status_of_error(error))
-        invalidations = self._runtime.invalidations
+        invalidations = self._alias_state.invalidations
         if isinstance(error, OUTAGES) and (invalidations is not None or call[0] == "invalidate"):
-            self._runtime.pending.remember(call, error)
+            self._alias_state.pending.remember(call, error)
         if invalidations is None or not isinstance(error, OUTAGES) or call[0] not in MISS_ANSWERS:
             raise error
-        self._runtime.outages.note(self._runtime.config.location, error)
+        self._alias_state.outages.note(self._alias_state.config.location, error)
         return MISS_ANSWERS[call[0]](call[1:], error)
 
     def _value(self, record: bytes | None, default: Any, full: bytes = b"") -> Any:
@@ -250,17 +252,17 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     def _conditional_get(self, full: bytes, held: bytes) -> Call | None:
         """Return the read that a node answers with ``UNCHANGED`` if the held record is still right, or None."""
-        if monotonic() < self._runtime.revalidate_from_s:
+        if monotonic() < self._alias_state.revalidate_from_s:
             return None
         if type(held) is not Current:
             return "get", self._database, full, held[:FINGERPRINT_BYTES]
         # A computation has its tags checked by a safe read.
-        is_safe = self._runtime.config.consistency == "safe" or current_computation() is None
+        is_safe = self._alias_state.config.consistency == "safe" or current_computation() is None
         return ("get", self._database, full, CHECK_TAGS + held[:FINGERPRINT_BYTES]) if is_safe else None
 
     def _plain_get(self, full: bytes) -> Call:
         """Return the read to send after a node of an earlier release has refused a fingerprint, and send none for a while."""
-        self._runtime.revalidate_from_s = monotonic() + _OLD_NODE_RETRY_S
+        self._alias_state.revalidate_from_s = monotonic() + _OLD_NODE_RETRY_S
         return "get", self._database, full
 
     async def aget(self, key: Any, default: Any = None, version: Any = None) -> Any:
@@ -373,7 +375,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         if not full:
             return {}
         records = yield from ops.get_many(self._database, list(full))
-        values = self._runtime.codec.decode_many(full.values(), records, full)
+        values = self._alias_state.codec.decode_many(full.values(), records, full)
         self._counters.hits += len(values)
         self._counters.misses += len(full) - len(values)
         return values
@@ -387,7 +389,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         if not data:
             return []
         full = self._key_list(list(data), version)
-        pairs = list(zip(full, self._runtime.codec.encode_many(data.values()), strict=True))
+        pairs = list(zip(full, self._alias_state.codec.encode_many(data.values()), strict=True))
         stored = yield self._with_dependencies(("set_many", self._database, pairs, self._expire(timeout)), None, tags)
         return [] if stored else list(data)
 
@@ -417,7 +419,9 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     def _has_key(self, key: Any, version: Any = None) -> Steps[bool]:
         """Return True if the key is present."""
-        return not self._runtime.codec.counts_as_missing((yield from ops.get(self._database, self._key(key, version))))
+        return not self._alias_state.codec.counts_as_missing(
+            (yield from ops.get(self._database, self._key(key, version)))
+        )
 
     has_key, ahas_key = twins(_has_key)
 
@@ -442,7 +446,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             NotANumber, NumberOverflow: nothing was changed.
         """
         delta, default = checked_int64("delta", delta), None if default is None else checked_int64("default", default)
-        full, flags = self._key(key, version), self._runtime.codec.flags
+        full, flags = self._key(key, version), self._alias_state.codec.flags
         try:
             return (yield from ops.incr(self._database, full, delta, default, self._expire(timeout), flags))
         except MissingKey as error:
@@ -467,7 +471,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         if default is not None:
             default = checked_int64("default", default)
         expire = None if default is None and timeout is DEFAULT_TIMEOUT else self._expire(timeout)
-        full, flags = self._key(key, version), self._runtime.codec.flags
+        full, flags = self._key(key, version), self._alias_state.codec.flags
         try:
             number: int = self._write("incr", self._database, full, delta, default, expire, flags)
         except KeyspaceError as error:
@@ -531,7 +535,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     def shutdown(self) -> None:
         """Sync and close the store in this process; the next call opens it again."""
-        self._runtime.engine.close()
+        self._alias_state.engine.close()
 
     # ------------------------------------------------------------------------------------------- deadlines
 
@@ -604,7 +608,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> Steps[float]:
         """Add to a float or an integer, atomically; its timeout stays as it is. See ``incr`` for the arguments."""
-        flags = self._runtime.codec.flags
+        flags = self._alias_state.codec.flags
         delta, default = checked_float("delta", delta), None if default is None else checked_float("default", default)
         return (
             yield from ops.incr_float(
@@ -628,7 +632,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         """
         if type(value) not in (str, bytes):
             raise WrongType(f"Only str and bytes can be appended, not {type(value).__name__}. Nothing was changed.")
-        encoded = self._runtime.codec.encode_uncompressed(value)
+        encoded = self._alias_state.codec.encode_uncompressed(value)
         return (yield from ops.append(self._database, self._key(key, version), encoded, self._expire(timeout)))
 
     append, aappend = twins(_append)
@@ -667,7 +671,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         elif old is None:
             condition = ("absent", full)
         else:
-            content = self._runtime.codec.content(self._encode(old))
+            content = self._alias_state.codec.content(self._encode(old))
             condition = ("equal", full, old) if content is None else ("value", full, *content)
         return (yield from ops.cas(self._database, condition, value, expire))[0]
 
@@ -696,7 +700,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     def _length(self, key: Any, version: Any = None) -> Steps[int | None]:
         """Return the size of an encoded value in bytes, or None. Automatic compression does not change it."""
         record = yield from ops.get(self._database, self._key(key, version))
-        codec = self._runtime.codec
+        codec = self._alias_state.codec
         return None if record is None or codec.counts_as_missing(record) else codec.length(record)
 
     length, alength = twins(_length)
@@ -732,7 +736,9 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         """Return the tags of a key's value, in order. A missing or invalidated value has none."""
         (record,) = yield from latest_records(self._database, [self._key(key, version)])
         return (
-            tag_names(record) if type(record) is Current and not self._runtime.codec.counts_as_missing(record) else []
+            tag_names(record)
+            if type(record) is Current and not self._alias_state.codec.counts_as_missing(record)
+            else []
         )
 
     tags_of, atags_of = twins(_tags_of)
@@ -744,18 +750,18 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         return names
 
     def _require_evictable(self) -> None:
-        if not self._runtime.config.evictable:
+        if not self._alias_state.config.evictable:
             raise NotSupported("Tags need an evictable alias, since an invalidation drops values. Use another alias.")
 
     def _dependencies(self, key: object, tags: object = None) -> Dependencies | None:
         """Return the declared and the inherited tags of a value that is stored now, or None."""
         if tags is None and current_computation() is None:
             return None
-        found = computations.dependencies(key, self._declared(tags), self.key_prefix, self._runtime.store_id)
-        if found is None or (self._runtime.config.evictable and len(found.names) <= TAGS_MAX):
+        found = computations.dependencies(key, self._declared(tags), self.key_prefix, self._alias_state.store_id)
+        if found is None or (self._alias_state.config.evictable and len(found.names) <= TAGS_MAX):
             return found
         reason = computations.too_many_tags()
-        if not self._runtime.config.evictable:
+        if not self._alias_state.config.evictable:
             reason = "It has inherited tags, so it was not cached. Use an evictable alias."
         logger.error("Key %s: %s", shown(key), reason)
         return Dependencies((), self.key_prefix, UNKNOWN_START)
@@ -766,13 +772,13 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     def _read_start(self, computation: Computation) -> Steps[None]:
         """Note the store's invalidation log, unless an enclosing computation has done so. Run it with ``Waiting``."""
-        store = self._runtime.store_id
+        store = self._alias_state.store_id
         if store not in computation.starts and computations.start_of(store) is None:
             computation.starts[store] = UNKNOWN_START
-            if computations.is_in_use() and self._runtime.config.evictable:
+            if computations.is_in_use() and self._alias_state.config.evictable:
                 with contextlib.suppress(*OUTAGES):  # then no tagged value is stored
                     computation.starts[store] = yield from tag_store.read_start(
-                        self._database, self._runtime.config.consistency
+                        self._database, self._alias_state.config.consistency
                     )
 
     # ------------------------------------------------------------------------------------------- several operations
@@ -992,7 +998,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     def _with_dirty_reads(self, steps: Steps[R], max_staleness_ms: int | None) -> Steps[R]:
         """Run steps with dirty reads, which any node may answer."""
-        runtime = self._runtime
+        state = self._alias_state
         try:
             call = next(steps)
             while True:
@@ -1002,10 +1008,10 @@ class KeyspaceCache(FormerBases, CollectionMethods):
                     call = steps.throw(error)
                     continue
                 if age_ms is None:  # an outage was turned into a miss, and noted as such; or this is a part of a batch
-                    runtime.last_read.set(None)
+                    state.last_read.set(None)
                 else:
-                    runtime.last_read.set((node, index, age_ms))
-                    runtime.last_status.set(status_of_answer(answer))
+                    state.last_read.set((node, index, age_ms))
+                    state.last_status.set(status_of_answer(answer))
                 call = steps.send(answer)
         except StopIteration as stop:
             result: R = stop.value
@@ -1016,7 +1022,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         """Return which node answered the last dirty read of this alias in this thread or task, and how old the data was.
 
         With the option ``consistency``: the last read of that level. None before the first."""
-        note = self._runtime.last_read.get()
+        note = self._alias_state.last_read.get()
         return None if note is None else LastRead(*note)
 
     def _dirty_get(
@@ -1110,7 +1116,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             raise InvalidArgument(
                 f"The name of a Lua function must be a str, not {function!r:.80}. Nothing was changed."
             )
-        sources = [*configured_sources(), *self._runtime.scripts.items()]
+        sources = [*configured_sources(), *self._alias_state.scripts.items()]
         call = self._script_call(function, arguments, sources, version, time_ms)
         return script_result((yield call))
 
@@ -1131,7 +1137,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             raise InvalidArgument("A script's source and name must be str. Nothing was changed.")
         # By itself first: its own functions are wanted, not those of the others.
         names = script_result((yield self._script_call("", None, [(name, source)], None, None)))
-        self._runtime.scripts = {**self._runtime.scripts, name: source}
+        self._alias_state.scripts = {**self._alias_state.scripts, name: source}
         return list(names)
 
     load_script, aload_script = twins(_load_script)
@@ -1146,7 +1152,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             arguments,
             prefix=prefix,
             sources=sources,
-            flags=self._runtime.codec.flags,
+            flags=self._alias_state.codec.flags,
             time_ms=0 if time_ms is None else time_ms,
         )
 
@@ -1327,12 +1333,12 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     def _status(self) -> Steps[dict[str, Any]]:
         """Return the store's statistics, and this process's ``counters``, ``outages`` and ``replica``."""
         figures = yield from ops.status()
-        replica = self._runtime.replica
+        replica = self._alias_state.replica
         return {
             **figures,
             "database": self._database,
-            "counters": self._runtime.counters.as_dict(),
-            "outages": dict(self._runtime.outages.counts),
+            "counters": self._alias_state.counters.as_dict(),
+            "outages": dict(self._alias_state.outages.counts),
             **({} if replica is None else {"replica": replica.figures()}),
         }
 
@@ -1356,7 +1362,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     @property
     def last_status(self) -> Status | None:
         """Status of this alias's last call in this thread or task (Keyspace's codes); None before the first."""
-        return self._runtime.last_status.get()
+        return self._alias_state.last_status.get()
 
     # ------------------------------------------------------------------------------------------- Kyoto Tycoon, django-redis
 
@@ -1388,7 +1394,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             "python": platform.python_version(),
             "django": django.get_version(),
             "pid": os.getpid(),
-            "location": self._runtime.config.location,
+            "location": self._alias_state.config.location,
         }
         for name, figure in status.items():
             if isinstance(figure, dict):

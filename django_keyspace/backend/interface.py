@@ -17,7 +17,7 @@ class CacheCore(Protocol):
     """Implemented by ``KeyspaceCache``. The names have underscores because they are not part of its API for sites."""
 
     @property
-    def _runtime(self) -> AliasState:
+    def _alias_state(self) -> AliasState:
         """The configuration, codec and counters of the alias."""
 
     @property

@@ -62,7 +62,7 @@ class Lease(Waiting):
     def _claim(self, owner: bytes, *, fencing: bool = False) -> Steps[int]:
         """Take the key if it is free. Returns the new record's revision or, with ``fencing``, its token; otherwise 0."""
         database, full = self._cache._database, self._full
-        value: Value = (int(Tag.TEXT), self._cache._runtime.codec.flags | _LEASE, owner)
+        value: Value = (int(Tag.TEXT), self._cache._alias_state.codec.flags | _LEASE, owner)
         calls: list[Call] = [
             ("set", database, full, value, self._timeout_ms, "always"),
             ("get_many", database, [full, UNCOUNTED_KEY]),
@@ -93,11 +93,11 @@ class Lease(Waiting):
         try:
             yield from self._drop(owner)
         except KeyspaceError as error:
-            self._cache._runtime.outages.note(self._cache._runtime.config.location, error)
+            self._cache._alias_state.outages.note(self._cache._alias_state.config.location, error)
             self._drop_later(owner)
 
     def _drop_later(self, owner: bytes) -> None:
-        self._cache._runtime.pending.release_later(
+        self._cache._alias_state.pending.release_later(
             ("cas", self._cache._database, owned_by(self._full, owner), None, None)
         )
 
@@ -171,7 +171,7 @@ class BaseLock(Lease):
             wait_s -= pause_s  # ends the wait even if a test has frozen the clock
             yield PAUSE, pause_s
             # A read needs neither the writer lock nor the log, so waiters do not slow the holder down.
-            level = self._cache._runtime.config.node_level
+            level = self._cache._alias_state.config.node_level
             is_free = (yield from latest_records(self._cache._database, [self._full], level)) == [None]
 
     def _forget(self, owner: bytes) -> None:

@@ -115,16 +115,18 @@ class Flight(Lease):
         """Return the value, its record, and whether it is fresh. Only this read counts in the hit ratio."""
         cache, record, left_ms = self._cache, None, None
         try:
-            (record,) = yield from latest_records(cache._database, [self._value_key], cache._runtime.config.node_level)
+            (record,) = yield from latest_records(
+                cache._database, [self._value_key], cache._alias_state.config.node_level
+            )
             left_ms = yield from ops.ttl(cache._database, self._value_key)
         except OUTAGES as error:
             self._swallow(error)
             record = None
         value = self._value_of(record)
         if value is _MISSING:
-            cache._runtime.counters.misses += 1
+            cache._alias_state.counters.misses += 1
             return value, None, False
-        cache._runtime.counters.hits += 1
+        cache._alias_state.counters.hits += 1
         return value, record, left_ms is not None and not (self._stale_ms and 0 <= left_ms <= self._stale_ms)
 
     def _value_of(self, record: bytes | None) -> Any:
@@ -147,7 +149,7 @@ class Flight(Lease):
                 ):
                     return False, value
                 yield PAUSE, pause_s
-                keys, level = [self._value_key, self._full], cache._runtime.config.node_level
+                keys, level = [self._value_key, self._full], cache._alias_state.config.node_level
                 record, lease = yield from latest_records(cache._database, keys, level)
                 value = self._value_of(record)
                 if lease is not None:
@@ -199,12 +201,14 @@ class Flight(Lease):
             tags = cache._dependencies(self._key)
         try:
             if tags is not None:
-                (encoded,) = yield from tag_store.with_tags(database, [encoded], tags, cache._runtime.codec.limit_bytes)
+                (encoded,) = yield from tag_store.with_tags(
+                    database, [encoded], tags, cache._alias_state.codec.limit_bytes
+                )
             yield from ops.atomic([], [("cas", database, guard, encoded, self._expire), release])
         except OUTAGES as error:
             self._swallow(error)
-            if cache._runtime.config.evictable:  # the stale value must not return
-                cache._runtime.pending.remember(("delete", database, self._value_key), error)
+            if cache._alias_state.config.evictable:  # the stale value must not return
+                cache._alias_state.pending.remember(("delete", database, self._value_key), error)
             return False
         return True
 
@@ -216,10 +220,10 @@ class Flight(Lease):
 
     def _swallow(self, error: KeyspaceError) -> None:
         """With ``on_error="miss"``, values are made and not stored while the store is out of reach; otherwise raise."""
-        config = self._cache._runtime.config
+        config = self._cache._alias_state.config
         if config.on_error == "raise":
             raise error
-        self._cache._runtime.outages.note(config.location, error)
+        self._cache._alias_state.outages.note(config.location, error)
 
 
 def _is_replaceable(record: bytes) -> bool:

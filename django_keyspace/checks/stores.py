@@ -43,7 +43,7 @@ def _check_node(alias: str) -> Iterator[CheckMessage]:
     options = native_options(settings.CACHES[alias])
     if options.keys().isdisjoint(("durability", "max_bytes")):
         return
-    engine = keyspace_cache(alias)._runtime.safe_engine
+    engine = keyspace_cache(alias)._alias_state.safe_engine
     status = engine.execute("status")
     unmet = []
     if DURABILITIES.index(options.get("durability", "none")) < DURABILITIES.index(status["durability"]):

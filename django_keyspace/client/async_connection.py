@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Any, cast
 
 from django_keyspace.client.errors import closed_before_hello, connection_broke, time_is_over
-from django_keyspace.client.session_protocol import Answer, Failure, Link
+from django_keyspace.client.retry_limits import Answer, Failure, Link
 from django_keyspace.client.sync_connection import HEAVY_FRAME_BYTES, patience_s, prepare_socket
 from django_keyspace.exceptions import KeyspaceError, NoConnection, Overloaded
 from django_keyspace.protocol.addresses import Endpoint

@@ -18,7 +18,7 @@ from django_keyspace.client.async_connection import LoopConnection, connected_so
 from django_keyspace.client.deduplication import Request, Sessions
 from django_keyspace.client.errors import connection_broke, socket_errors, time_is_over
 from django_keyspace.client.retries import Ask, Pause, SingleNode, Steps
-from django_keyspace.client.session_protocol import Answer, Failure, Link, shape_result
+from django_keyspace.client.retry_limits import Answer, Failure, Link, shape_result
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import CHANGES
 from django_keyspace.protocol.addresses import Endpoint

@@ -1,6 +1,6 @@
 """A circuit breaker: after several failed calls in a row, the next ones fail at once.
 
-Sans-IO, as ``session_protocol.py``: its callers tell it the time. It is closed while calls succeed. When :data:`FAILURES_MAX`
+Sans-IO, as ``retry_limits.py``: its callers tell it the time. It is closed while calls succeed. When :data:`FAILURES_MAX`
 calls in a row have ended without an answer, it is open for about a second: calls fail at once. Then one call is let through to
 look; if that one gets an answer the breaker is closed, and otherwise it stays open for twice as long, up to
 :data:`OPEN_S_MOST`.
@@ -41,7 +41,7 @@ class Breaker:
 
     __slots__ = (
         "_failures_max",
-        "_is_looking",
+        "_is_probing",
         "_jitter",
         "_last",
         "_open_s",
@@ -65,7 +65,7 @@ class Breaker:
         self._open_s = self._open_s_least = open_s_least
         self._open_s_most = open_s_most
         self._open_until_s = 0.0
-        self._is_looking = False
+        self._is_probing = False
         self._last: KeyspaceError | None = None
 
     def check(self, now_s: float) -> None:
@@ -87,7 +87,7 @@ class Breaker:
         if now_s < self._open_until_s:
             return False
         # This call looks; others go on failing at once until it is back, or until this time is over again.
-        self._is_looking = True
+        self._is_probing = True
         self._open_until_s = now_s + self._open_s
         return True
 
@@ -102,16 +102,16 @@ class Breaker:
             return
         self.failures += 1
         self._last = error
-        if self._is_looking:
+        if self._is_probing:
             self._open_s = min(self._open_s * 2, self._open_s_most)
         elif self.failures < self._failures_max or now_s < self._open_until_s:
             return  # not yet open, or one of the calls that were under way when it opened
-        self._is_looking = False
+        self._is_probing = False
         self._open_until_s = now_s + self._open_s * (0.75 + self._jitter() / 2)
 
     def succeeded(self) -> None:
         """Note that a node has answered."""
         self.failures = 0
         self._open_s, self._open_until_s = self._open_s_least, 0.0
-        self._is_looking = False
+        self._is_probing = False
         self._last = None

@@ -9,7 +9,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from django_keyspace.client.async_pool import LoopConnections, acarry_out
 from django_keyspace.client.deduplication import Request, Sessions
 from django_keyspace.client.retries import Ask, Route
-from django_keyspace.client.session_protocol import Answer, Failure
+from django_keyspace.client.retry_limits import Answer, Failure
 from django_keyspace.client.sync_pool import BlockingPool, carry_out
 from django_keyspace.client.topology import Cluster
 from django_keyspace.operations import CHANGES
@@ -90,14 +90,16 @@ class BlockingCluster(_Driver[BlockingPool]):
         route = self._route(request, prefers_leader)
         try:
             ask = route.first()
-            if ask is not None and (done := route.took(ask, self._ask(ask, look=name in CHANGES), monotonic())):
+            if ask is not None and (
+                done := route.took(ask, self._ask(ask, check_connection=name in CHANGES), monotonic())
+            ):
                 return done[0]
             return carry_out(route.steps(), self._ask)
         finally:
             request.end()
 
-    def _ask(self, ask: Ask, *, look: bool = True) -> Answer | Failure:
-        return self._node(ask.endpoint).ask(ask, look=look)
+    def _ask(self, ask: Ask, *, check_connection: bool = True) -> Answer | Failure:
+        return self._node(ask.endpoint).ask(ask, check_connection=check_connection)
 
 
 class LoopCluster(_Driver[LoopConnections]):

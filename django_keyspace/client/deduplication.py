@@ -1,6 +1,6 @@
 """The client's side of exactly once: numbers each write within a session.
 
-Sans-IO, as ``session_protocol.py``. A write takes a sequence number before it is sent and gives it back when its caller has
+Sans-IO, as ``retry_limits.py``. A write takes a sequence number before it is sent and gives it back when its caller has
 stopped to wait for it; the lowest number that is out travels with every write, so that the node can forget what lies below. Any
 number of threads and event loops share the sessions of an engine. When a thousand writes are out, or one has been out for as
 long as a thousand others took, the next ones use another session.
@@ -22,7 +22,7 @@ from typing import Any, Final
 from weakref import ref
 
 from django_keyspace._utils.process_id import process_id
-from django_keyspace.client.session_protocol import Failure
+from django_keyspace.client.retry_limits import Failure
 from django_keyspace.exceptions import (
     KeyspaceError,
     LeadershipLost,

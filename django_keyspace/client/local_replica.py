@@ -32,9 +32,9 @@ from django_keyspace.store.files.folder import boot_id, process_space
 from django_keyspace.store.files.staleness_record import (
     ENDED,
     FRESHNESS_FILE,
-    LOOK_MS,
     READABLE,
     RECORD_BYTES,
+    REFRESH_MS,
     Freshness,
     unpack,
 )
@@ -50,7 +50,7 @@ CLOCKS_APART_MS: Final = 50
 """A node whose clock is further away than this, beyond the time that asking took, has another clock than this process."""
 SEEK_S_LEAST: Final = 0.25
 SEEK_S_MOST: Final = 15.0
-_LOOKS: Final = 4
+_CHECKS_MAX: Final = 4
 
 
 class LocalCopy:
@@ -68,9 +68,9 @@ class LocalCopy:
         node: the node's name.
         cluster: its cluster's id; empty for a node that runs alone.
         store: the store.
-        fresh: what :meth:`look` answered last.
+        fresh: what :meth:`refresh` answered last.
         noted: the last index that was noted as seen.
-        from_ms, until_ms: by the wall clock, for how long what :meth:`look_now` has found holds.
+        from_ms, until_ms: by the wall clock, for how long what :meth:`refresh_standalone` has found holds.
     """
 
     __slots__ = (
@@ -113,7 +113,7 @@ class LocalCopy:
             self._map = map_file(file.fileno(), RECORD_BYTES, mmap.ACCESS_READ)
         self.fresh = (0, 0, 0)
         try:
-            self.look(boot_ns() // 1_000_000)
+            self.refresh(boot_ns() // 1_000_000)
             self.store = _store_of(facts)
             try:
                 self.read(0, None, "exists", (0, b"\0"))
@@ -148,7 +148,7 @@ class LocalCopy:
         boot_ms = self._boot_ns() // 1_000_000
         until_ms, age_ms, log_ms = self.fresh
         if boot_ms >= until_ms:
-            until_ms, age_ms, log_ms = self.look(boot_ms)
+            until_ms, age_ms, log_ms = self.refresh(boot_ms)
         age_ms += boot_ms
         if max_staleness_ms is not None and age_ms > max_staleness_ms:
             raise self.too_old(age_ms)
@@ -164,30 +164,30 @@ class LocalCopy:
         # The node's time is this host's wall clock, too: what has expired for one of both has expired for the other.
         now_ms = time_ns() // 1_000_000
         if not self.from_ms <= now_ms < self.until_ms:
-            self.look_now(now_ms)
+            self.refresh_standalone(now_ms)
         return self.store.visit(min_index, now_ms, name, arguments)
 
-    def look_now(self, now_ms: int) -> None:
+    def refresh_standalone(self, now_ms: int) -> None:
         """Look at what a node that runs alone says. Errors as those of :meth:`read`.
 
         Arguments:
             now_ms: the wall clock.
         """
         self.store.note_log_time(self._checked(self._boot_ns() // 1_000_000).log_ms)
-        self.from_ms, self.until_ms = now_ms, now_ms + LOOK_MS  # the wall clock may be set back
+        self.from_ms, self.until_ms = now_ms, now_ms + REFRESH_MS  # the wall clock may be set back
 
     def too_old(self, age_ms: int) -> TooStale:
         """The error of a read that allows less than this age."""
         return TooStale(f"The store of node {self.node} may be {age_ms:,} ms old.")
 
-    def look(self, boot_ms: int) -> tuple[int, int, int]:
+    def refresh(self, boot_ms: int) -> tuple[int, int, int]:
         """Look at what the node says. Arguments and errors as those of :meth:`read`.
 
         Returns:
             Until when that holds; and what has to be added to the clock to have the store's age, and the log clock.
         """
         fresh = self._checked(boot_ms)
-        self.fresh = found = boot_ms + LOOK_MS, fresh.age_ms - fresh.boot_ms, fresh.log_ms - fresh.boot_ms
+        self.fresh = found = boot_ms + REFRESH_MS, fresh.age_ms - fresh.boot_ms, fresh.log_ms - fresh.boot_ms
         return found
 
     def _checked(self, boot_ms: int) -> Freshness:
@@ -216,7 +216,7 @@ class LocalCopy:
             raise StorageError(f"Node {self.node} has stopped, and another process is using its folder.")
 
     def _freshness(self) -> Freshness:
-        for _ in range(_LOOKS):
+        for _ in range(_CHECKS_MAX):
             fresh = unpack(self._map[:])
             if fresh is not None:  # otherwise it was being written just then
                 return fresh

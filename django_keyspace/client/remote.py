@@ -1,7 +1,7 @@
 """Carries out operations on nodes: :class:`RemoteEngine`, one per location and process.
 
 The sockets are in ``sync_pool.py`` and ``async_pool.py``; what is said on them, and what is done when that fails, is in
-``session_protocol.py``.
+``retry_limits.py``.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from django_keyspace.client.deduplication import Sessions, error_of_answer
 from django_keyspace.client.errors import ClusterMet
 from django_keyspace.client.request_splitting import TOO_LARGE, in_parts
 from django_keyspace.client.retries import attempt_s
-from django_keyspace.client.session_protocol import TIMEOUT_MS_DEFAULT, Link, require_single
+from django_keyspace.client.retry_limits import TIMEOUT_MS_DEFAULT, Link, require_single
 from django_keyspace.client.sync_connection import BlockingConnection
 from django_keyspace.client.sync_pool import BlockingPool
 from django_keyspace.client.topology import Cluster

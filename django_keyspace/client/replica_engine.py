@@ -165,7 +165,7 @@ def _safe_reader(engine: RemoteEngine, replica: Replica, elsewhere: Callable[...
         try:
             now_ms = time_ns() // 1_000_000
             if not copy.from_ms <= now_ms < copy.until_ms:
-                copy.look_now(now_ms)
+                copy.refresh_standalone(now_ms)
             result = copy.store.visit(0, now_ms, name, arguments)[0]
         except LocalError:
             raise
@@ -207,7 +207,7 @@ def _leveled_reader(
                 boot_ms = boot_ns() // 1_000_000
                 until_ms, age_ms, log_ms = copy.fresh
                 if boot_ms >= until_ms:
-                    until_ms, age_ms, log_ms = copy.look(boot_ms)
+                    until_ms, age_ms, log_ms = copy.refresh(boot_ms)
                 age_ms += boot_ms
                 if max_staleness_ms is not None and age_ms > max_staleness_ms:
                     raise copy.too_old(age_ms)

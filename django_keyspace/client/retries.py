@@ -22,7 +22,7 @@ from django_keyspace.client.circuit_breaker import Breaker
 from django_keyspace.client.consistency import note_seen, seen_index
 from django_keyspace.client.deduplication import Request
 from django_keyspace.client.errors import unknown_outcome
-from django_keyspace.client.session_protocol import ATTEMPTS_MAX, Answer, Attempts, Failure, RetryLimits, shape_result
+from django_keyspace.client.retry_limits import ATTEMPTS_MAX, Answer, Attempts, Failure, RetryLimits, shape_result
 from django_keyspace.client.topology import Cluster
 from django_keyspace.exceptions import (
     DeadlineExceeded,
@@ -207,7 +207,7 @@ class Route(RetryLimits):
         request, cluster = self._request, self._cluster
         if cluster.learn_at_s <= self._now_s or request.name in _OTHER_WAYS:
             return None
-        endpoint = cluster.leader if self._word() else self._next_reader()
+        endpoint = cluster.leader if self._normalize_request() else self._next_reader()
         if endpoint is None:
             return None
         self._began = True
@@ -233,9 +233,9 @@ class Route(RetryLimits):
             return (yield from self._anywhere())
         if name == "script":
             self._attempt_s = min(self._attempt_s + _SCRIPT_S, self._timeout_ms / 1000)
-        return (yield from self._at_leader() if self._word() else self._anywhere())
+        return (yield from self._at_leader() if self._normalize_request() else self._anywhere())
 
-    def _word(self) -> bool:
+    def _normalize_request(self) -> bool:
         """Put a read into the form that clusters answer. Doing it twice changes nothing.
 
         A plain one is asked as a safe one, whose answer says more; a session's asks for what the session has seen by now.
@@ -264,7 +264,7 @@ class Route(RetryLimits):
             if endpoint is None:
                 if not must:
                     break
-                yield from self._rest()
+                yield from self._back_off()
                 continue
             if (yield from self._ask(endpoint, "members", (), self._attempt_s / (1 if must else 2))):
                 cluster.learned(shape_result("members", (), self._answer[2]), self._now_s)
@@ -282,7 +282,7 @@ class Route(RetryLimits):
         while True:
             endpoint = cluster.next_for_leader(self._asked, self._now_s, insists=self._insists())
             if endpoint is None:
-                yield from self._rest()
+                yield from self._back_off()
                 continue
             # What this process knows of the log clock was wrong: a new hello tells it, and asks for nothing.
             if self._is_new and not (yield from self._ask(endpoint, "members", (), self._attempt_s)):
@@ -312,7 +312,7 @@ class Route(RetryLimits):
                 except NoLeader as error:
                     raise stale if isinstance(stale, TooStale) else error from None
             else:
-                yield from self._rest()
+                yield from self._back_off()
 
     def _next_reader(self) -> Endpoint | None:
         """Return the next node for a read that any node can answer."""
@@ -424,7 +424,7 @@ class Route(RetryLimits):
         """Return True if nodes that did not answer lately should be asked as well: after a round without an answer."""
         return self._rounds > 0 and not self._reached
 
-    def _rest(self) -> Steps:
+    def _back_off(self) -> Steps:
         """Wait after a round without an answer, or raise what ends the call."""
         self._rounds += 1
         last = self._last

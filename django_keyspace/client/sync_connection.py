@@ -22,7 +22,7 @@ from django_keyspace._utils.file_identity import identity_of_socket
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.process_id import process_id
 from django_keyspace.client.errors import closed_before_hello, connection_broke, socket_error, socket_errors
-from django_keyspace.client.session_protocol import Answer, Failure, Link
+from django_keyspace.client.retry_limits import Answer, Failure, Link
 from django_keyspace.exceptions import (
     KeyspaceError,
     LocalError,

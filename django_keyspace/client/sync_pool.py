@@ -18,7 +18,7 @@ from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.process_id import process_id
 from django_keyspace.client.deduplication import Request, Sessions
 from django_keyspace.client.retries import Ask, Pause, SingleNode, Steps
-from django_keyspace.client.session_protocol import SHAPES, Answer, Failure, Link, shape_result
+from django_keyspace.client.retry_limits import SHAPES, Answer, Failure, Link, shape_result
 from django_keyspace.client.sync_connection import BlockingConnection as BlockingConnection
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import CHANGES
@@ -131,11 +131,11 @@ class BlockingPool:
             if request is not None:
                 request.end()
 
-    def _take(self, look: bool, now_s: float) -> BlockingConnection | None:
+    def _take(self, check_connection: bool, now_s: float) -> BlockingConnection | None:
         """A connection that seems to be good, or None if there is none left.
 
         Arguments:
-            look: whether to look at it even if it was used just now.
+            check_connection: whether to look at it even if it was used just now.
             now_s: the monotonic clock.
         """
         idle = self._idle
@@ -144,7 +144,7 @@ class BlockingPool:
                 connection = idle.pop()
             except IndexError:  # another thread was faster
                 break
-            is_doubtful = look or now_s - connection.used_at_s > TRUSTED_IDLE_S
+            is_doubtful = check_connection or now_s - connection.used_at_s > TRUSTED_IDLE_S
             if connection.pid == process_id() and not (is_doubtful and connection.is_stale()):
                 return connection
             connection.close()
@@ -165,12 +165,12 @@ class BlockingPool:
         else:
             connection.close()
 
-    def ask(self, ask: Ask, *, look: bool = True) -> Answer | Failure:
+    def ask(self, ask: Ask, *, check_connection: bool = True) -> Answer | Failure:
         """Make one attempt.
 
         Arguments:
             ask: what to send, and how long that may take.
-            look: whether to look at a connection even if it was used just now. Where one has failed, others may have.
+            check_connection: whether to look at a connection even if it was used just now. Where one has failed, others may have.
         Returns:
             What the node answered, or why there is no answer.
         Raises:
@@ -181,7 +181,7 @@ class BlockingPool:
         if is_new:
             self.close()
         try:
-            connection = self._take(look, now_s) or self._open(connect_by_s)
+            connection = self._take(check_connection, now_s) or self._open(connect_by_s)
         except KeyspaceError as error:
             return Failure(error, sent=False)
         if request is not None:

@@ -21,7 +21,7 @@ from django_keyspace.management.cluster.node_client import ask_all
 from django_keyspace.management.cluster.node_reports import ask_reports
 from django_keyspace.management.output.tables import duration, plain, size
 from django_keyspace.management.targets import Target, target_from
-from django_keyspace.management.top import look, slow_calls
+from django_keyspace.management.top import measure_top, slow_calls
 from django_keyspace.store.stats import fill_history
 from django_keyspace.store.stats.slow_calls import KEY_BYTES_KEPT
 
@@ -74,10 +74,10 @@ def figures_of_alias(target: Target) -> dict[str, Any]:
 
 def health_and_nodes(target: Target) -> tuple[Verdict, list[dict[str, Any]]]:
     """Return the health of the store, and its nodes; no nodes for a folder."""
-    if target.place is None:
+    if target.nodes is None:
         figures = target.folder_status()
         return health_of_store("The folder can be read", figures["records"], figures["disk_free_bytes"]), []
-    answers = ask_all(target.place)
+    answers = ask_all(target.nodes)
     nodes = []
     for answer in answers.answers:
         facts = answer.facts
@@ -96,10 +96,10 @@ def health_and_nodes(target: Target) -> tuple[Verdict, list[dict[str, Any]]]:
 
 def charts_of(target: Target) -> list[Chart]:
     """Fill and hit ratio of the last day. Empty until there are two lines of history."""
-    if target.place is None:
+    if target.nodes is None:
         lines = fill_history.read(target.name)
     else:
-        reports, _ = ask_reports(target.place, "history")
+        reports, _ = ask_reports(target.nodes, "history")
         lines = max(reports.values(), key=len)
     if len(lines) < 2:
         return []
@@ -125,8 +125,8 @@ def contents_of(target: Target, *, counts_calls: bool) -> dict[str, Any]:
     Arguments:
         counts_calls: also of a folder, where that takes some seconds.
     """
-    is_counted = counts_calls or target.place is not None
-    found = look(target, SURVEY_MS if is_counted else 0)
+    is_counted = counts_calls or target.nodes is not None
+    found = measure_top(target, SURVEY_MS if is_counted else 0)
     aliases = {database: alias for alias, database in reversed(target.aliases().items())}
     prefixes = [
         {

@@ -13,7 +13,7 @@ from django_keyspace.client.embedded import EmbeddedEngine, Engine, open_for_rec
 from django_keyspace.client.errors import time_is_over
 from django_keyspace.client.remote import RemoteEngine, check_timeout_ms, meet_node, remote_engine
 from django_keyspace.exceptions import ConfigurationError, NoLeader, TransportError
-from django_keyspace.locations import find_place
+from django_keyspace.locations import parse_store_location
 from django_keyspace.protocol.addresses import Endpoint, parse_location
 from django_keyspace.protocol.frames import NodeHello
 from django_keyspace.protocol.security import Security, make_security
@@ -185,7 +185,7 @@ class Master:
 
 
 def _folder(location: str) -> str:
-    found = find_place(location)
+    found = parse_store_location(location)
     if found.is_remote:
         addresses = list(map(str, parse_location(found.location).endpoints))
         raise ConfigurationError(

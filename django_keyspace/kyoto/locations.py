@@ -9,7 +9,7 @@ from typing import Any, Final
 from django_keyspace._utils.units import checked_integer
 from django_keyspace.client.embedded import EmbeddedEngine, Engine, open_for_records
 from django_keyspace.client.remote import remote_engine
-from django_keyspace.client.session_protocol import TIMEOUT_MS_DEFAULT
+from django_keyspace.client.retry_limits import TIMEOUT_MS_DEFAULT
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.kyoto.errors import as_kt_error
 from django_keyspace.locations import find_folder, is_path

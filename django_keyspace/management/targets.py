@@ -16,8 +16,13 @@ from django_keyspace.aliases import entry_config, keyspace_aliases
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.client.remote import remote_engine
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoConnection, StorageError
-from django_keyspace.locations import find_place, is_path
-from django_keyspace.management.cluster.node_client import NodeGroup, add_security_arguments, config_from, place_from
+from django_keyspace.locations import is_path, parse_store_location
+from django_keyspace.management.cluster.node_client import (
+    NodeGroup,
+    add_security_arguments,
+    config_from,
+    node_group_from,
+)
 from django_keyspace.node.data_folder import STORE_FOLDER
 from django_keyspace.node.identity import IDENTITY_FILE
 from django_keyspace.operations import DATABASES_DEFAULT
@@ -48,7 +53,7 @@ class Target:
         name: what the user calls it.
         engine: carries operations out.
         database: number of the database that the location or the alias names.
-        place: the nodes; None for a folder.
+        nodes: the nodes; None for a folder.
         store: the folder's store; None for nodes.
         max_bytes: the limit of a folder's store, if a site's settings say it.
         alias: the alias that named it, if any.
@@ -58,7 +63,7 @@ class Target:
     name: str
     engine: Engine
     database: int = 0
-    place: NodeGroup | None = None
+    nodes: NodeGroup | None = None
     store: Store | None = None
     max_bytes: int | None = None
     alias: str | None = None
@@ -89,7 +94,7 @@ class Target:
 
     def _is_at(self, location: str) -> bool:
         if is_remote(location):
-            return self.place is not None and bool({*self.place.endpoints} & {*parse_location(location).endpoints})
+            return self.nodes is not None and bool({*self.nodes.endpoints} & {*parse_location(location).endpoints})
         return self.store is not None and self.store.path == os.path.realpath(location)
 
     def is_same_as(self, other: Target) -> bool:
@@ -146,7 +151,7 @@ def target_from(options: Mapping[str, Any], *, may_be_new: bool = False, makes_f
 
 def folder_of(location: Any) -> str | None:
     """Return the folder that ``--location`` names, or None for nodes. A bare word is a host, unless it is a directory."""
-    found = find_place(location)
+    found = parse_store_location(location)
     is_folder = not found.is_remote and (is_path(location) or os.path.isdir(found.location))
     return found.location if is_folder else None
 
@@ -164,11 +169,11 @@ def _target_of_alias(options: Mapping[str, Any], may_be_new: bool) -> Target:
 
 
 def _target_of_nodes(options: Mapping[str, Any]) -> Target:
-    place = place_from(dict(options))
-    engine = remote_engine(place.location, timeout_ms=TIMEOUT_MS, security=place.security)
-    database = parse_location(place.location).database
-    is_named = bool(database or re.search(r"[/=]0/?$", place.location))
-    return Target(place.location, engine, database, place=place, names_database=is_named)
+    nodes = node_group_from(dict(options))
+    engine = remote_engine(nodes.location, timeout_ms=TIMEOUT_MS, security=nodes.security)
+    database = parse_location(nodes.location).database
+    is_named = bool(database or re.search(r"[/=]0/?$", nodes.location))
+    return Target(nodes.location, engine, database, nodes=nodes, names_database=is_named)
 
 
 def _target_of_folder(path: str, options: Mapping[str, Any]) -> Target:
@@ -227,7 +232,7 @@ def open_folder(path: str, databases_min: int = 1) -> Store:
     except ConfigurationError:
         return open_store(path)  # this process has it open
     try:
-        databases = probe.look("count databases", _count_databases)
+        databases = probe.read_transaction("count databases", _count_databases)
     finally:
         forget_store(probe)
     return open_store(path, _options(max(databases, databases_min)))

@@ -83,16 +83,16 @@ def slow_calls(target: Target) -> tuple[list[dict[str, Any]], list[str]]:
     Raises:
         KeyspaceError: no node reports.
     """
-    if target.place is None:
+    if target.nodes is None:
         return [{**call, "node": "-"} for call in read_folder(target.name)], []
-    reports, silent = ask_reports(target.place, "slow_calls")
+    reports, silent = ask_reports(target.nodes, "slow_calls")
     calls = [{**call, "node": node} for node, report in reports.items() for call in report]
     for call in calls:
         call["keys"] = list(map(_text, call["keys"]))
     return sorted(calls, key=lambda call: -float(call["at_s"])), silent
 
 
-def look(target: Target, window_ms: int) -> Top:
+def measure_top(target: Target, window_ms: int) -> Top:
     """Survey a store, and count its calls for a while.
 
     Arguments:
@@ -100,8 +100,8 @@ def look(target: Target, window_ms: int) -> Top:
     Raises:
         KeyspaceError: it cannot be read.
     """
-    if target.place is not None:
-        reports, silent = ask_reports(target.place, "keys", window_ms)
+    if target.nodes is not None:
+        reports, silent = ask_reports(target.nodes, "keys", window_ms)
         return _merge(target.engine.execute("status"), list(reports.values()), window_ms, silent)
     if target.store is None:
         return Top({})

@@ -22,7 +22,7 @@ from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.etcd.node import require_fitting_folder
 from django_keyspace.node.exit_codes import cannot_listen
 from django_keyspace.node.kyoto.listening import listen_for_kyoto
-from django_keyspace.node.lifecycle import EtcdMember, Node, RaftMember, StandaloneNode
+from django_keyspace.node.lifecycle import EtcdNode, Node, RaftNode, StandaloneNode
 from django_keyspace.node.log_format import json_line
 from django_keyspace.node.redis.connection import redis_factory
 from django_keyspace.node.server.client_limit import limit_connections
@@ -104,7 +104,7 @@ def _run_standalone(config: NodeConfig, folder: DataFolder, store: Store, proces
 
 async def _serve_member(config: NodeConfig, folder: DataFolder, process: Process) -> None:
     loop = asyncio.get_running_loop()
-    node = RaftMember(config, folder, loop) if config.log is None else EtcdMember(config, folder, loop, config.log)
+    node = RaftNode(config, folder, loop) if config.log is None else EtcdNode(config, folder, loop, config.log)
     if process.probes is not None:
         process.probes.reason = lambda: node.member.waits_for
     await serve(node, process)

@@ -317,7 +317,7 @@ class LocalLog:
         self._groups -= 1
         self._note_group(len(results), monotonic() - began_s)
         self._deliver(group, results)
-        self._barrier.look()
+        self._barrier.advance()
         if self._queue.is_waiting:
             self._flush()
 

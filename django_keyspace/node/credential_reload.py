@@ -14,7 +14,7 @@ from django_keyspace.protocol.shared_secret import read_secret
 
 logger = logging.getLogger("django_keyspace.node")
 
-LOOK_S: Final = 6 * 3600.0
+CHECK_INTERVAL_S: Final = 6 * 3600.0
 """Interval between checks for expiring certificates."""
 
 
@@ -55,7 +55,7 @@ class CredentialReloader:
         """Start warning about certificates that expire soon."""
         self._warn()
         if self._tls is not None:
-            self._watch = asyncio.get_running_loop().call_later(LOOK_S, self.start)
+            self._watch = asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self.start)
 
     def stop(self) -> None:
         """Stop the warnings."""

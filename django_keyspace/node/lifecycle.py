@@ -10,13 +10,13 @@ from dataclasses import replace
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node.cluster.link import PeerLink
-from django_keyspace.node.cluster.node import ClusterNode
+from django_keyspace.node.cluster.node import RaftMember
 from django_keyspace.node.commit_log import LocalLog, ReplicatedLog
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.credential_reload import CredentialReloader
 from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.etcd.address import EtcdAddress
-from django_keyspace.node.etcd.node import EtcdNode
+from django_keyspace.node.etcd.node import EtcdMember
 from django_keyspace.node.io.scheduler import LoopScheduler
 from django_keyspace.node.replication.served_member import ServedMember
 from django_keyspace.node.server.leader_forwarding import Forwarder
@@ -25,7 +25,7 @@ from django_keyspace.node.server.scripts import ScriptService, load_sources
 from django_keyspace.node.server.server import Server, tls_of
 from django_keyspace.node.server.shared_uses import SharedUses
 from django_keyspace.node.single_to_cluster import Conversion
-from django_keyspace.node.state.staleness_publisher import FORGET_MS, beside_alone
+from django_keyspace.node.state.staleness_publisher import FORGET_MS, standalone_publisher
 from django_keyspace.store import Store
 
 
@@ -103,7 +103,7 @@ class StandaloneNode(Node):
         self._log = LocalLog(
             store, loop, may_write_here=config.durability != "commit", on_group=self._metrics.group_written
         )
-        self._publisher = beside_alone(config, folder.path, folder.store_path, store, self._scheduler)
+        self._publisher = standalone_publisher(config, folder.path, folder.store_path, store, self._scheduler)
         self.conversion = Conversion(config, folder, store, self._log, self._scheduler, self.stopping.set)
 
     async def prepare(self, listening: socket.socket) -> None:
@@ -116,7 +116,7 @@ class StandaloneNode(Node):
 
     def start(self) -> Server:
         server = self._server(self._log, self._metrics)
-        server.control.beside = self._publisher
+        server.control.staleness_publisher = self._publisher
         server.control.handlers["found_cluster"] = self.conversion.begin
         self._publisher.start()
         return server
@@ -139,7 +139,7 @@ class StandaloneNode(Node):
 class MemberNode(Node):
     """A member of a cluster. Subclasses choose the log."""
 
-    member: ClusterNode | EtcdNode
+    member: RaftMember | EtcdMember
     _links: Callable[[], PeerLink] | None = None
 
     async def prepare(self, listening: socket.socket) -> None:
@@ -156,7 +156,7 @@ class MemberNode(Node):
         runtime.on_group = metrics.group_written
         server = self._server(runtime, metrics, self._links)
         server.forwarder = self._forwarder()
-        server.control.beside = self.member.beside
+        server.control.staleness_publisher = self.member.staleness_publisher
         self._uses = SharedUses(runtime, self.current_store, server.forwarder)
         server.control.handlers["node_uses"] = self._uses.learn
         self.member.start()
@@ -183,25 +183,25 @@ class MemberNode(Node):
         return Forwarder(self.config.node_id, lambda: self.credentials.secret, lambda: tls.dialling if tls else None)
 
 
-class RaftMember(MemberNode):
+class RaftNode(MemberNode):
     """A member of a cluster that runs the bundled Raft."""
 
-    member: ClusterNode
+    member: RaftMember
 
     def __init__(self, config: NodeConfig, folder: DataFolder, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(config, folder, loop)
-        self.member = ClusterNode(config, folder, self._tls, loop, self._fail)
+        self.member = RaftMember(config, folder, self._tls, loop, self._fail)
         self._links = self.member.peer_link
         self.credentials.listeners.append(self.member.renew)
 
     def start(self) -> Server:
         server = super().start()
         server.control.links = self.member.peers
-        server.control.second_places = self.member.peers.doubles.recent
+        server.control.duplicate_addresses = self.member.peers.doubles.recent
         return server
 
 
-class EtcdMember(MemberNode):
+class EtcdNode(MemberNode):
     """A member of a cluster whose log is in etcd."""
 
     def __init__(
@@ -209,7 +209,7 @@ class EtcdMember(MemberNode):
     ) -> None:
         super().__init__(config, folder, loop)
         self._copier = self._forwarder()
-        self.member = EtcdNode(config, log, folder, self._tls, loop, self._fail, self._copier.forward)
+        self.member = EtcdMember(config, log, folder, self._tls, loop, self._fail, self._copier.forward)
 
     async def stop(self, server: Server) -> None:
         self._copier.close()

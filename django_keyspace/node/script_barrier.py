@@ -43,18 +43,18 @@ class ScriptBarrier:
         """Ask for a turn. Returns: what :meth:`let_go` takes, before or after the turn has come."""
         turn = Hold(granted)
         self._turns.append(turn)
-        self.look()
+        self.advance()
         return turn
 
     def let_go(self, turn: Hold) -> None:
         """End a turn, or wait for it no longer. Does nothing if it is over."""
         if turn in self._turns:
             self._turns.remove(turn)
-            self.look()
+            self.advance()
             if not self._turns:
                 self._resume()
 
-    def look(self) -> None:
+    def advance(self) -> None:
         """Something has ended: the next turn may have come."""
         if self._turns and not self._turns[0].is_granted and self._is_quiet():
             self._turns[0].is_granted = True

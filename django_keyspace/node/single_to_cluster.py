@@ -119,12 +119,12 @@ class Conversion:
         with copy_store(self._store) as copy:
             if copy.facts is None:
                 raise ChangeRefused("The copy of the store was interrupted. Nothing was changed. Try again.")
-            place, log_ms = copy.facts["revision"], copy.facts["log_ms"]
-            term = 1 if place else 0
-            if place:
-                SnapshotStore(disk).build(Snapshot(place, term, members, log_ms, identity.cluster), copy)
-        journal = Journal.open(disk, bootstrap=SnapshotMeta(place, term, members))
-        journal.append([Batch(HardState(term, "", place))])
+            last_index, log_ms = copy.facts["revision"], copy.facts["log_ms"]
+            term = 1 if last_index else 0
+            if last_index:
+                SnapshotStore(disk).build(Snapshot(last_index, term, members, log_ms, identity.cluster), copy)
+        journal = Journal.open(disk, bootstrap=SnapshotMeta(last_index, term, members))
+        journal.append([Batch(HardState(term, "", last_index))])
         journal.close()
         # The store of the new member is made here, so that the node does not stand still for it.
         machine = Machine.open(disk, config.store_options(), boot_id(), Random())

@@ -46,7 +46,7 @@ SOFT_LIMIT_SHARE: Final = 0.85
 """Deletes need fresh pages too. Below this share of the map they always found some; see docs/internals/store.md."""
 _DESCRIPTORS: Final = 3
 """LMDB opens the table of readers once and the data file twice."""
-_LOOKS_MAX: Final = 100
+_CHECKS_MAX: Final = 100
 """How often a reader tries to see the file as it was at one commit, while others go on writing."""
 _FILE_FORMAT_LMDB_1: Final = 1
 _AS_THE_FILE_IS: Any = None  # lmdb documents None; its stub says int
@@ -182,7 +182,7 @@ class Environment:
         self.page_bytes = int(self.lmdb.stat()["psize"])
         self.usage = Usage(folder.path, options.max_bytes, makes_file=not read_only)
         self.file_bytes = 0
-        self._looked_in = 0  # number of the last write transaction in which the file's size was looked at
+        self._size_checked_in = 0  # number of the last write transaction in which the file's size was looked at
         self.outgrown_bytes = 2**63 if options.replicated else 2 * options.max_bytes + GROWTH_LEAST
 
     def _open(self, is_new: bool) -> lmdb.Environment:
@@ -248,7 +248,7 @@ class Environment:
         needed = (self.lmdb.info()["last_pgno"] + 1) * self.lmdb.stat()["psize"]
         if os.path.getsize(path) >= needed:
             return
-        for _ in range(_LOOKS_MAX):
+        for _ in range(_CHECKS_MAX):
             if self._has_checked_length(path):
                 break
         if not self._read_only:
@@ -335,7 +335,7 @@ class Environment:
         A reader that is held up between choosing its snapshot and copying the snapshot's roots finds those of a later one.
         LMDB 1.0 refuses to mix them, but reports that as damage of the unnamed database.
         """
-        for _ in range(_LOOKS_MAX):
+        for _ in range(_CHECKS_MAX):
             txn = None
             try:
                 txn = self.begin()
@@ -450,8 +450,8 @@ class Environment:
         used_bytes = self.data_bytes(txn) if has_written else self._data_bytes_before(txn)
         info = self.lmdb.info()
         self.file_bytes = (info["last_pgno"] + 1) * self.page_bytes
-        if txn.id() > info["last_txnid"] and txn.id() != self._looked_in:
-            self._looked_in = txn.id()
+        if txn.id() > info["last_txnid"] and txn.id() != self._size_checked_in:
+            self._size_checked_in = txn.id()
             if self.file_bytes > self.outgrown_bytes and is_mostly_free(self.file_bytes, used_bytes):
                 raise OutgrownFile("the file has outgrown its data")
         return used_bytes

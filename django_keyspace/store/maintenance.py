@@ -28,7 +28,7 @@ TICK_S: Final = 1.0
 SWEEP_RECORDS: Final = 500
 _SWEEPS_PER_TICK_MAX: Final = 20
 _READER_CHECK_S: Final = 60.0
-_READER_LOOK_TICKS: Final = 5
+_READER_CHECK_TICKS: Final = 5
 _IDLE_TICKS_UNTIL_CLEAN: Final = 3
 _SESSIONS_CHECK_S: Final = 30.0
 _TOUCH_S: Final = 3600.0
@@ -122,8 +122,8 @@ class Maintenance(BackgroundThread):
             self._next_reader_check = monotonic() + _READER_CHECK_S
             store.check_readers()
         self._ticks += 1
-        if self._ticks % _READER_LOOK_TICKS == 0:
-            self.readers.look(*store.reader_table(), monotonic())
+        if self._ticks % _READER_CHECK_TICKS == 0:
+            self.readers.check(*store.reader_table(), monotonic())
         self._history.note_if_due()
 
     def _keep_durable(self) -> None:

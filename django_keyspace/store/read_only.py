@@ -19,7 +19,7 @@ from django_keyspace.store.concurrency.locking import WriterLock
 from django_keyspace.store.environment import META_KEY, META_RETIRED, Environment, unpack_meta
 from django_keyspace.store.errors import DAMAGE, explain
 from django_keyspace.store.queries import READS, carry_out
-from django_keyspace.store.store import LOOK_INTERVAL_MS, Store
+from django_keyspace.store.store import REFRESH_INTERVAL_MS, Store
 
 
 def _batch(txn: Any, store: Environment, now_ms: int, calls: Sequence[Call]) -> Any:
@@ -66,12 +66,12 @@ class ReadOnlyStore(Store):
             try:
                 seen_id, index, log_ms = self._seen
                 if seen_id != txn.id():
-                    index, log_ms = self._look_at_meta(txn)
+                    index, log_ms = self._read_position(txn)
                 if index < min_index:
                     raise TooStale(f"The store {self.path} holds {index:,} entries of the log, not {min_index:,}.")
                 if now_ms < log_ms:
                     now_ms = self._store_time(txn, log_ms)
-                if now_ms >= self._look_at_ms:
+                if now_ms >= self._next_refresh_ms:
                     self._share_uses(now_ms)
                 return _READS[name](txn, handle.environment, now_ms, *arguments), index
             finally:
@@ -82,7 +82,7 @@ class ReadOnlyStore(Store):
         finally:
             active.pop(ident, None)
 
-    def _look_at_meta(self, txn: Any) -> tuple[int, int]:
+    def _read_position(self, txn: Any) -> tuple[int, int]:
         """Index and log clock of the store in a transaction."""
         _, flags, index, log_ms, _ = unpack_meta(txn.get(META_KEY))
         if flags & META_RETIRED:
@@ -94,9 +94,9 @@ class ReadOnlyStore(Store):
 
     def _share_uses(self, now_ms: int) -> None:
         """Let the node know what is read here: see ``access_frequency.py``."""
-        self._look_at_ms = now_ms + LOOK_INTERVAL_MS
+        self._next_refresh_ms = now_ms + REFRESH_INTERVAL_MS
         if self._environment is not None:
-            self._environment.usage.look()
+            self._environment.usage.refresh()
 
     def note_log_time(self, log_ms: int) -> None:
         """The node's log clock was here already: nothing that had expired by then comes back."""
@@ -114,13 +114,13 @@ class ReadOnlyStore(Store):
         """Read when the store is not open yet, the gate was shut, or the first attempt failed."""
 
         def do(txn: Any, environment: Environment) -> tuple[Any, int]:
-            index, log_ms = self._look_at_meta(txn)
+            index, log_ms = self._read_position(txn)
             if index < min_index:
                 raise TooStale(f"The store {self.path} holds {index:,} entries of the log, not {min_index:,}.")
             log_time_ms = now_ms if now_ms >= log_ms else self._store_time(txn, log_ms)
             return _READS[name](txn, environment, log_time_ms, *arguments), index
 
-        return self.look(name, do)
+        return self.read_transaction(name, do)
 
     # ------------------------------------------------------------------------------------------------ its life
 

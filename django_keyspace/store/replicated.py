@@ -195,7 +195,7 @@ class ReplicatedStore(Store):
             StorageError: the store cannot be opened or read.
         """
         operation = READS[name]
-        return self.look(
+        return self.read_transaction(
             name, lambda txn, environment: operation(txn, environment, max(now_ms, self._floor_ms), *arguments)
         )
 
@@ -221,7 +221,7 @@ class ReplicatedStore(Store):
                 f"The cluster has room for {self._refuse_bytes:,} bytes of data, and a single write may take only half of that. "
                 "Nothing was written. Store less at a time, or free disk space on the members: see keyspace_status."
             )
-        evict, refusal = self.look(
+        evict, refusal = self.read_transaction(
             "plan",
             lambda txn, environment: self._admission.plan(
                 self._seen(txn, environment, log_ms), calls, generator, self._refuse_bytes
@@ -255,7 +255,7 @@ class ReplicatedStore(Store):
 
     def settle_culls(self, calls: Sequence[Call], log_ms: int) -> Sequence[Call]:
         """Decide what a ``cull`` among operations that are about to be logged deletes: see ``Admission.settle_culls``."""
-        return self.look(
+        return self.read_transaction(
             "plan", lambda txn, environment: self._admission.settle_culls(self._seen(txn, environment, log_ms), calls)
         )
 
@@ -267,7 +267,7 @@ class ReplicatedStore(Store):
         growing = [grows(call) and not is_retry(call) for call in calls]
         if not any(growing):
             return growing
-        return self.look(
+        return self.read_transaction(
             "plan",
             lambda txn, environment: [
                 grown and not deduplication.is_kept(self._seen(txn, environment, 0), call)
@@ -281,7 +281,7 @@ class ReplicatedStore(Store):
         Arguments:
             log_ms: the log time.
         """
-        return self.look("look for upkeep", lambda txn, environment: self._due(txn, environment, log_ms))
+        return self.read_transaction("look for upkeep", lambda txn, environment: self._due(txn, environment, log_ms))
 
     def _due(self, txn: Any, environment: Environment, log_ms: int) -> list[Call]:
         context = self._seen(txn, environment, log_ms)
@@ -298,7 +298,7 @@ class ReplicatedStore(Store):
 
     def copy_bytes(self) -> int:
         """About how many bytes a copy of the store takes. From any thread."""
-        used: int = self.look("measure", lambda txn, environment: environment.used_bytes(txn))
+        used: int = self.read_transaction("measure", lambda txn, environment: environment.used_bytes(txn))
         return used + used // 64 + _COPY_BYTES_LEAST
 
     def digest(self) -> bytes:
@@ -307,7 +307,7 @@ class ReplicatedStore(Store):
 
     def digest_at(self) -> tuple[int, bytes]:
         """The same behind the index that it is of. From any thread."""
-        return self.look(
+        return self.read_transaction(
             "digest", lambda txn, environment: (environment.read_meta(txn).revision, digest(txn, environment))
         )
 

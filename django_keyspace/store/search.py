@@ -159,7 +159,7 @@ class _Walk:
         if cursor.key() == self._start_key and not cursor.next():
             return
         keys = cursor.iternext(keys=True, values=False)
-        looked_at = work = 0
+        examined = work = 0
         while chunk := list(islice(keys, self._chunk_rows)):
             at_end = len(chunk) < self._chunk_rows
             if not chunk[-1].startswith(self._range):
@@ -167,11 +167,11 @@ class _Walk:
                 at_end = True
             if chunk:
                 yield chunk
-            looked_at += len(chunk)
+            examined += len(chunk)
             work += self._factor * sum(map(len, chunk))
             if at_end:
                 return
-            if looked_at >= SLICE_ROWS or work >= SLICE_WORK:
+            if examined >= SLICE_ROWS or work >= SLICE_WORK:
                 self.last = chunk[-1]
                 return
 

@@ -78,7 +78,7 @@ logger = logging.getLogger("django_keyspace.store")
 ATTEMPTS_MAX: Final = 40
 """How often something is done again after trouble that passes, before it is given up."""
 T = TypeVar("T")
-LOOK_INTERVAL_MS: Final = 2000
+REFRESH_INTERVAL_MS: Final = 2000
 _FORK_WAIT_S: Final = 0.1
 _ATTEMPTS: Final = range(ATTEMPTS_MAX)
 _WITH_VALUE: Final = frozenset({"set", "append", "cas"})
@@ -174,8 +174,8 @@ class Store:
         self._seen_clock = (0, 0)  # the log clock as this process last knew it, and the host's monotonic clock then
         self._writer = WriterThread(self)
         self._maintenance = Maintenance(self)
-        self._look_at_ms = 0  # until then, reads take the wall clock for the log clock; 0 while the two differ
-        self._look_at_boot_ms = 0  # when a read next looks whether the data file is still the one that lies there
+        self._next_refresh_ms = 0  # until then, reads take the wall clock for the log clock; 0 while the two differ
+        self._next_file_check_ms = 0  # when a read next looks whether the data file is still the one that lies there
 
     @property
     def _environment(self) -> Environment | None:
@@ -250,7 +250,7 @@ class Store:
             self._close(close_lock=lock is None)
         elif isinstance(error, DAMAGE):
             self._leave_damaged_file(error)
-        elif isinstance(error, lmdb.ReadonlyError):  # see open_beside_writer
+        elif isinstance(error, lmdb.ReadonlyError):  # see open_while_locked
             self._close(close_lock=lock is None)
         elif isinstance(error, lmdb.BadTxnError):
             # Only a reader can lose the race in Environment.begin_checked. Reopening shows whether the page is damaged.
@@ -283,7 +283,7 @@ class Store:
         environment = self._environment
         if environment is None or self.options.replicated:
             return False
-        limit_bytes = self._disk_limit.look(environment.committed_bytes)
+        limit_bytes = self._disk_limit.measure(environment.committed_bytes)
         if limit_bytes is not None:
             self._admission.limit_to(limit_bytes)
         return limit_bytes is not None
@@ -339,7 +339,7 @@ class Store:
         finally:
             self.gate.leave(outer)
 
-    def look(self, what: str, do: Callable[[Any, Environment], T]) -> T:
+    def read_transaction(self, what: str, do: Callable[[Any, Environment], T]) -> T:
         """Do something in a read transaction, and again after trouble that passes.
 
         Arguments:
@@ -823,8 +823,8 @@ class Store:
         """
         # The hot path: a flag, a process id, one transaction. Every call here was measured.
         now_ms = time_ns() // 1_000_000
-        if not self._floor_ms <= now_ms < self._look_at_ms:
-            now_ms = self._look()
+        if not self._floor_ms <= now_ms < self._next_refresh_ms:
+            now_ms = self._refresh_clock()
         ident = get_ident()
         active, handle = self._active, self.handle
         if ident in active:  # a call in the middle of another one of this thread, which stays announced
@@ -851,9 +851,11 @@ class Store:
 
     def _read_slowly(self, name: str, arguments: Sequence[Any]) -> Any:
         """Read when the store is not open yet, the gate was shut, or the first attempt failed."""
-        return self.look(name, lambda txn, environment: self._reads[name](txn, environment, self._now(txn), *arguments))
+        return self.read_transaction(
+            name, lambda txn, environment: self._reads[name](txn, environment, self._now(txn), *arguments)
+        )
 
-    def _look(self) -> int:
+    def _refresh_clock(self) -> int:
         """Look whether the data file is still the one that lies there, and return the time by which records expire.
 
         Reads come here every two seconds. While the wall clock differs from the log clock, each of them does.
@@ -861,22 +863,24 @@ class Store:
         if self.handle.current is None:
             return 0  # the read will find that out
         log_ms, boot_ms, now_ms = clock.log_time(*self._seen_clock)
-        if boot_ms >= self._look_at_boot_ms:
+        if boot_ms >= self._next_file_check_ms:
             # Half the interval: the wall clock, by which reads come here, may have run a little faster.
-            self._look_at_boot_ms = boot_ms + LOOK_INTERVAL_MS // 2
+            self._next_file_check_ms = boot_ms + REFRESH_INTERVAL_MS // 2
             environment = self._environment
             if not self.reopen_if_replaced() and environment is not None:
-                environment.usage.look()
+                environment.usage.refresh()
             self.count_if_watched()
             self._watch_checkpoints()
         if now_ms != log_ms:
-            self._look_at_ms = 0
+            self._next_refresh_ms = 0
             return now_ms
         if log_ms < self._floor_ms:
             log_ms = self._floor_ms  # another thread has just written
         self._seen_clock = log_ms, boot_ms
         self._floor_ms = log_ms
-        self._look_at_ms = log_ms + LOOK_INTERVAL_MS if 0 <= clock.wall_ms() - log_ms < LOOK_INTERVAL_MS else 0
+        self._next_refresh_ms = (
+            log_ms + REFRESH_INTERVAL_MS if 0 <= clock.wall_ms() - log_ms < REFRESH_INTERVAL_MS else 0
+        )
         return log_ms
 
     def count_if_watched(self) -> None:
@@ -991,7 +995,7 @@ class Store:
         environment = self._environment
         if environment is None or not environment.recovery.is_pending:
             return None
-        progress: bytes | None = self.look("recovery", lambda txn, _: txn.get(PROGRESS_KEY))
+        progress: bytes | None = self.read_transaction("recovery", lambda txn, _: txn.get(PROGRESS_KEY))
         return progress
 
     def recover_slice(self, records_max: int = SLICE_RECORDS) -> bytes | None:
@@ -1049,7 +1053,7 @@ class Store:
 
     def log_time_ms(self) -> int:
         """The log clock now, as a reader sees it, in milliseconds. Raises StorageError."""
-        return self.look("clock", lambda txn, _: self._now(txn))
+        return self.read_transaction("clock", lambda txn, _: self._now(txn))
 
     def due_sessions(self, most: int) -> list[bytes]:
         """Ids of clients' sessions that have ended, at most so many. Writes nothing."""

@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 WAIT_TIMEOUT_S: Final = 30.0
 ASK_TIMEOUT_S: Final = 10.0
-_LOOK_AGAIN_S: Final = 0.02
+_POLL_INTERVAL_S: Final = 0.02
 _ATTEMPTS: Final = 5
 
 
@@ -98,7 +98,7 @@ class RunningCluster:
     def leader(self, *, other_than: str = "", timeout_s: float = WAIT_TIMEOUT_S) -> RunningNode:
         """Wait for a leader that answers safe reads, and return it. Raises :class:`NoLeader`."""
 
-        def look() -> RunningNode | None:
+        def find_leader() -> RunningNode | None:
             for name, node in self.nodes.items():
                 if name != other_than and node.is_running():
                     with contextlib.suppress(KeyspaceError, OSError):
@@ -107,7 +107,7 @@ class RunningCluster:
                             return node
             return None
 
-        found = await_found(look, timeout_s)
+        found = await_found(find_leader, timeout_s)
         if found is None:
             logs = "\n\n".join(f"{name}:\n{node.errors()[-2000:]}" for name, node in self.nodes.items())
             raise NoLeader(f"No node leads after {timeout_s:.0f} s. The nodes' logs:\n{logs}")
@@ -142,11 +142,11 @@ def ask_node(node: RunningNode, name: str, *arguments: Any, timeout_s: float = A
     return remote.ask_node(endpoint, security, name, *arguments, timeout_ms=int(timeout_s * 1000))
 
 
-def await_found(look: Callable[[], T | None], timeout_s: float = WAIT_TIMEOUT_S) -> T | None:
-    """Call ``look`` until it returns a value, and return that; None if it does not in time."""
+def await_found(find_leader: Callable[[], T | None], timeout_s: float = WAIT_TIMEOUT_S) -> T | None:
+    """Call ``find_leader`` until it returns a value, and return that; None if it does not in time."""
     deadline_at_s = time.monotonic() + timeout_s
-    while (found := look()) is None and time.monotonic() < deadline_at_s:
-        time.sleep(_LOOK_AGAIN_S)
+    while (found := find_leader()) is None and time.monotonic() < deadline_at_s:
+        time.sleep(_POLL_INTERVAL_S)
     return found
 
 

@@ -18,7 +18,7 @@ from django.test import override_settings
 from django_keyspace.aliases import is_keyspace_entry, keyspace_cache, valid_configs
 from django_keyspace.backend.settings import native_options
 from django_keyspace.conf import Config, read_config
-from django_keyspace.locations import find_place
+from django_keyspace.locations import parse_store_location
 from django_keyspace.node_process import running_node
 from django_keyspace.operations import DATABASES_DEFAULT
 from django_keyspace.protocol.security import make_security
@@ -69,7 +69,9 @@ class _SettingsSandbox(Sandbox):
         """Return ``CACHES`` with temporary locations. Aliases that shared a store still share one."""
         entries: dict[str, dict[str, Any]] = dict(settings.CACHES)
         places = {
-            alias: find_place(entry.get("LOCATION")) for alias, entry in entries.items() if is_keyspace_entry(entry)
+            alias: parse_store_location(entry.get("LOCATION"))
+            for alias, entry in entries.items()
+            if is_keyspace_entry(entry)
         }
         present = aliases_by_address(entries)
         options = {alias: native_options(entries[alias]) for alias in places}

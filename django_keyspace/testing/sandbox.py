@@ -135,9 +135,9 @@ def addresses(location: str) -> tuple[Hashable, ...]:
 
 
 def _database_in(location: str) -> int:
-    from django_keyspace.locations import find_place
+    from django_keyspace.locations import parse_store_location
 
-    return find_place(location).database or 0
+    return parse_store_location(location).database or 0
 
 
 def aliases_by_address(entries: Mapping[str, Mapping[str, Any]]) -> dict[Hashable, str]:
@@ -164,18 +164,18 @@ def _locations(entry: Mapping[str, Any]) -> Iterator[tuple[str, Hashable]]:
     from django_keyspace.aliases import is_keyspace_entry
     from django_keyspace.backend.settings import native_options
     from django_keyspace.exceptions import ConfigurationError
-    from django_keyspace.locations import find_place
+    from django_keyspace.locations import parse_store_location
 
     if not is_keyspace_entry(entry):
         return
     invalid = (ConfigurationError, ImproperlyConfigured, ImportError)  # the checks and the alias's first use report it
     with contextlib.suppress(*invalid):
-        yield find_place(entry.get("LOCATION")).location, native_options(entry).get("database", 0)
+        yield parse_store_location(entry.get("LOCATION")).location, native_options(entry).get("database", 0)
     backend = import_string(entry["BACKEND"])
     if not backend.__init__.__module__.startswith("django_keyspace."):
         params = {name: value for name, value in entry.items() if name not in ("BACKEND", "LOCATION")}
         with contextlib.suppress(*invalid):
-            config = backend(entry.get("LOCATION", ""), params)._runtime.config.as_written
+            config = backend(entry.get("LOCATION", ""), params)._alias_state.config.as_written
             yield config.location, config.database
 
 
@@ -189,12 +189,12 @@ def _reattach_caches() -> None:
     forget_runtimes()
     options = {config.location: config.store for config in map(entry_config, keyspace_aliases()) if config}
     for cache in _cache_objects():
-        old = cache._runtime
+        old = cache._alias_state
         config = redirected(old.config.as_written)
         # A cache of a past test may have other options than those with which the site opens the folder.
         if config != old.config and options.get(config.location, config.store) == config.store:
             cache._attach(runtime_for(config))
-            cache._runtime.scripts.update(old.scripts)
+            cache._alias_state.scripts.update(old.scripts)
 
 
 def _cache_objects() -> list[KeyspaceCache]:
@@ -204,4 +204,4 @@ def _cache_objects() -> list[KeyspaceCache]:
     kinds = {KeyspaceCache}
     while more := {subclass for kind in kinds for subclass in kind.__subclasses__()} - kinds:
         kinds |= more
-    return [found for found in gc.get_referrers(*kinds) if type(found) in kinds and "_runtime" in vars(found)]
+    return [found for found in gc.get_referrers(*kinds) if type(found) in kinds and "_alias_state" in vars(found)]

@@ -12,7 +12,7 @@ from typing import Any
 from django.core.cache import cache
 
 from django_keyspace.management.cluster.diagnosis import Answer, Answers, lag_of, warnings_of, why_no_leader
-from django_keyspace.management.cluster.node_client import ask_all, place_from
+from django_keyspace.management.cluster.node_client import ask_all, node_group_from
 from django_keyspace.management.output.tables import duration, size
 from reader.cluster import KILL, START
 from reader.place import node_count
@@ -69,7 +69,7 @@ def standing() -> Standing:
     """Ask the nodes, or look into the folder."""
     if node_count() == 0:
         return of_folder(cache.status())
-    place = place_from({})
+    place = node_group_from({})
     answers = ask_all(place, ASK_TIMEOUT_MS)
     if len(place.endpoints) == 1 and answers.freshest is None:
         return of_node(answers.answers[0], warnings_of(answers))

@@ -18,7 +18,7 @@ DATA = "/status/data/"
 SWITCH = "/status/switch/"
 READ_PAGE = "/module/decimal/"
 WAIT_S = 90.0
-LOOK_AGAIN_S = 0.1
+POLL_INTERVAL_S = 0.1
 
 
 class NodesWalk:
@@ -119,7 +119,7 @@ class NodesWalk:
         while not condition(standing := self.data()):
             words = f"{standing['headline']} {' '.join(standing['reasons'] + standing['warnings'])}"
             expect(time.monotonic() < give_up_s, f"{trouble} within {WAIT_S:.0f} s: {words}")
-            time.sleep(LOOK_AGAIN_S)
+            time.sleep(POLL_INTERVAL_S)
         return standing
 
     @staticmethod

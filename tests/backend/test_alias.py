@@ -33,7 +33,7 @@ def test_ten_thousand_objects_cost_no_descriptor_and_no_thread(store_folder: Pat
     assert all(cache.get("k") == 1 for cache in objects[::100])
     # Fewer is no fault of theirs: what an earlier test began may end now.
     assert descriptors() <= before and set(threading.enumerate()) <= threads
-    assert len({id(cache._runtime) for cache in objects}) == 1
+    assert len({id(cache._alias_state) for cache in objects}) == 1
     assert len(alias._by_identity) <= 256
 
 
@@ -63,8 +63,8 @@ def test_django_hands_out_objects_that_share(settings: Any, store_folder: Path) 
     thread.start()
     thread.join()
     assert found[0] is not caches["default"] and found[1] == 1
-    assert found[0]._runtime is caches["default"]._runtime
-    assert caches["other"]._runtime.engine.store is caches["default"]._runtime.engine.store
+    assert found[0]._alias_state is caches["default"]._alias_state
+    assert caches["other"]._alias_state.engine.store is caches["default"]._alias_state.engine.store
     caches.close_all()  # as after each request
     assert caches["default"].get("k") == 1
 
@@ -141,7 +141,7 @@ def test_many_event_loops_leave_nothing_behind(store_folder: Path) -> None:
         async_to_sync(cache.aset)(f"k{number % 5}", number)
     gc.collect()
     assert descriptors() <= before + 2
-    assert len(cache._runtime.engine._pending) <= 2
+    assert len(cache._alias_state.engine._pending) <= 2
 
 
 async def test_long_reads_of_coroutines(store_folder: Path) -> None:
@@ -156,13 +156,13 @@ async def test_long_reads_of_coroutines(store_folder: Path) -> None:
 def test_an_unreadable_record_is_a_counted_miss(store_folder: Path) -> None:
     ours, theirs = make(store_folder), make(store_folder, serializer="json")
     ours.set_many({"a": (1,), "b": "native"})
-    before = dict(ours._runtime.counters.as_dict())
+    before = dict(ours._alias_state.counters.as_dict())
     assert theirs.get("a", "default") == "default"
     assert theirs.get_many(["a", "b"]) == {"b": "native"}
     assert theirs.list_key_values() == {"b": "native"}
     assert theirs.cas("a", [1], 5) is False
     assert theirs.get_with_revision("a")[0] is None
-    after = ours._runtime.counters.as_dict()
+    after = ours._alias_state.counters.as_dict()
     assert after["misses"] - before["misses"] == 3 and after["hits"] - before["hits"] == 1
     assert theirs.remove("a", "default") == "default"
     assert theirs.has_key("a") is False

@@ -66,7 +66,7 @@ def test_every_write_counts_for_max_bytes(cache: KeyspaceCache, method: str) -> 
 
 @pytest.mark.slow
 def test_a_lock_can_be_released_in_a_store_that_refuses_writes(cache: KeyspaceCache) -> None:
-    config = cache._runtime.config
+    config = cache._alias_state.config
     options = {"evictable": False, **({} if config.is_remote else {"max_bytes": MAX_BYTES})}
     durable = KeyspaceCache(config.location, {"OPTIONS": options})
     with durable.lock("job", timeout=600) as lock:

@@ -97,7 +97,7 @@ def test_deletes_are_carried_out_for_other_processes(node: RunningNode) -> None:
     reader = KeyspaceCache(node.location, {"OPTIONS": {"timeout_ms": 20_000}})
     cache.set("k", "old", None)
     node.stop()
-    breaker = cache._runtime.safe_engine._blocking._breaker
+    breaker = cache._alias_state.safe_engine._blocking._breaker
     breaker._open_s = breaker._open_s_most = 3600
     for _ in range(FAILURES_MAX):
         cache.delete("k")
@@ -151,7 +151,7 @@ def failing_writes(cache: KeyspaceCache) -> Iterator[None]:
         raise LockTimeout("The writer is frozen.")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(cache._runtime.invalidations.engine, "write", fail)
+        patch.setattr(cache._alias_state.invalidations.engine, "write", fail)
         yield
 
 
@@ -208,7 +208,7 @@ def test_past_the_bound_a_cache_is_cleared(
 def test_no_call_overtakes_deletes_that_are_under_way(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cache = folder_cache(store_folder)
     cache.set_many({"a": "old", "b": "old"})
-    engine, started, finish = cache._runtime.invalidations, threading.Event(), threading.Event()
+    engine, started, finish = cache._alias_state.invalidations, threading.Event(), threading.Event()
     write = engine.engine.write
     monkeypatch.setattr(engine.engine, "write", lambda *call: started.set() or (finish.wait(60) and write(*call)))
     engine.remember(("delete", 0, b":1:a"))
@@ -226,7 +226,7 @@ def test_no_call_overtakes_deletes_that_are_under_way(store_folder: Path, monkey
 @pytest.mark.usefixtures("_no_retries")
 def test_an_interrupt_at_any_line_loses_no_delete(node: RunningNode) -> None:
     cache = cache_of(node)
-    deletes = cache._runtime.invalidations
+    deletes = cache._alias_state.invalidations
     number, line = 0, None
     while line is None or line.left <= 0:
         number += 1
@@ -294,7 +294,7 @@ def test_failed_renewals_and_increments_keep_locks_and_counters(store_folder: Pa
 def test_a_backlog_holds_distinct_work_and_does_not_hold_up_other_keys(store_folder: Path) -> None:
     cache = folder_cache(store_folder)
     cache.set_many({f"p{number}:k": "old" for number in range(100)} | {"a:gone": 1})
-    engine = cache._runtime.invalidations
+    engine = cache._alias_state.invalidations
     with failing_writes(cache):
         for _ in range(100):
             cache.delete_pattern("*:gone")

@@ -50,7 +50,7 @@ def begin_request() -> None:
 def connect(location: str, **options: Any) -> tuple[KeyspaceCache, list[str]]:
     """Return a cache, and a list that gets each of its round trips."""
     cache, trips = KeyspaceCache(location, {"OPTIONS": LONG | options}), []
-    engine = cache._runtime.engine
+    engine = cache._alias_state.engine
     execute = engine.engine.execute
     engine._execute = lambda call: trips.append(call[0]) or execute(*call)
     return cache, trips
@@ -182,12 +182,12 @@ def test_memory_is_bounded_and_local_hits_are_counted(address: str) -> None:
         cache.get(number)
     after = cache.status()
     assert (after["hits"] - before["hits"], after["misses"] - before["misses"]) == (299, 1)
-    assert 0 < cache._runtime.engine._held.used_bytes <= 50_000
+    assert 0 < cache._alias_state.engine._held.used_bytes <= 50_000
 
 
 def test_reads_are_safe_with_a_node_of_an_earlier_release(address: str) -> None:
     (cache, _), other = connect(address), OtherProcess(address)
-    engine = cache._runtime.engine
+    engine = cache._alias_state.engine
 
     def execute(call: Any) -> Any:
         if call[0] == "at" and call[4][0] == "changes":

@@ -201,7 +201,7 @@ def test_outages(store_folder: Path, options: dict[str, Any], operations: tuple[
         else:
             with pytest.raises(NoConnection):
                 call()
-    assert bool(cache._runtime.outages.counts) is (on_error == "miss")
+    assert bool(cache._alias_state.outages.counts) is (on_error == "miss")
 
 
 @pytest.mark.parametrize("on_error", ["raise", "miss"])
@@ -246,7 +246,7 @@ def test_a_waiter_computes_after_two_computations_that_stored_nothing(
 @pytest.mark.parametrize("is_late", [False, True], ids=["applied", "applied after the first release"])
 def test_a_claim_with_an_unknown_outcome_leaves_no_lease(store_folder: Path, is_late: bool) -> None:
     cache = KeyspaceCache(str(store_folder), {"OPTIONS": {"on_error": "miss"}})
-    do, lost, releases = cache._do, [], cache._runtime.pending._releases
+    do, lost, releases = cache._do, [], cache._alias_state.pending._releases
 
     def lose_the_answer(name: str, *arguments: Any) -> Any:
         if name != "atomic":
@@ -284,7 +284,7 @@ def test_a_call_counts_once_in_the_stores_hit_ratio(cache: KeyspaceCache, option
 
 
 def test_hits_and_misses_are_counted_once_per_call(local: KeyspaceCache) -> None:
-    counters = local._runtime.counters
+    counters = local._alias_state.counters
     for options in ({"lock": True}, {"stale_timeout": 60}):
         before = (counters.hits, counters.misses)
         for _ in range(3):

@@ -38,13 +38,13 @@ def cache(location: str) -> KeyspaceCache:
 
 
 def pools(cache: KeyspaceCache) -> list[BlockingPool]:
-    blocking = cache._runtime.safe_engine._blocking
+    blocking = cache._alias_state.safe_engine._blocking
     return [blocking] if isinstance(blocking, BlockingPool) else list(blocking._nodes.values())
 
 
 def check_nothing_is_left(cache: KeyspaceCache) -> None:
     """No session number is out, and each connection of the pool waits for a request as new ones do."""
-    session = cache._runtime.safe_engine._sessions._current
+    session = cache._alias_state.safe_engine._sessions._current
     assert session is None or session.lowest() is None
     for pool in pools(cache):
         for connection in pool._idle:
@@ -108,7 +108,7 @@ def test_the_first_call_of_a_process(act: Callable[[], None] | None, location: s
         cache.set("first", -number)
         assert cache.get("first") == -number
         check_nothing_is_left(cache)
-        cache._runtime.safe_engine.close()
+        cache._alias_state.safe_engine.close()
         if line.left > 0:
             break
     forget_runtimes()

@@ -14,7 +14,7 @@ from django_keyspace.client import consistency
 from django_keyspace.client.deduplication import Request, Sessions
 from django_keyspace.client.errors import connection_broke, no_connection, time_is_over
 from django_keyspace.client.retries import HINTS_MAX, Ask, Pause, Route
-from django_keyspace.client.session_protocol import Failure
+from django_keyspace.client.retry_limits import Failure
 from django_keyspace.client.topology import ASIDE_S_MOST, FORGET_S, LEARN_INTERVAL_S, Cluster
 from django_keyspace.exceptions import (
     AuthenticationFailed,

@@ -54,13 +54,13 @@ def site() -> Iterator[Site]:
 
     yield make
     for cache in caches:
-        cache._runtime.engine.close()
+        cache._alias_state.engine.close()
     forget_runtimes()
     module._replicas.clear()
 
 
 def replica(cache: KeyspaceCache) -> Replica:
-    found = cache._runtime.replica
+    found = cache._alias_state.replica
     assert found is not None
     return found
 
@@ -69,7 +69,7 @@ def await_true(look: Callable[[], Any], cache: KeyspaceCache) -> None:
     assert await_found(lambda: look() or None), replica(cache).figures()
 
 
-def is_beside(cache: KeyspaceCache) -> bool:
+def uses_same_folder(cache: KeyspaceCache) -> bool:
     """Read. True if that was answered from the store."""
     before = replica(cache).reads
     with contextlib.suppress(KeyspaceError):
@@ -78,7 +78,7 @@ def is_beside(cache: KeyspaceCache) -> bool:
 
 
 def await_beside(cache: KeyspaceCache) -> LocalCopy:
-    await_true(lambda: is_beside(cache), cache)
+    await_true(lambda: uses_same_folder(cache), cache)
     copy = replica(cache).copy
     assert copy is not None and copy.alone
     return copy
@@ -97,7 +97,7 @@ def test_whatever_was_answered_is_read_at_once(alone: RunningNode, site: Site) -
     cache.set_many({"b": 1, "c": [2]})
     assert cache.get_many(["b", "c", "d"]) == {"b": 1, "c": [2]} and cache.list_keys("b") == ["b"]
     assert cache.has_key("c") and cache.count() >= 3 and cache.ttl("b") > 0
-    assert far._runtime.replica is None
+    assert far._alias_state.replica is None
     if replica(cache).fallbacks == fallbacks:  # unless the machine held the node up for seconds
         assert replica(cache).reads == reads + 206
     assert cache.status()["replica"]["is_safe"] is True
@@ -207,7 +207,7 @@ def test_databases_and_calls_that_are_not_legal(alone: RunningNode, site: Site) 
     assert (first.get("a"), last.get("a")) == ("of the first", "of the last")
     with pytest.raises(InvalidArgument):
         none.get("a")
-    engine = first._runtime.engine
+    engine = first._alias_state.engine
     for call in (("get", 0, b""), ("get", 0), ("get", 0, "text"), ("match_regex", 0, b"", b"(", b"", 5), ("nothing",)):
         with pytest.raises(KeyspaceError):
             engine.execute(*call)
@@ -223,7 +223,7 @@ def test_a_location_without_a_socket_has_it_if_it_is_asked_for(alone: RunningNod
         await_beside(cache)
         cache.set("a", str(place))
         assert cache.get("a") == str(place)
-    assert site(alone, replica=False)._runtime.replica is None
+    assert site(alone, replica=False)._alias_state.replica is None
     assert "replica" not in site(alone, replica=False).status()
 
 
@@ -316,7 +316,7 @@ def test_a_node_that_is_killed_and_started_again(site: Site) -> None:
         node.start()
         cache.set("a", "after")
         assert cache.get("a") == "after"
-        await_true(lambda: is_beside(cache) and replica(cache).copy is not copy, cache)
+        await_true(lambda: uses_same_folder(cache) and replica(cache).copy is not copy, cache)
         assert cache.get("a") == "after"
         other = site(node, f"keyspace+unix://{node.data}/{SOCKET_FILE}?database=3")
         other.set("a", "of the new one")
@@ -353,7 +353,7 @@ def test_a_node_that_is_stopped_is_left_at_once(site: Site) -> None:
             cache.get("a")
         assert replica(cache).copy is None
         node.start()
-        await_true(lambda: is_beside(cache) and cache.get("a") == "1", cache)
+        await_true(lambda: uses_same_folder(cache) and cache.get("a") == "1", cache)
 
 
 @pytest.mark.slow
@@ -377,7 +377,7 @@ def test_a_node_that_hangs_is_left_after_a_while(site: Site) -> None:
                 impatient.get("a")
         finally:
             node.send_signal(signal.SIGCONT)
-        await_true(lambda: is_beside(cache) and cache.get("a") == "1", cache)
+        await_true(lambda: uses_same_folder(cache) and cache.get("a") == "1", cache)
 
 
 @pytest.mark.slow
@@ -443,6 +443,6 @@ def test_a_data_file_that_is_deleted_beneath_its_node(site: Site) -> None:
         copy = await_beside(cache)
         for name in (DATA_FILE, READERS_FILE):
             (node.data / "store" / name).unlink()
-        await_true(lambda: cache.set("a", "new") and is_beside(cache) and replica(cache).copy is not copy, cache)
+        await_true(lambda: cache.set("a", "new") and uses_same_folder(cache) and replica(cache).copy is not copy, cache)
         cache.set("a", "newer")
         assert cache.get("a") == "newer"

@@ -10,7 +10,7 @@ from django_keyspace.client.circuit_breaker import FAILURES_MAX
 from django_keyspace.client.deduplication import Request, Sessions
 from django_keyspace.client.errors import connection_broke, no_connection
 from django_keyspace.client.retries import Ask, Pause, SingleNode
-from django_keyspace.client.session_protocol import ATTEMPTS_MAX, Failure
+from django_keyspace.client.retry_limits import ATTEMPTS_MAX, Failure
 from django_keyspace.exceptions import MissingKey, NoConnection, NoLeader, UnknownOutcome
 from django_keyspace.protocol.addresses import Endpoint
 

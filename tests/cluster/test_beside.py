@@ -48,12 +48,12 @@ def site(four: RunningCluster) -> Iterator[Any]:
 
     yield make
     for cache in caches:
-        cache._runtime.engine.close()
+        cache._alias_state.engine.close()
     forget_runtimes()
 
 
 def replica(cache: KeyspaceCache) -> Replica:
-    found = cache._runtime.replica
+    found = cache._alias_state.replica
     assert found is not None
     return found
 
@@ -192,7 +192,7 @@ def test_a_full_cluster_keeps_what_is_read_beside_a_follower() -> None:
             if turn:  # the store has begun to fill
                 await_true(lambda: cache.get_many(sessions) and knows(leader.data, sessions), "the leader was not told")
         kept = KeyspaceCache(cluster.location, {}).get_many(sessions)
-        cache._runtime.engine.close()
+        cache._alias_state.engine.close()
     forget_runtimes()
     assert len(kept) == len(sessions)
 

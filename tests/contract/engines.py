@@ -129,16 +129,16 @@ class NodePlace(Place):
 class Beside:
     """Mixed into a place beside a node whose store is read in this process. That is where reads come from, or tests fail."""
 
-    _runtime: AliasState
+    _alias_state: AliasState
 
     def reads_beside(self, consistency: str) -> int | None:
         """See :class:`Place`."""
-        assert self._runtime.replica is not None
-        return self._runtime.replica.reads
+        assert self._alias_state.replica is not None
+        return self._alias_state.replica.reads
 
     def await_copy(self) -> None:
         """Wait until reads are answered in this process."""
-        runtime, replica = self._runtime, self._runtime.replica
+        runtime, replica = self._alias_state, self._alias_state.replica
         assert replica is not None
 
         def is_found() -> bool | None:
@@ -156,8 +156,8 @@ class NodeBesidePlace(Beside, Place):
     def __init__(self, data: Path, **options: Any) -> None:
         self._socket = data / SOCKET_FILE
         self.options = {**self.options, **options}
-        self._runtime = self.cache()._runtime
-        self.engine = self._runtime.engine
+        self._alias_state = self.cache()._alias_state
+        self.engine = self._alias_state.engine
         self.await_copy()
 
     def location(self, database: int = 0) -> str:
@@ -197,7 +197,7 @@ class ClusterBesidePlace(Beside, ClusterPlace):
     def __init__(self, running: RunningCluster) -> None:
         super().__init__(running)
         self.options = {**self.options, "consistency": "session", "replica": str(running.nodes["n1"].data)}
-        self._runtime = self.cache()._runtime
+        self._alias_state = self.cache()._alias_state
         self.await_copy()
 
     def reads_beside(self, consistency: str) -> int | None:
@@ -258,7 +258,7 @@ def cluster_beside(folder: Path) -> Iterator[Place]:
     with running_cluster(3, data=folder, value_bytes_max=VALUE_BYTES_MAX) as running:
         place = ClusterBesidePlace(running)
         yield place
-        place._runtime.engine.close()
+        place._alias_state.engine.close()
 
 
 @contextlib.contextmanager
@@ -290,7 +290,7 @@ def fleet_beside(folder: Path) -> Iterator[Place]:
     with _running_fleet(folder) as running:
         place = ClusterBesidePlace(running)
         yield place
-        place._runtime.engine.close()
+        place._alias_state.engine.close()
 
 
 Factory = Callable[[Path], contextlib.AbstractContextManager[Place]]

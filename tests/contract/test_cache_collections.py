@@ -154,7 +154,7 @@ def test_a_new_secret_key_hides_only_pickled_items(face: Face, settings: Any) ->
 
 
 def test_limits_and_wrong_arguments(face: Face) -> None:
-    limit_bytes = face.cache._runtime.codec.limit_bytes
+    limit_bytes = face.cache._alias_state.codec.limit_bytes
     for name, arguments, message in [
         ("sadd", ("s", *range(20_001)), "at most 20,000 members"),
         ("rpush", ("l", "x" * (limit_bytes + 1)), "limit"),

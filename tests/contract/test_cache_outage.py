@@ -143,7 +143,7 @@ def broken(request: pytest.FixtureRequest, store_folder: Path) -> Iterator[Calla
 
         def make(error: Exception, **options: Any) -> Face:
             cache = KeyspaceCache(str(store_folder), {"OPTIONS": options})
-            cache._runtime.engine = engine = BrokenEngine(error)
+            cache._alias_state.engine = engine = BrokenEngine(error)
             cache._do, cache._ado, cache._read, cache._write = (
                 engine.execute,
                 engine.aexecute,
@@ -197,7 +197,7 @@ def test_the_callers_own_errors_are_raised_in_any_case(broken: Callable[..., Fac
     face = broken(MissingKey("nothing"), on_error="miss")
     with pytest.raises(MissingKey):
         face.incr("k")
-    assert face.cache._runtime.outages.counts == {}
+    assert face.cache._alias_state.outages.counts == {}
 
 
 @pytest.mark.parametrize("on_error", ["miss", "raise"])
@@ -229,4 +229,4 @@ def test_outages_are_counted_and_logged_once_in_a_while(
         now_s += fallbacks.LOG_INTERVAL_S
         face.get("k")
     assert len(caplog.records) == 2
-    assert face.cache._runtime.outages.counts == {"storage": 6}
+    assert face.cache._alias_state.outages.counts == {"storage": 6}

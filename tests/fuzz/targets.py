@@ -14,7 +14,7 @@ from functools import cache, partial
 from time import monotonic
 from typing import Any
 
-from django_keyspace.client.session_protocol import Link, shape_result
+from django_keyspace.client.retry_limits import Link, shape_result
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError, ProtocolError
 from django_keyspace.node.cluster.link import PeerLink
 from django_keyspace.node.kyoto.connection import dialect_factory

@@ -118,8 +118,8 @@ class FakeCluster:
 
     def install(self, patch: pytest.MonkeyPatch) -> FakeCluster:
         patch.setattr(node_client, "ask_node", self.ask)
-        patch.setattr(node_client, "LOOK_AGAIN_S", 0.001)
-        patch.setattr("django_keyspace.management.commands.keyspace_members.LOOK_AGAIN_S", 0.001)
+        patch.setattr(node_client, "POLL_INTERVAL_S", 0.001)
+        patch.setattr("django_keyspace.management.commands.keyspace_members.POLL_INTERVAL_S", 0.001)
         return self
 
     def ask(self, endpoint: Endpoint, security: Any, name: str, *arguments: Any, timeout_ms: int = 0) -> Any:

@@ -44,7 +44,7 @@ def state(execute: Any) -> dict[tuple[int, bytes], bytes]:
 
 
 def state_of_cache() -> dict[tuple[int, bytes], bytes]:
-    return state(cache._runtime.engine.execute)
+    return state(cache._alias_state.engine.execute)
 
 
 def replace(backup: Path, *words: object) -> Any:

@@ -23,7 +23,7 @@ def cache_at(location: object, **options: Any) -> dict[str, Any]:
 
 
 def tag_records() -> int:
-    return cache._runtime.engine.execute("count", cache._database, RESERVED_PREFIX, b"", False, True, 0)[0]
+    return cache._alias_state.engine.execute("count", cache._database, RESERVED_PREFIX, b"", False, True, 0)[0]
 
 
 @pytest.fixture

@@ -57,6 +57,6 @@ def test_damage_is_no_reason_to_drop_records_that_another_process_has_stored(fle
     cache.set("key", "value")  # this process knows of evictable records only
     assert fleet.run("storing.write_unsynced", folder=folder, options={"evictable": False}) == "written"
     with pytest.raises(DamagedStore, match="must not be dropped"):
-        cache._runtime.engine.store.folder.set_aside("as if")
+        cache._alias_state.engine.store.folder.set_aside("as if")
     assert cache.get("key") == "value"
     cache.shutdown()

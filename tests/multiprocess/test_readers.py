@@ -19,7 +19,7 @@ def test_readers_table_full_of_dead_readers_is_cleared_and_the_read_done(fleet, 
     reader.kill()
     assert cache.get("key") == "value"
     assert cache.set("key", "another")
-    store = cache._runtime.engine.store
+    store = cache._alias_state.engine.store
     assert store.check_readers() == 0
     cache.shutdown()
 

@@ -97,7 +97,7 @@ def test_small_records_are_evicted_in_commits_that_fit_a_full_disk(make: Any, di
     fill(disk)
     for number in range(600):
         if number % 50 == 0:
-            cache._runtime.engine.store.fit_to_disk()  # as upkeep does each second
+            cache._alias_state.engine.store.fit_to_disk()  # as upkeep does each second
         assert cache.set(f"n{number}", os.urandom(300))
     assert shutil.disk_usage(disk).free > 0, "eviction has used up the reserve, so the next commit may not fit"
 

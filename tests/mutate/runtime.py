@@ -253,7 +253,7 @@ def blind_to_the_disk(original: Any) -> Any:
             super().__init__(parts)
             self.snapshot_bytes = parts.settings.snapshot_bytes
 
-        def look(self, **_: Any) -> Room:
+        def measure(self, **_: Any) -> Room:
             return Room(False, 0, 2**60)
 
     return Blind

@@ -35,8 +35,8 @@ def test_turns_come_one_after_the_other_when_it_is_quiet() -> None:
     one, two = turns.hold("one"), turns.hold("two")
     assert turns.told == [] and turns.barrier.is_held
     turns.quiet = True
-    turns.barrier.look()
-    turns.barrier.look()
+    turns.barrier.advance()
+    turns.barrier.advance()
     assert turns.told == [("one", None)]
     turns.barrier.let_go(one)
     assert turns.told == [("one", None), ("two", None)] and turns.resumed == 0

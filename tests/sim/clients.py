@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from django_keyspace.client import deduplication as real
-from django_keyspace.client.session_protocol import Failure
+from django_keyspace.client.retry_limits import Failure
 from django_keyspace.exceptions import (
     DeadlineExceeded,
     KeyspaceError,

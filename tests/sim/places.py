@@ -31,11 +31,11 @@ class Folder:
 
     Attributes:
         root: its files.
-        place: where it has lived, and its starts.
+        history: where it has lived, and its starts.
     """
 
     root: Any
-    place: StartHistory
+    history: StartHistory
 
 
 class Places:
@@ -62,11 +62,11 @@ class Places:
         """What a node finds out before it takes part. If it may not, somebody sees to it."""
         fence = self.fences.setdefault(node.id, Fence(None, StartHistory(self.address_of(node))))
         others = self.reachable(node)
-        assert fence.place is not None
+        assert fence.history is not None
         if node.id in self.copies and not others:
             self.cluster.start_later(node)  # it would find out with its first link
             return False
-        if fence.place.address != self.address_of(node) and not self.was_moved(node, others):
+        if fence.history.address != self.address_of(node) and not self.was_moved(node, others):
             return False
         try:
             for other in others:
@@ -74,7 +74,7 @@ class Places:
         except StaleFolder as error:
             self.is_stale(node, str(error))
             return False
-        fence.place = fence.place.started(self.address_of(node), node.host, f"{self.random.getrandbits(32):08x}")
+        fence.history = fence.history.started(self.address_of(node), node.host, f"{self.random.getrandbits(32):08x}")
         return True
 
     def is_stale(self, node: SimNode, reason: str) -> None:
@@ -138,7 +138,7 @@ class Places:
         backup = self.backups.pop(node.id, None)
         node.kill()
         fence = self.fences[node.id]
-        assert fence.place is not None
+        assert fence.history is not None
         if backup is None:
             self.backups[node.id] = self.folder_of(node)
         else:
@@ -167,7 +167,7 @@ class Places:
         folder, _ = self.members.pop(node.id)
         if node.is_up:
             node.kill()
-        self.addresses[node.host] = folder.place.address
+        self.addresses[node.host] = folder.history.address
         self.put(node, folder)
         self.world.counts["twin_ended"] += 1
         self.cluster.start_later(node)
@@ -188,8 +188,8 @@ class Places:
         if leader is None:
             # Too many nodes are away for a leader: the operator says it on the node's own host.
             fence = self.fences[node.id]
-            assert fence.place is not None
-            fence.place = replace(fence.place, address=address, is_moved=True)
+            assert fence.history is not None
+            fence.history = replace(fence.history, address=address, is_moved=True)
             self.world.counts["moved_without_leader"] += 1
             return
         if node.id not in leader.raft.membership.members:
@@ -202,12 +202,12 @@ class Places:
         self.world.counts["members:move"] += error is None
 
     def folder_of(self, node: SimNode) -> Folder:
-        place = self.fences[node.id].place
-        assert place is not None
-        return Folder(deepcopy(node.disk._root), replace(place))
+        history = self.fences[node.id].history
+        assert history is not None
+        return Folder(deepcopy(node.disk._root), replace(history))
 
     def put(self, node: SimNode, folder: Folder) -> None:
         """A node that is down has another folder from now on. Its store is made again from the snapshot and the journal."""
         node.disk._root = deepcopy(folder.root)
         node.new_store()
-        self.fences[node.id].place = folder.place
+        self.fences[node.id].history = folder.history

@@ -86,7 +86,7 @@ class Watch:
         def watched_install(snapshots: Any, snapshot: Any) -> None:
             install(snapshots, snapshot)
             self.world.counts["install"] += 1
-            self.compare_digest(node, snapshot.place)
+            self.compare_digest(node, snapshot.last_index)
 
         runtime.on_ready = lambda ready: self.saw_ready(node, ready)
         machine.apply = watched_apply

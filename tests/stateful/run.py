@@ -352,9 +352,9 @@ class Run:
     def notice_fullness(self) -> None:
         """Make the client of a node start compressing now, and keep doing so. It would otherwise ask every few seconds."""
         if self.node is not None:
-            fullness = self.cache._runtime.codec._lacks_room
-            fullness.look()
-            fullness._look_at_s = math.inf
+            fullness = self.cache._alias_state.codec._lacks_room
+            fullness.refresh()
+            fullness._next_refresh_s = math.inf
 
     def send_somehow(self, calls: list[Call]) -> None:
         kind = self.random.choice(["batch", "atomic", None])
@@ -392,7 +392,7 @@ class Run:
     def is_answered(self) -> bool:
         with contextlib.suppress(KeyspaceError):
             is_up = self.cache.status() and self.wait(self.cache.astatus())
-            return bool(is_up) and not self.cache._runtime.pending._has_work()
+            return bool(is_up) and not self.cache._alias_state.pending._has_work()
         return False
 
     def change_secret(self) -> None:

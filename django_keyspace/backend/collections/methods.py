@@ -46,21 +46,21 @@ _MISSING: Final = object()
 class CollectionMethods(KeyMethods, Steppable):
     """A missing key is an empty collection. A key of another type raises ``WrongType``."""
 
-    _runtime: AliasState
+    _alias_state: AliasState
     _database: int
 
     def _command(self, name: str, key: object, version: Version, *words: bytes) -> Call:
         return self._checked_call(name, [self._key(key, version), *words])
 
     def _checked_call(self, name: str, words: list[bytes]) -> Call:
-        call = collection_call(self._database, name, words, self._runtime.codec.flags)
+        call = collection_call(self._database, name, words, self._alias_state.codec.flags)
         check_command(call)  # a store in this process trusts its callers
         return call
 
     def _item(self, data: bytes | None, default: object = None) -> Any:
         if data is not None:
             with contextlib.suppress(Unreadable):
-                return decode_item(self._runtime.codec, data)
+                return decode_item(self._alias_state.codec, data)
         return default
 
     def _items(self, rows: Iterable[bytes] | None) -> list[Any]:
@@ -68,7 +68,7 @@ class CollectionMethods(KeyMethods, Steppable):
         return [value for data in rows or () if (value := self._item(data, _MISSING)) is not _MISSING]
 
     def _encoded_items(self, values: Iterable[object]) -> list[bytes]:
-        return [encode_item(self._runtime.codec, value) for value in values]
+        return [encode_item(self._alias_state.codec, value) for value in values]
 
     # ------------------------------------------------------------------------------------------- hashes
 
@@ -84,7 +84,9 @@ class CollectionMethods(KeyMethods, Steppable):
         if field is None and mapping is None:
             raise InvalidArgument("hset needs a field and a value, or mapping=. Nothing was changed.")
         pairs = [*([] if field is None else [(field, value)]), *_pairs(mapping or {})]
-        words = [word for name, item in pairs for word in (encode_field(name), encode_item(self._runtime.codec, item))]
+        words = [
+            word for name, item in pairs for word in (encode_field(name), encode_item(self._alias_state.codec, item))
+        ]
         return ((yield self._command("hset", key, version, *words)) or 0) if words else 0
 
     hset, ahset = twins(_hset)
@@ -383,7 +385,7 @@ class CollectionMethods(KeyMethods, Steppable):
         answers = yield "batch", [self._command(command, key, version, member) for command in (name, "zscore")]
         for word, answer in answers:
             if word != "ok":
-                if isinstance(error := error_from_code(word, answer), OUTAGES) and self._runtime.invalidations:
+                if isinstance(error := error_from_code(word, answer), OUTAGES) and self._alias_state.invalidations:
                     return None
                 raise error
         return None if answers[0][1] is None else [answer for _, answer in answers]

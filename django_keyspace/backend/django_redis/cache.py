@@ -266,7 +266,7 @@ class DjangoRedisCache(KeyspaceCache):
             if type(record) is Current:
                 raise NotANumber(f"The value of {key!r} has tags, so it cannot be a counter. Nothing was changed.")
             value = self._value(record, _MISSING)
-            if value is _MISSING and not self._runtime.codec.counts_as_missing(record):
+            if value is _MISSING and not self._alias_state.codec.counts_as_missing(record):
                 raise NotANumber(f"The value of {key!r} cannot be loaded and is not evictable. Nothing was changed.")
             if value is _MISSING and default is not None:
                 value = default

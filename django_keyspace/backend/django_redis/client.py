@@ -39,7 +39,7 @@ class Client:
         """
         if self._redis is None:
             # Django creates a cache object for each thread and task. They share one connection pool.
-            identity = (self._backend._runtime, *self._options.items())
+            identity = (self._backend._alias_state, *self._options.items())
             client = _shared.get(identity)
             # A test run may have moved the cache behind a shared client to another store.
             if client is None or not self.is_own(client):
@@ -50,7 +50,7 @@ class Client:
     def is_own(self, client: Any) -> bool:
         """Return whether an object is a Redis client of this alias, and not a pipeline."""
         options = getattr(getattr(client, "connection_pool", None), "connection_kwargs", {})
-        is_same_store = getattr(options.get("backend"), "_runtime", None) is self._backend._runtime
+        is_same_store = getattr(options.get("backend"), "_alias_state", None) is self._backend._alias_state
         return is_same_store and not hasattr(client, "command_stack")
 
     def _new_client(self) -> Redis:
@@ -71,7 +71,7 @@ class Client:
 
     def encode(self, value: object, *, allow_int: bool = True) -> bytes:
         """Return the bytes that the cache stores for a hash value or a list item. ``allow_int`` has no effect."""
-        return encode_item(self._backend._runtime.codec, value)
+        return encode_item(self._backend._alias_state.codec, value)
 
     def decode(self, value: bytes | str | int) -> Any:
         """Return the object for a member or an item that the Redis client has read, or None if it is unreadable.

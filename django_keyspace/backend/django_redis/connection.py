@@ -69,15 +69,15 @@ class InProcessConnection(redis.Connection):
 
     def _connected(self) -> Session:
         if self._session is None:
-            runtime = self._cache._runtime
-            databases = runtime.config.store.databases
-            if runtime.config.is_remote:
+            state = self._cache._alias_state
+            databases = state.config.store.databases
+            if state.config.is_remote:
                 try:
                     databases = len(self._execute(("status",))["records_by_database"])
                 except KeyspaceError as error:
                     raise as_redis_error(error) from error.__cause__
-            limits = Limits(databases=databases, value_bytes_max=runtime.codec.limit_bytes)
-            context = Context(self._cache._database, limits, _now_ms, flags=runtime.codec.flags)
+            limits = Limits(databases=databases, value_bytes_max=state.codec.limit_bytes)
+            context = Context(self._cache._database, limits, _now_ms, flags=state.codec.flags)
             self._session = Session(_listener, lambda: "in-process", context)
         return self._session
 
@@ -200,12 +200,12 @@ class InProcessConnection(redis.Connection):
         return self._execute(call)
 
     def _execute(self, call: Call) -> Any:
-        runtime, name = self._cache._runtime, call[0]
-        if name in RUNS and isinstance(runtime.safe_engine, EmbeddedEngine):
-            return ScriptRunner(runtime.safe_engine.store, hosts={LIBRARY: RedisDatabase}).run(call)
-        if runtime.config.consistency == "safe" or name in WRITES or name in RUNS or name in BLOCKS or name == "status":
-            return runtime.engine.execute(*call)
-        return runtime.engine.execute("at", "safe", 0, None, call)[0]
+        state, name = self._cache._alias_state, call[0]
+        if name in RUNS and isinstance(state.safe_engine, EmbeddedEngine):
+            return ScriptRunner(state.safe_engine.store, hosts={LIBRARY: RedisDatabase}).run(call)
+        if state.config.consistency == "safe" or name in WRITES or name in RUNS or name in BLOCKS or name == "status":
+            return state.engine.execute(*call)
+        return state.engine.execute("at", "safe", 0, None, call)[0]
 
 
 def _now_ms() -> int:

@@ -13,7 +13,7 @@ from django.conf import settings
 from django_keyspace.backend.django_redis.client import ENCODING_OPTIONS
 from django_keyspace.conf import OPTIONS
 from django_keyspace.foreign_options import restore_case, translate
-from django_keyspace.locations import find_place
+from django_keyspace.locations import parse_store_location
 
 logger = logging.getLogger("django_keyspace.conf")
 
@@ -36,7 +36,7 @@ def translate_options(location: object, params: Mapping[str, Any]) -> dict[str, 
     if (remembered := _remembered.get(identity)) is not None:
         return remembered[1]
     options = restore_case(given or {}, OPTIONS)
-    is_remote = find_place(location).is_remote
+    is_remote = parse_store_location(location).is_remote
     native = {name: value for name, value in options.items() if _is_native(name)}
     translated: dict[str, object] = {
         "on_error": "miss" if ignores_outages else "raise",

@@ -12,7 +12,7 @@ from django_keyspace.exceptions import KeyspaceError
 if TYPE_CHECKING:
     from django_keyspace.client.embedded import Engine
 
-_LOOK_INTERVAL_S: Final = 5.0
+_REFRESH_INTERVAL_S: Final = 5.0
 _SOON_S: Final = 0.5
 """The interval while a store that has room is being filled."""
 _GROWING: Final = 100
@@ -33,23 +33,23 @@ class Fullness:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._is_filling = False
-        self._look_at_s = 0.0
+        self._next_refresh_s = 0.0
         self._used_bytes = float("-inf")
 
     def __call__(self) -> bool:
         now_s = monotonic()
-        if now_s >= self._look_at_s:
-            self._look_at_s = now_s + _LOOK_INTERVAL_S
+        if now_s >= self._next_refresh_s:
+            self._next_refresh_s = now_s + _REFRESH_INTERVAL_S
             with contextlib.suppress(RuntimeError):  # no more threads, or the process is ending
-                threading.Thread(target=self.look, name="keyspace-fullness", daemon=True).start()
+                threading.Thread(target=self.refresh, name="keyspace-fullness", daemon=True).start()
         return self._is_filling
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Ask the node now. An outage changes nothing."""
         with contextlib.suppress(KeyspaceError):
             figures = self._engine.execute("status")
             used_bytes, max_bytes = figures["used_bytes"], figures["max_bytes"]
             self._is_filling = _FILLING * used_bytes > max_bytes
             if not self._is_filling and _GROWING * (used_bytes - self._used_bytes) > max_bytes:
-                self._look_at_s = monotonic() + _SOON_S
+                self._next_refresh_s = monotonic() + _SOON_S
             self._used_bytes = used_bytes

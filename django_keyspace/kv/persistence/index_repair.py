@@ -53,12 +53,12 @@ class Page(NamedTuple):
     """The findings of one page.
 
     Attributes:
-        looked_at: how many rows it had.
+        examined: how many rows it had.
         found: what is not as it should be.
         last: the last row's key in the store: the next page begins behind it; None at the end.
     """
 
-    looked_at: int
+    examined: int
     found: list[Drift]
     last: bytes | None
 
@@ -85,7 +85,7 @@ def inspect_records(storage: Storage, last: bytes | None, indexes: frozenset[str
     found = yield from storage.read_keys([entry for entry, _, _ in wanted])
     suspects = [key for (_, key, record), other in zip(wanted, found, strict=True) if _fault(record, key, other)]
     for key in dict.fromkeys(suspects):
-        drifts += (yield from _look(storage, key))[1]
+        drifts += (yield from _inspect_record(storage, key))[1]
     return Page(len(rows), list(dict.fromkeys(drifts)), last)
 
 
@@ -122,7 +122,7 @@ def _without_none(storage: Storage, data: Data) -> Data:
     return data | {plan.name: storage.default(plan) for plan in plans if plan.replaces_none}
 
 
-def _look(storage: Storage, key: bytes) -> Steps[tuple[bytes | None, list[Drift], dict[bytes, bytes | None]]]:
+def _inspect_record(storage: Storage, key: bytes) -> Steps[tuple[bytes | None, list[Drift], dict[bytes, bytes | None]]]:
     """Return a record, its faults and its entries, all as of one moment."""
     database = storage.database
     while True:
@@ -146,7 +146,7 @@ def mend_object(storage: Storage, key: bytes) -> Steps[list[Drift]]:
     """Write the defaults and the entries that an object should have. Returns the faults that remain."""
     database = storage.database
     while True:
-        record, drifts, entries = yield from _look(storage, key)
+        record, drifts, entries = yield from _inspect_record(storage, key)
         left = [drift for drift in drifts if drift.kind in (DUPLICATE, UNREADABLE, MISPLACED)]
         if record is None or not drifts or left:
             return left
@@ -316,7 +316,7 @@ def survey(storage: Storage, indexes: frozenset[str], rows_max: int = SAMPLE_ROW
                 page = yield from inspect_records(storage, last, indexes)
             else:
                 page = yield from inspect_entries(storage, meta.indexes[name].prefix, last)
-            rows, last = rows + page.looked_at, page.last
+            rows, last = rows + page.examined, page.last
             kinds |= {drift.kind for drift in page.found}
             indexes -= {drift.index_name for drift in page.found}
         is_whole &= last is None

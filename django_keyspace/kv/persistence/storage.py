@@ -632,7 +632,7 @@ def _runtime_of(model: type[Model], alias: str) -> AliasState:
             f"{model._meta.label} uses CACHES[{alias!r}], which is a {type(cache).__name__}: models need "
             "django_keyspace.backend.KeyspaceCache. Set Meta.using to an alias that has it."
         )
-    return cache._runtime
+    return cache._alias_state
 
 
 def _refuse_unusable(model: type[Model]) -> None:

@@ -32,7 +32,7 @@ PLAN_FORMAT: Final = 1
 HOST: Final = "127.0.0.1"
 START_TIMEOUT_S: Final = 60.0
 ASK_TIMEOUT_MS: Final = 1_000
-LOOK_AGAIN_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 LOG_LINES_SHOWN: Final = 5
 
 
@@ -136,14 +136,14 @@ class LocalCluster:
 
     Attributes:
         nodes: its nodes.
-        place: where they are asked.
+        group: where they are asked.
     """
 
     def __init__(self, plan: ClusterLayout, flags: Sequence[str] = ()) -> None:
         self.plan = plan
         self.nodes = [LocalNode(plan, name, flags) for name in plan.addresses]
         endpoints = tuple(endpoint_of(address) for address in plan.addresses.values())
-        self.place = NodeGroup(endpoints, make_security(uses_tls=False), self.location)
+        self.group = NodeGroup(endpoints, make_security(uses_tls=False), self.location)
 
     @property
     def location(self) -> str:
@@ -171,7 +171,7 @@ class LocalCluster:
         """
         give_up_s = monotonic() + timeout_s
         while True:
-            answers = ask_all(self.place, ASK_TIMEOUT_MS)
+            answers = ask_all(self.group, ASK_TIMEOUT_MS)
             self.require_running()
             # Not those of another cluster of the same folder, which has the same addresses; ours will end by themselves then.
             answering = {status["process"] for status in answers.statuses}
@@ -182,7 +182,7 @@ class LocalCluster:
             if monotonic() >= give_up_s:
                 reasons = why_no_leader(answers) or ["Some nodes do not answer."]
                 raise CommandError(f"The cluster was not ready within {timeout_s:.0f} s. {' '.join(reasons)}")
-            sleep(LOOK_AGAIN_S)
+            sleep(POLL_INTERVAL_S)
 
     def require_running(self) -> None:
         """Raise :class:`CommandError` if a node has ended."""

@@ -23,7 +23,7 @@ from django_keyspace.exceptions import (
     NotLeader,
     NotSupported,
 )
-from django_keyspace.locations import find_place
+from django_keyspace.locations import parse_store_location
 from django_keyspace.management.cluster.diagnosis import Answer, Answers, why_no_leader
 from django_keyspace.protocol.addresses import Endpoint, parse_location
 from django_keyspace.protocol.security import Security, make_security
@@ -31,7 +31,7 @@ from django_keyspace.protocol.shared_secret import find_secret
 
 ASK_TIMEOUT_MS: Final = 2_000
 ASKED_AT_ONCE: Final = 16
-LOOK_AGAIN_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class NodeGroup:
     location: str
 
 
-def add_place_arguments(parser: ArgumentParser) -> None:
+def add_node_arguments(parser: ArgumentParser) -> None:
     """The flags that say which nodes are meant."""
     parser.add_argument(
         "--using", "--alias", dest="using", metavar="ALIAS", help='Alias in CACHES to use (default: "default").'
@@ -86,7 +86,7 @@ def add_timeout_argument(parser: ArgumentParser) -> None:
     )
 
 
-def place_from(options: dict[str, Any]) -> NodeGroup:
+def node_group_from(options: dict[str, Any]) -> NodeGroup:
     """The nodes that are meant.
 
     Raises:
@@ -104,7 +104,7 @@ def place_from(options: dict[str, Any]) -> NodeGroup:
 
 def _node_url(location: Any) -> str:
     """Return the URL of nodes. It has a database number only if the location has one."""
-    found = find_place(location)
+    found = parse_store_location(location)
     if found.is_remote:
         return found.location if "/" in str(location) else found.location.removesuffix("/0")
     if not found.is_relative or os.path.isdir(found.location):
@@ -141,23 +141,23 @@ def _place_of_alias(options: Mapping[str, Any]) -> NodeGroup:
     return NodeGroup(parse_location(config.location).endpoints, config.security, config.location)
 
 
-def ask_all(place: NodeGroup, timeout_ms: int = ASK_TIMEOUT_MS) -> Answers:
+def ask_all(nodes: NodeGroup, timeout_ms: int = ASK_TIMEOUT_MS) -> Answers:
     """Ask every node of a place for its status, also those that the location does not list and the others know.
 
     Arguments:
-        place: the nodes.
+        nodes: the nodes.
         timeout_ms: how long each may take.
     Returns:
         One answer for each node, by name.
     """
-    found = Answers(_ask_each(place, place.endpoints, timeout_ms))
-    asked = {str(endpoint) for endpoint in place.endpoints}
+    found = Answers(_ask_each(nodes, nodes.endpoints, timeout_ms))
+    asked = {str(endpoint) for endpoint in nodes.endpoints}
     members = (found.freshest or {}).get("members") or []
     met = {answer.member_id for answer in found.answers if answer.member_id}
     others = [
         member for member in members if member["id"] not in met and member["address"] and member["address"] not in asked
     ]
-    found.answers += _ask_each(place, [endpoint_of(member["address"]) for member in others], timeout_ms)
+    found.answers += _ask_each(nodes, [endpoint_of(member["address"]) for member in others], timeout_ms)
     _name_the_silent(found, members)
     found.answers.sort(key=lambda answer: (not answer.name, answer.name, str(answer.endpoint)))
     return found
@@ -168,16 +168,16 @@ def endpoint_of(address: str) -> Endpoint:
     return parse_location(f"keyspace://{address}").endpoints[0]
 
 
-def _ask_each(place: NodeGroup, endpoints: Sequence[Endpoint], timeout_ms: int) -> list[Answer]:
+def _ask_each(nodes: NodeGroup, endpoints: Sequence[Endpoint], timeout_ms: int) -> list[Answer]:
     if not endpoints:
         return []
     with ThreadPoolExecutor(min(len(endpoints), ASKED_AT_ONCE)) as threads:
-        return list(threads.map(lambda endpoint: _ask(place, endpoint, timeout_ms), endpoints))
+        return list(threads.map(lambda endpoint: _ask(nodes, endpoint, timeout_ms), endpoints))
 
 
-def _ask(place: NodeGroup, endpoint: Endpoint, timeout_ms: int) -> Answer:
+def _ask(nodes: NodeGroup, endpoint: Endpoint, timeout_ms: int) -> Answer:
     try:
-        status = ask_node(endpoint, place.security, "node_status", timeout_ms=timeout_ms)
+        status = ask_node(endpoint, nodes.security, "node_status", timeout_ms=timeout_ms)
     except KeyspaceError as error:
         return Answer(endpoint, error=error)
     return Answer(endpoint, status, name=status["node"], member_id=status.get("member_id") or status["node"])
@@ -193,11 +193,11 @@ def _name_the_silent(found: Answers, members: Iterable[dict[str, Any]]) -> None:
             answer.name, answer.member_id = member["name"], member["id"]
 
 
-def ask_leader(place: NodeGroup, name: str, *arguments: Any, timeout_ms: int, patience_ms: int = 10_000) -> Any:
+def ask_leader(nodes: NodeGroup, name: str, *arguments: Any, timeout_ms: int, patience_ms: int = 10_000) -> Any:
     """Send a request to the leader, following changes of leadership.
 
     Arguments:
-        place: the nodes.
+        nodes: the nodes.
         name: a request of ``operations.CONTROLS``.
         *arguments: its arguments.
         timeout_ms: how long the leader may take.
@@ -207,18 +207,18 @@ def ask_leader(place: NodeGroup, name: str, *arguments: Any, timeout_ms: int, pa
     """
     give_up_s = monotonic() + patience_ms / 1000
     while True:
-        found = ask_all(place)
+        found = ask_all(nodes)
         # A node that runs alone says itself what it cannot do.
         chosen = found.leader or next((answer for answer in found.answers if answer.facts.get("role") == "alone"), None)
         error: KeyspaceError = NoLeader(" ".join(why_no_leader(found)))
         if chosen is not None:
             try:
-                return ask_node(chosen.endpoint, place.security, name, *arguments, timeout_ms=timeout_ms)
+                return ask_node(chosen.endpoint, nodes.security, name, *arguments, timeout_ms=timeout_ms)
             except (NotLeader, NoConnection) as gone:
                 error = gone
         if monotonic() >= give_up_s:
             raise error
-        sleep(LOOK_AGAIN_S)
+        sleep(POLL_INTERVAL_S)
 
 
 Place = NodeGroup  # its name in 0.1.0

@@ -19,11 +19,11 @@ def older_node(name: str) -> NotSupported:
     return NotSupported(f"Node {name} runs an older release that cannot do this. Upgrade the node, and try again.")
 
 
-def ask_reports(place: NodeGroup, subject: str, window_ms: int = 0) -> tuple[dict[str, list[Any]], list[str]]:
+def ask_reports(nodes: NodeGroup, subject: str, window_ms: int = 0) -> tuple[dict[str, list[Any]], list[str]]:
     """Have each node of a place report, all at the same time.
 
     Arguments:
-        place: the nodes; members that the location does not list are asked as well.
+        nodes: the nodes; members that the location does not list are asked as well.
         subject: one of ``operations.REPORTS``.
         window_ms: for how long they watch.
     Returns:
@@ -31,7 +31,7 @@ def ask_reports(place: NodeGroup, subject: str, window_ms: int = 0) -> tuple[dic
     Raises:
         KeyspaceError: no node reports.
     """
-    answers = ask_all(place).answers
+    answers = ask_all(nodes).answers
     there = [answer for answer in answers if answer.status is not None]
     silent = [f"{answer.name or answer.endpoint}: {answer.error}" for answer in answers if answer.status is None]
     if not there:
@@ -40,7 +40,7 @@ def ask_reports(place: NodeGroup, subject: str, window_ms: int = 0) -> tuple[dic
     def ask(answer: Answer) -> Any:
         call = ("node_report", subject, window_ms)
         try:
-            return ask_node(answer.endpoint, place.security, *call, timeout_ms=window_ms + PATIENCE_MS)
+            return ask_node(answer.endpoint, nodes.security, *call, timeout_ms=window_ms + PATIENCE_MS)
         except UnknownOperation:
             return older_node(answer.name)
         except KeyspaceError as error:

@@ -70,12 +70,12 @@ class Command(KeyspaceCommand):
         with Progress(self.stderr, "Checked", storage.meta.label, total=total, quiet=quiet) as bar:
             for page in _pages(storage, index_repair.inspect_records):
                 report.note_records(page, options["fix"])
-                bar.advance(page.looked_at)
+                bar.advance(page.examined)
         with Progress(self.stderr, "Checked", f"index entries of {storage.meta.label}", quiet=quiet) as bar:
             for prefix in index_repair.entry_prefixes(storage):
                 for page in _pages(storage, index_repair.inspect_entries, prefix):
                     report.note_entries(page, options["fix"])
-                    bar.advance(page.looked_at)
+                    bar.advance(page.examined)
 
     def _tell(self, report: _Report, fix: bool) -> None:
         storage, label = report.storage, report.storage.meta.label
@@ -83,13 +83,13 @@ class Command(KeyspaceCommand):
             names = ", ".join(report.not_ready)
             self.stdout.write(f"{label}: {names} not ready; keyspace_reindex builds what is missing.")
         entries = "entry" if report.entries == 1 else "entries"
-        looked_at = f"{counted(report.records, 'object')}, {report.entries:,} index {entries}"
+        examined = f"{counted(report.records, 'object')}, {report.entries:,} index {entries}"
         if not report.found:
-            self.stdout.write(self.style.SUCCESS(f"{label}: {looked_at}, no problems found."))
+            self.stdout.write(self.style.SUCCESS(f"{label}: {examined}, no problems found."))
             return
         kinds = ", ".join(f"{number:,} {kind}" for kind, number in sorted(report.kinds.items()))
         mended = f"; {len(report.found) - report.left:,} repaired" if fix else ""
-        self.stdout.write(self.style.WARNING(f"{label}: {looked_at}; {kinds}{mended}."))
+        self.stdout.write(self.style.WARNING(f"{label}: {examined}; {kinds}{mended}."))
         for drift in report.found[:_NAMED_MAX]:
             where = f" in index {drift.index_name}" if drift.index_name else ""
             self.stdout.write(f"  {drift.kind}: {key_text(storage, drift.key)}{where}")
@@ -127,7 +127,7 @@ class _Report:
     def note_records(self, page: Page, fix: bool) -> None:
         """Take in a page of records, and mend it."""
         storage = self.storage
-        self.records += page.looked_at
+        self.records += page.examined
         drifts = [drift for drift in page.found if not (drift.kind == MISSING and drift.index_name in self.not_ready)]
         self.found += drifts
         self._seen.update(drift.entry for drift in drifts if drift.entry)
@@ -140,7 +140,7 @@ class _Report:
     def note_entries(self, page: Page, fix: bool) -> None:
         """Check a page of index entries, and delete those without an object."""
         storage = self.storage
-        self.entries += page.looked_at
+        self.entries += page.examined
         for drift in page.found:
             if fix:
                 storage._run(index_repair.drop_orphan(storage, drift))

@@ -42,10 +42,10 @@ class Command(KeyspaceCommand):
         """Watch, and show."""
         window_ms = window_of(options["seconds"])
         target = target_from(options)
-        if target.place is None:
+        if target.nodes is None:
             self._show_processes(users_of(target.name), options["json"])
             return
-        reports, silent = ask_reports(target.place, "clients", window_ms)
+        reports, silent = ask_reports(target.nodes, "clients", window_ms)
         own = process_name()
         clients = [
             {"node": node, **client}

@@ -90,7 +90,7 @@ class Command(KeyspaceCommand):
                         node.name: str(node.pid) if node.exit_code is None else f"exit {node.exit_code}"
                         for node in cluster.nodes
                     }
-                    table.show(ask_all(cluster.place, ASK_TIMEOUT_MS), processes)
+                    table.show(ask_all(cluster.group, ASK_TIMEOUT_MS), processes)
                 sleep(INTERVAL_S)
 
     def _stop(self, cluster: LocalCluster, options: Options) -> None:

@@ -10,7 +10,7 @@ from django.conf import settings
 from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
-from django_keyspace.locations import find_place
+from django_keyspace.locations import parse_store_location
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.cluster.node_client import add_security_arguments
 from django_keyspace.management.output.confirmation import add_yes_argument, confirm
@@ -87,7 +87,7 @@ def _target(name: str, options: Options, *, makes_folder: bool = False) -> Targe
     named: dict[str, Any] = {"using": name, "location": None}
     if name not in settings.CACHES:
         named = {"using": None, "location": name}
-        if not (found := find_place(name)).is_remote:  # a bare word is a folder here, which may not exist yet
+        if not (found := parse_store_location(name)).is_remote:  # a bare word is a folder here, which may not exist yet
             named["location"] = Path(found.location)
     if not name.strip().lower().startswith("keyspaces://"):  # certificates are for the other side
         named |= {"tls_ca": None, "tls_cert": None, "tls_key": None}

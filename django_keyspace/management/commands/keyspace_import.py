@@ -15,7 +15,7 @@ from django.core.management.base import CommandError
 from django_keyspace._utils.quoting import printable, without_passwords
 from django_keyspace.aliases import keyspace_cache
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
-from django_keyspace.locations import find_place, holds_store
+from django_keyspace.locations import holds_store, parse_store_location
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.importers.sources import Page, Source, open_source
 from django_keyspace.management.importers.values import PICKLED, VALUES
@@ -144,7 +144,7 @@ class Command(KeyspaceCommand):
         with Progress(self.stderr, "Read", "keys", total=total, done=marks.done, quiet=quiet) as progress:
             for page in pages:
                 importer.add(page)
-                progress.advance(page.looked_at)
+                progress.advance(page.examined)
                 if not options["dry_run"]:
                     marks.note(page.mark, progress.done)
 
@@ -174,7 +174,7 @@ class Command(KeyspaceCommand):
                     "unchanged. See keyspace_copy."
                 )
         cache = keyspace_cache(options["alias"])
-        database = find_place(options["source"]).database or 0
+        database = parse_store_location(options["source"]).database or 0
         call_command(
             "keyspace_copy",
             options["source"],
@@ -193,7 +193,7 @@ class Command(KeyspaceCommand):
 def _is_own_store(source: str) -> bool:
     """Return whether the source is a django-keyspace node, or a folder that holds a store."""
     try:
-        return is_remote(source) or holds_store(find_place(source).location)
+        return is_remote(source) or holds_store(parse_store_location(source).location)
     except ConfigurationError:  # the URL of another server
         return False
 

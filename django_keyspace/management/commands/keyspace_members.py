@@ -23,14 +23,14 @@ from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.cluster.diagnosis import Answers, warnings_of, why_no_leader
 from django_keyspace.management.cluster.node_client import (
     NodeGroup,
-    add_place_arguments,
+    add_node_arguments,
     ask_all,
     ask_leader,
-    place_from,
+    node_group_from,
 )
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import table
-from django_keyspace.node.cluster.fencing import StartHistory, read_place, write_place
+from django_keyspace.node.cluster.fencing import StartHistory, read_start_history, write_start_history
 from django_keyspace.node.config import format_address, parse_listen
 from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.identity import read_identity
@@ -41,7 +41,7 @@ CHANGE_TIMEOUT_MS: Final = 15_000
 CREATE_TIMEOUT_MS: Final = 3_600_000
 """Copying a large store takes its time."""
 WAIT_S: Final = 600
-LOOK_AGAIN_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 REFUSALS_S: Final = 10.0
 """How long to retry while the leader is new, or another change is under way."""
 
@@ -86,21 +86,21 @@ class Command(KeyspaceCommand):
                 )
             if name == "add":
                 action.add_argument("--learner", action="store_true", help="Do not promote the node to voter.")
-            add_place_arguments(action)
+            add_node_arguments(action)
 
     def run(self, options: Options) -> None:
         """Do what was asked."""
         if options.get("data"):
             self._move_folder(options)
             return
-        place = place_from(options)
-        ACTIONS[options["action"]][1](self, place, options)
+        nodes = node_group_from(options)
+        ACTIONS[options["action"]][1](self, nodes, options)
 
     # --- What it does -------------------------------------------------------------------------------------------------
 
-    def list(self, place: NodeGroup, options: Options) -> None:
+    def list(self, nodes: NodeGroup, options: Options) -> None:
         """Show the members as the leader knows them, or as the longest log does."""
-        answers = ask_all(place, options["timeout"])
+        answers = ask_all(nodes, options["timeout"])
         if answers.freshest is None:
             raise CommandError(" ".join(why_no_leader(answers)) or _alone(answers))
         if options["json"]:
@@ -112,29 +112,29 @@ class Command(KeyspaceCommand):
         if answers.leader is None:
             self.stdout.write(self.style.WARNING("! There is no leader. Run keyspace_status to see why."))
 
-    def create(self, place: NodeGroup, options: Options) -> None:
+    def create(self, nodes: NodeGroup, options: Options) -> None:
         """Make a node that runs alone the first member of a cluster."""
-        answers = ask_all(place, options["timeout"])
+        answers = ask_all(nodes, options["timeout"])
         if answers.freshest is not None:
             raise CommandError(f"The node is in cluster {answers.freshest['cluster']} already. Nothing was changed.")
         node = next((answer for answer in answers.answers if answer.status is not None), None)
         if node is None:
             raise CommandError(" ".join(why_no_leader(answers)))
-        ask_node(node.endpoint, place.security, "found_cluster", timeout_ms=CREATE_TIMEOUT_MS)
+        ask_node(node.endpoint, nodes.security, "found_cluster", timeout_ms=CREATE_TIMEOUT_MS)
         give_up_s = monotonic() + REFUSALS_S
-        while (answers := ask_all(place, options["timeout"])).leader is None and monotonic() < give_up_s:
-            sleep(LOOK_AGAIN_S)
+        while (answers := ask_all(nodes, options["timeout"])).leader is None and monotonic() < give_up_s:
+            sleep(POLL_INTERVAL_S)
         self._say(
             f"{node.name} is the first member of a cluster. To add another node, run:\n"
             f"  {adding_command([node.name], options['location'] or '', options)}"
         )
 
-    def add(self, place: NodeGroup, options: Options) -> None:
+    def add(self, nodes: NodeGroup, options: Options) -> None:
         """Wait for a node that joins, and promote it."""
         name, give_up_s = options["member"], monotonic() + options["wait"]
         told = False
         while True:
-            answers = ask_all(place, options["timeout"])
+            answers = ask_all(nodes, options["timeout"])
             known = _of_leader(answers)
             found = find(known, name)
             if found is not None:
@@ -143,53 +143,53 @@ class Command(KeyspaceCommand):
                 told = True
                 addresses = [member["address"] for member in known["members"] if member["address"]]
                 self.stderr.write(
-                    f"There is no member {name} yet. Waiting for you to run this on its host{_needs(place, options)}:\n  "
+                    f"There is no member {name} yet. Waiting for you to run this on its host{_needs(nodes, options)}:\n  "
                     f"{joining_command(name, addresses, options)}"
                 )
             if monotonic() >= give_up_s:
                 raise CommandError(f"{name} has not joined within {options['wait']} s. Nothing was changed.")
-            sleep(LOOK_AGAIN_S)
+            sleep(POLL_INTERVAL_S)
         if found["role"] == "voter":
             self._say(f"{name} is a voter already.")
         elif options["learner"]:
             self._say(f"{name} is a learner.")
         else:
-            self.promote(place, options)
+            self.promote(nodes, options)
 
-    def promote(self, place: NodeGroup, options: Options) -> None:
+    def promote(self, nodes: NodeGroup, options: Options) -> None:
         """Wait until a learner has caught up, and make a voter of it."""
         name, give_up_s = options["member"], monotonic() + options["wait"]
         refused_since_s: float | None = None
-        self._wait_until_caught_up(place, options, give_up_s)
+        self._wait_until_caught_up(nodes, options, give_up_s)
         while True:
             try:
-                self._ask(place, "change_member", "promote", name)
+                self._ask(nodes, "change_member", "promote", name)
                 break
             except ChangeRefused:
                 # It is new, or another change is under way, or the learner fell behind again.
                 refused_since_s = refused_since_s or monotonic()
-                member = find(_of_leader(ask_all(place, options["timeout"])), name)
+                member = find(_of_leader(ask_all(nodes, options["timeout"])), name)
                 if member is None or member["role"] == "voter" or monotonic() - refused_since_s >= REFUSALS_S:
                     raise
-                sleep(LOOK_AGAIN_S)
-        self._changed(place, options, f"{name} is a voter now.")
+                sleep(POLL_INTERVAL_S)
+        self._changed(nodes, options, f"{name} is a voter now.")
 
-    def remove(self, place: NodeGroup, options: Options) -> None:
+    def remove(self, nodes: NodeGroup, options: Options) -> None:
         """Remove a member."""
         name = options["member"]
-        self._ask(place, "change_member", "remove", name)
-        self._changed(place, options, f"{name} is no longer a member. Stop it; its data folder cannot be reused.")
+        self._ask(nodes, "change_member", "remove", name)
+        self._changed(nodes, options, f"{name} is no longer a member. Stop it; its data folder cannot be reused.")
 
-    def move(self, place: NodeGroup, options: Options) -> None:
+    def move(self, nodes: NodeGroup, options: Options) -> None:
         """Write down the new address of a member."""
         name, address = options["member"], options["address"]
         try:
-            self._ask(place, "move_member", name, address)
+            self._ask(nodes, "move_member", name, address)
         except UnknownOperation as error:
             raise CommandError(
                 "The leader's release cannot move members. Upgrade it first. Nothing was changed."
             ) from error
-        self._changed(place, options, f"{name} is at {address} from now on. Start it there if it is not running.")
+        self._changed(nodes, options, f"{name} is at {address} from now on. Start it there if it is not running.")
 
     def _move_folder(self, options: Options) -> None:
         """Record a new address in a node's data folder."""
@@ -197,18 +197,18 @@ class Command(KeyspaceCommand):
         folder = open_folder(options["data"], options["member"])
         with contextlib.ExitStack() as stack:
             stack.callback(folder.release)
-            place = read_place(folder.disk) or StartHistory(address)
-            write_place(folder.disk, replace(place, address=address, is_moved=True))
+            history = read_start_history(folder.disk) or StartHistory(address)
+            write_start_history(folder.disk, replace(history, address=address, is_moved=True))
         self._say(
             f"{options['member']} will use {address} from its next start. Never start another copy of its folder."
         )
 
-    def transfer(self, place: NodeGroup, options: Options) -> None:
+    def transfer(self, nodes: NodeGroup, options: Options) -> None:
         """Transfer leadership."""
-        self._ask(place, "transfer_leadership", options["member"])
+        self._ask(nodes, "transfer_leadership", options["member"])
         give_up_s = monotonic() + REFUSALS_S
-        while (answers := ask_all(place, options["timeout"])).leader is None and monotonic() < give_up_s:
-            sleep(LOOK_AGAIN_S)
+        while (answers := ask_all(nodes, options["timeout"])).leader is None and monotonic() < give_up_s:
+            sleep(POLL_INTERVAL_S)
         leader = answers.leader
         if leader is None:
             raise CommandError(
@@ -220,22 +220,22 @@ class Command(KeyspaceCommand):
 
     # --- Steps --------------------------------------------------------------------------------------------------------
 
-    def _ask(self, place: NodeGroup, name: str, *arguments: Any) -> None:
+    def _ask(self, nodes: NodeGroup, name: str, *arguments: Any) -> None:
         try:
-            ask_leader(place, name, *arguments, timeout_ms=CHANGE_TIMEOUT_MS)
+            ask_leader(nodes, name, *arguments, timeout_ms=CHANGE_TIMEOUT_MS)
         except DeadlineExceeded as error:
             raise CommandError(f"{error} The outcome is unknown: check with keyspace_members list.") from error
 
-    def _wait_until_caught_up(self, place: NodeGroup, options: Options, give_up_s: float) -> None:
+    def _wait_until_caught_up(self, nodes: NodeGroup, options: Options, give_up_s: float) -> None:
         name = options["member"]
         quiet = options["verbosity"] < 1
-        first = find(_of_leader(ask_all(place, options["timeout"])), name)
+        first = find(_of_leader(ask_all(nodes, options["timeout"])), name)
         if first is None or first["role"] == "voter":
             return  # the leader says what is wrong
         lag = first["lag"] or 0
         with Progress(self.stderr, "Sent", f"entries to {name}", total=lag or None, quiet=quiet) as progress:
             while True:
-                known = _of_leader(ask_all(place, options["timeout"]))
+                known = _of_leader(ask_all(nodes, options["timeout"]))
                 member = find(known, name)
                 if member is None or member["role"] == "voter":
                     return
@@ -248,24 +248,24 @@ class Command(KeyspaceCommand):
                         + ("The leader cannot reach it. " if not member["is_connected"] else "")
                         + "Nothing was changed. Check its log, or allow more time with --wait."
                     )
-                sleep(LOOK_AGAIN_S)
+                sleep(POLL_INTERVAL_S)
 
-    def _changed(self, place: NodeGroup, options: Options, sentence: str) -> None:
+    def _changed(self, nodes: NodeGroup, options: Options, sentence: str) -> None:
         self._say(sentence)
         if options["verbosity"] >= 1:
-            for warning in warnings_of(ask_all(place, options["timeout"])):
+            for warning in warnings_of(ask_all(nodes, options["timeout"])):
                 self.stdout.write(self.style.WARNING(f"! {warning}"))
 
     def _say(self, sentence: str) -> None:
         self.stdout.write(self.style.SUCCESS(sentence))
 
 
-def _needs(place: NodeGroup, options: Options) -> str:
+def _needs(nodes: NodeGroup, options: Options) -> str:
     """Return what a new node has to be given besides its command."""
     needs = (
-        ["the cluster's secret in KEYSPACE_SECRET_FILE"] if place.security.secret and not options["secret_file"] else []
+        ["the cluster's secret in KEYSPACE_SECRET_FILE"] if nodes.security.secret and not options["secret_file"] else []
     )
-    if place.security.tls is not None and not (options["tls_cert"] and options["tls_key"]):
+    if nodes.security.tls is not None and not (options["tls_cert"] and options["tls_key"]):
         needs.append("its certificate in --tls-cert and --tls-key")
     return f", with {' and '.join(needs)}" if needs else ""
 

@@ -129,7 +129,7 @@ class Command(KeyspaceCommand):
                     page = storage._run(index_repair.inspect_records(storage, last))
                     for key in dict.fromkeys(drift.key for drift in page.found):
                         problems += storage._run(index_repair.mend_object(storage, key))
-                    bar.advance(page.looked_at)
+                    bar.advance(page.examined)
                     last = page.last
                     if last is None:
                         break

@@ -68,10 +68,10 @@ class Command(KeyspaceCommand):
             self._check(options)
             return
         target = target_from(options)
-        if target.place is None:
+        if target.nodes is None:
             self._show_store(target, options)
             return
-        answers = ask_all(target.place, options["timeout"])
+        answers = ask_all(target.nodes, options["timeout"])
         reasons = why_no_leader(answers)
         if options["json"]:
             self.write_json(as_json(answers))
@@ -107,8 +107,8 @@ def verdict_of(options: Options) -> Verdict:
     """Return the health of the place that the flags name. An error while asking it is a verdict, too."""
     try:
         target = target_from(options)
-        if target.place is not None:
-            return health_of_nodes(ask_all(target.place, options["timeout"]))
+        if target.nodes is not None:
+            return health_of_nodes(ask_all(target.nodes, options["timeout"]))
         figures = target.folder_status()
     except (KeyspaceError, CommandError) as error:
         return Verdict(Health.UNKNOWN, str(error))

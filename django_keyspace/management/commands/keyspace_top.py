@@ -10,7 +10,7 @@ from django.core.management.base import CommandError
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.output.tables import plain, size, table
 from django_keyspace.management.targets import add_target_arguments, target_from
-from django_keyspace.management.top import Top, look, window_of
+from django_keyspace.management.top import Top, measure_top, window_of
 
 HEADS: Final = ("db", "prefix", "keys", "bytes", "largest", "of key", "reads/s", "writes/s")
 KEY_HEADS: Final = ("db", "key", "reads/s", "writes/s")
@@ -46,7 +46,7 @@ class Command(KeyspaceCommand):
         if limit < 1:
             raise CommandError("--limit must be at least 1.")
         target = target_from(options)
-        found = look(target, window_ms)
+        found = measure_top(target, window_ms)
         if options["json"]:
             self.write_json(found.as_json())
             return

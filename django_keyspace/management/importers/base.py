@@ -45,13 +45,13 @@ class Page:
     Attributes:
         rows: records to import.
         mark: pass it to :meth:`Source.pages` to resume after this page; None after the last one.
-        looked_at: how many keys of the server this page stands for.
+        examined: how many keys of the server this page stands for.
         skipped: how many were left out, by reason.
     """
 
     rows: list[Row]
     mark: str | None
-    looked_at: int
+    examined: int
     skipped: dict[str, int] = field(default_factory=dict)
 
     def skip(self, reason: str) -> None:

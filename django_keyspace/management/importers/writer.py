@@ -91,7 +91,7 @@ class Importer:
 
     def _add_collections(self, rows: list[Row]) -> None:
         cache, options = self._cache, self._options
-        target = Database(cache._runtime.safe_engine.execute, cache._database)
+        target = Database(cache._alias_state.safe_engine.execute, cache._database)
         writer, lasting = CollectionWriter(target, keeps_existing=options.keeps_existing), set()
         for row in rows:
             with self._leaving_out(row):
@@ -99,7 +99,7 @@ class Importer:
                 if options.dry_run:
                     self.imported += sum(1 for _ in words) > 0
                     continue
-                writer.put(key, row.form, words, 0 if options.raw else cache._runtime.codec.flags, row.deadline_ms)
+                writer.put(key, row.form, words, 0 if options.raw else cache._alias_state.codec.flags, row.deadline_ms)
                 if row.deadline_ms is None:
                     lasting.add(key)
         writer.flush()
@@ -110,7 +110,7 @@ class Importer:
 
     def _words(self, row: Row) -> Iterator[bytes]:
         """Yield the words of a collection, unchanged unless django-redis has serialized them."""
-        options, codec = self._options, self._cache._runtime.codec
+        options, codec = self._options, self._cache._alias_state.codec
         has_items = row.form in ("hash", "list")
         for index, word in enumerate(row.words() if row.words else ()):
             is_name_or_score = row.form in ("hash", "zset") and not index % 2

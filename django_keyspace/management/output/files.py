@@ -38,8 +38,10 @@ def writing(path: str | os.PathLike[str]) -> Iterator[IO[str]]:
     if status is not None and not os.access(target, os.W_OK):
         raise PermissionError(13, os.strerror(13), name)
     folder = os.path.dirname(target)
-    is_beside = status is None or os.access(folder, os.W_OK | os.X_OK)
-    descriptor, temporary = tempfile.mkstemp(prefix=f".{os.path.basename(target)}.", dir=folder if is_beside else None)
+    uses_same_folder = status is None or os.access(folder, os.W_OK | os.X_OK)
+    descriptor, temporary = tempfile.mkstemp(
+        prefix=f".{os.path.basename(target)}.", dir=folder if uses_same_folder else None
+    )
     try:
         with open(descriptor, "w", encoding="utf-8", newline="\n") as stream:
             yield stream

@@ -13,7 +13,7 @@ from django_keyspace import __version__
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.client.deduplication import error_of_answer
 from django_keyspace.client.remote import ask_node
-from django_keyspace.client.session_protocol import Link
+from django_keyspace.client.retry_limits import Link
 from django_keyspace.client.sync_pool import BlockingConnection
 from django_keyspace.exceptions import (
     ConfigurationError,
@@ -143,21 +143,21 @@ def source_of(target: Target, member: str | None = None, *, may_be_stale: bool =
         if member:
             raise ConfigurationError(f"--node does not apply to {target.name}, which is a folder.")
         return FolderSource(target.store)
-    place = target.place
-    if place is None:
+    nodes = target.nodes
+    if nodes is None:
         raise ConfigurationError(f"{target.name} cannot be backed up.")
-    answers = ask_all(place)
+    answers = ask_all(nodes)
     chosen = _choose(answers, member)
     if chosen.facts["role"] == ALONE:
-        return NodeSource("node", chosen.name, chosen.endpoint, place.security)
+        return NodeSource("node", chosen.name, chosen.endpoint, nodes.security)
     if not may_be_stale:
         # All that was acknowledged up to now is in the log up to this index.
         try:
             index = target.engine.execute("at", "safe", 0, None, ("exists", 0, b"backup"))[1]
         except NoLeader as error:
             raise NoLeader(f"{error} Use --stale to back up {chosen.name} anyway.") from error
-        _await_index(place, chosen, index)
-    return NodeSource("cluster", chosen.name, chosen.endpoint, place.security)
+        _await_index(nodes, chosen, index)
+    return NodeSource("cluster", chosen.name, chosen.endpoint, nodes.security)
 
 
 def _choose(answers: Answers, member: str | None) -> Answer:
@@ -177,9 +177,9 @@ def _choose(answers: Answers, member: str | None) -> Answer:
     return min(able, key=lambda answer: (answer.facts["role"] == "leader", lag_of(answer, answers) or 0))
 
 
-def _await_index(place: NodeGroup, chosen: Answer, index: int) -> None:
+def _await_index(nodes: NodeGroup, chosen: Answer, index: int) -> None:
     call = ("at", "session", index, None, ("exists", 0, b"backup"))
-    ask_node(chosen.endpoint, place.security, *call, timeout_ms=CATCH_UP_TIMEOUT_MS)
+    ask_node(chosen.endpoint, nodes.security, *call, timeout_ms=CATCH_UP_TIMEOUT_MS)
 
 
 @dataclass(frozen=True, slots=True)

@@ -178,7 +178,9 @@ class RecordCopy:
 def _expiry_calls(store: Store, database: int, into: int, prefix: bytes) -> list[Call]:
     """Return writes that recreate the expiries set on keys. Each record gets its own deadline back first."""
     calls: list[Call] = []
-    for key, deadline_ms, own_ms in store.look("list expiries", lambda txn, env: list(entries(txn, env, database))):
+    for key, deadline_ms, own_ms in store.read_transaction(
+        "list expiries", lambda txn, env: list(entries(txn, env, database))
+    ):
         if key.startswith(prefix):
             calls.append(("touch", into, key, ("at", own_ms) if own_ms else None))
             calls.append(("set_expiry", into, key, ("at", deadline_ms)))

@@ -200,8 +200,8 @@ def restore_member(path: str, data: str, node: str, address: str, advance: Advan
         with unpacked(path, advance, skip_ids, disk.root) as store, FolderSource(store).copy() as (facts, pieces):
             head = Snapshot(facts["revision"], _TERM, members, facts["log_ms"], identity.cluster)
             SnapshotStore(disk).build(head, pieces)
-        journal = Journal.open(disk, bootstrap=SnapshotMeta(head.place, _TERM, members))
-        journal.append([Batch(HardState(_TERM, "", head.place))])
+        journal = Journal.open(disk, bootstrap=SnapshotMeta(head.last_index, _TERM, members))
+        journal.append([Batch(HardState(_TERM, "", head.last_index))])
         journal.close()
     except BaseException:
         for name in disk.list():

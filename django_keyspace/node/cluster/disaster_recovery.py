@@ -144,7 +144,7 @@ class Recovery:
                 self._folder.disk, self._machine, None, remedy="recover from the folder of another node"
             )
             opening.callback(self._journal.close)
-            self.findings = self._look()
+            self.findings = self._inspect_folder()
             self._stack = opening.pop_all()
 
     def __enter__(self) -> Self:
@@ -156,7 +156,7 @@ class Recovery:
     def _close_machine(self) -> None:
         self._machine.close(clean=self._machine.is_trustworthy)
 
-    def _look(self) -> Findings:
+    def _inspect_folder(self) -> Findings:
         journal, machine = self._journal, self._machine
         changes = list(journal.changes())
         membership = journal.snapshot().membership
@@ -179,7 +179,7 @@ class Recovery:
     def tagged_databases(self) -> set[int]:
         """Return the databases that may hold tag records, in the store or in the unapplied entries."""
         store = self._machine.store
-        count = store.look(
+        count = store.read_transaction(
             "count databases", lambda txn, _: count_databases({bytes(key): b"" for key, _ in txn.cursor()})
         )
         return {

@@ -10,7 +10,7 @@ from django_keyspace.node.io.interfaces import Writer
 
 logger = logging.getLogger("django_keyspace.node")
 
-LOOKS: Final = 10
+STALL_CHECKS: Final = 10
 """A write is logged once this many consecutive checks have seen it, since the process may have been paused between two."""
 
 
@@ -26,14 +26,14 @@ class DiskWatch:
         self._name = name
         self._writer = writer
         self._since_s: float | None = None
-        self._looks = 0
+        self._checks = 0
 
-    def look(self) -> None:
+    def check_writer(self) -> None:
         """Check the writer, and log if it has stalled or recovered."""
         since_s = self._writer.busy_since_s
         if since_s is not None and since_s == self._since_s:
-            self._looks += 1
-            if self._looks == LOOKS:
+            self._checks += 1
+            if self._checks == STALL_CHECKS:
                 logger.warning(
                     "The disk of node %s has not finished a write for %.1f seconds. Until it does, the node cannot "
                     "accept entries or lead. Check the disk.",
@@ -41,8 +41,8 @@ class DiskWatch:
                     monotonic() - since_s,
                 )
             return
-        if self._since_s is not None and self._looks >= LOOKS:
+        if self._since_s is not None and self._checks >= STALL_CHECKS:
             logger.warning(
                 "The disk of node %s has recovered after %.1f seconds.", self._name, monotonic() - self._since_s
             )
-        self._since_s, self._looks = since_s, 0
+        self._since_s, self._checks = since_s, 0

@@ -81,7 +81,7 @@ def _number(start: str) -> int:
     return int(number) if number.isascii() and number.isdigit() else 0
 
 
-def read_place(disk: Disk) -> StartHistory | None:
+def read_start_history(disk: Disk) -> StartHistory | None:
     """Return a folder's record of its starts, or None if it is missing or unreadable."""
     found = _read(disk, PLACE_FILE)
     try:
@@ -94,9 +94,9 @@ def read_place(disk: Disk) -> StartHistory | None:
         return None
 
 
-def write_place(disk: Disk, place: StartHistory) -> None:
+def write_start_history(disk: Disk, history: StartHistory) -> None:
     """Save the record durably. Raises :class:`NoSpace` or :class:`DiskFailed`."""
-    replace_file(disk, PLACE_FILE, json.dumps(asdict(place)).encode() + b"\n")
+    replace_file(disk, PLACE_FILE, json.dumps(asdict(history)).encode() + b"\n")
 
 
 def _read(disk: Disk, name: str) -> dict[str, Any]:
@@ -117,19 +117,19 @@ class Fence:
 
     Arguments:
         disk: the node's disk; None keeps everything in memory.
-        place: the record of this node's starts. Without one, the node is treated like one of an earlier release.
+        history: the record of this node's starts. Without one, the node is treated like one of an earlier release.
         save: runs the function that writes ``met.json``, which waits for the disk.
     """
 
     def __init__(
         self,
         disk: Disk | None = None,
-        place: StartHistory | None = None,
+        history: StartHistory | None = None,
         save: Callable[[Callable[[], None]], object] = lambda write: write(),
     ) -> None:
         self._disk = disk
         self._save = save
-        self.place = place
+        self.history = history
         self._met = {key: str(value) for key, value in _read(disk, MET_FILE).items()} if disk is not None else {}
 
     @classmethod
@@ -153,20 +153,20 @@ class Fence:
         Raises:
             DiskFailed: the record could not be written.
         """
-        before = read_place(disk) or StartHistory(address)
-        place = before.started(address, socket.gethostname(), digits or new_digits(), is_moved=is_moved)
+        before = read_start_history(disk) or StartHistory(address)
+        history = before.started(address, socket.gethostname(), digits or new_digits(), is_moved=is_moved)
         try:
-            write_place(disk, place)
+            write_start_history(disk, history)
         except NoSpace as error:
             # A node must start on a full disk to serve reads and deletes, so it reuses its previous start.
             logger.warning("Could not record this start: %s", error)
-            place = replace(before, address=address, is_moved=is_moved)
-        return cls(disk, place, save)
+            history = replace(before, address=address, is_moved=is_moved)
+        return cls(disk, history, save)
 
     @property
     def start(self) -> str:
         """The id of this start, empty without a record."""
-        return self.place.start if self.place is not None else ""
+        return self.history.start if self.history is not None else ""
 
     def last_start(self, member: str) -> str:
         """Return the last start of another member that this node has linked to, or an empty text."""
@@ -198,7 +198,7 @@ class Fence:
         Raises:
             StaleFolder: the folder does not know that start.
         """
-        if start and self.place is not None and not self.place.has_seen(start):
+        if start and self.history is not None and not self.history.has_seen(start):
             raise StaleFolder(
                 f"The data folder of node {own} is an older copy: node {by} has seen a later start of this member, from another "
                 "copy of the folder. This one lacks later votes and writes, so it must not take part."
@@ -221,18 +221,18 @@ class DuplicateMembers:
                 only if it keeps connecting.
         """
         now_s = monotonic()
-        place, since_s, last_s = self._seen.get(member, ("", now_s, now_s))
+        history, since_s, last_s = self._seen.get(member, ("", now_s, now_s))
         if now_s - last_s > DOUBLE_S:
             since_s = now_s
-        place = f"{address} on {host}" if host else address
-        self._seen[member] = place, float("-inf") if is_sure else since_s, now_s
+        history = f"{address} on {host}" if host else address
+        self._seen[member] = history, float("-inf") if is_sure else since_s, now_s
 
     def recent(self) -> dict[str, str]:
         """Return the duplicates that were seen within the last minute, by member id."""
         now_s = monotonic()
         return {
-            member: place
-            for member, (place, since_s, last_s) in self._seen.items()
+            member: history
+            for member, (history, since_s, last_s) in self._seen.items()
             if now_s - last_s < DOUBLE_S and last_s - since_s > SILENCE_S
         }
 

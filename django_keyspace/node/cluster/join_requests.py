@@ -55,7 +55,7 @@ class JoinHandler:
         if frame == (STATE,):
             identity = self._identity
             now = self._members.membership()
-            self._look_at_copy(peer, now)
+            self._check_relocated_member(peer, now)
             is_moved = identity.member_id in self._peers.relocated()
             state = State(identity.member_id, self._address, identity.cluster, identity.members, now, is_moved=is_moved)
             take(state.fields())
@@ -67,7 +67,7 @@ class JoinHandler:
         else:
             take(ProtocolError(f"Node {self._identity.node} does not support the request {frame[0]!r:.40}."))
 
-    def _look_at_copy(self, peer: PeerHello, now: Membership) -> None:
+    def _check_relocated_member(self, peer: PeerHello, now: Membership) -> None:
         """A member asks from another address than its own: its data folder was moved, or copied."""
         known = address_of(now, peer.node)
         if known is None or known == peer.address:

@@ -14,7 +14,7 @@ from django_keyspace import __version__
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoLeader
 from django_keyspace.node.cluster.bootstrap import Applicant, Bootstrap, join
 from django_keyspace.node.cluster.disk_watch import DiskWatch
-from django_keyspace.node.cluster.fencing import Fence, StaleFolder, read_place
+from django_keyspace.node.cluster.fencing import Fence, StaleFolder, read_start_history
 from django_keyspace.node.cluster.handshake import ASK, LINK, PeerHello
 from django_keyspace.node.cluster.join_requests import JoinHandler, move_member
 from django_keyspace.node.cluster.joining_listener import JoiningConnection
@@ -71,7 +71,7 @@ def is_clustered(config: NodeConfig, folder: DataFolder) -> bool:
     return config.seeks_cluster
 
 
-class ClusterNode(ServedMember):
+class RaftMember(ServedMember):
     """The store, journal and peer links of a Raft member.
 
     Arguments:
@@ -151,15 +151,15 @@ class ClusterNode(ServedMember):
         """
         disk, address = self._folder.disk, self.config.address
         membership, member = self.membership(), self._folder.identity.member_id
-        known, place = address_of(membership, member) or "", read_place(disk)
+        known, history = address_of(membership, member) or "", read_start_history(disk)
         is_lone = set(membership.members) <= {member}
-        is_moved, moved = place is not None and place.is_moved, dict[str, tuple[str, str]]()
+        is_moved, moved = history is not None and history.is_moved, dict[str, tuple[str, str]]()
         if known != address:
             if is_lone:
                 is_moved = True  # there is no other member that a copy could disturb
-            elif place is None:
+            elif history is None:
                 return  # a folder of an earlier release starts unchecked: see _warn_about_flags
-            elif place.address != address:
+            elif history.address != address:
                 found = await self._find_out(listening, membership)
                 is_moved, moved = found is not None, dict(found or {})
         is_moved = is_moved and known != address
@@ -282,7 +282,7 @@ class ClusterNode(ServedMember):
         self.runtime = RaftDriver(identity.member_id, identity.cluster, parts)
         self._reception = JoinHandler(identity, self.config.address, self, self.peers, dict(self.config.peers))
         self.peers.on_stale = self._is_stale
-        self.beside = StalenessPublisher(
+        self.staleness_publisher = StalenessPublisher(
             folder.path, self.seen, self._scheduler, self.settings.tick_ms, self.store_facts, group
         )
 
@@ -298,21 +298,21 @@ class ClusterNode(ServedMember):
     def start(self) -> None:
         """Begin to tick, and to talk to the other nodes."""
         self.peers.start(self.runtime, self.membership())
-        self._look_at_members()
+        self._poll_members()
         self.runtime.start()
-        self.beside.start()
+        self.staleness_publisher.start()
         self._warn_about_flags()
 
-    def _look_at_members(self) -> None:
+    def _poll_members(self) -> None:
         membership = self.membership()
         if membership is not self._dialled:
             self._dialled = membership
             self.peers.set_membership(membership)
-        self._disk_watch.look()
+        self._disk_watch.check_writer()
         if self._loop.time() >= self._register_at_s:
             self._register_at_s = self._loop.time() + REGISTER_S
             self._register_moved()
-        self._watch = self._loop.call_later(MEMBERS_MS / 1000, self._look_at_members)
+        self._watch = self._loop.call_later(MEMBERS_MS / 1000, self._poll_members)
 
     def _register_moved(self) -> None:
         """As the leader, record the new addresses of members that have moved."""
@@ -445,7 +445,7 @@ class ClusterNode(ServedMember):
         """Shut down cleanly. Call it after the server has answered its pending requests."""
         if self._watch is not None:
             self._watch.cancel()
-        self.beside.stop()
+        self.staleness_publisher.stop()
         self.runtime.stop()
         await self.peers.stop()
         self._scheduler.stop()
@@ -457,7 +457,7 @@ class ClusterNode(ServedMember):
         """Close everything without further writes, after a failure."""
         if self._watch is not None:
             self._watch.cancel()
-        self.beside.stop()
+        self.staleness_publisher.stop()
         self.runtime.kill()
         await self.peers.stop()
         self.journal.abandon()

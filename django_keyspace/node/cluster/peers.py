@@ -120,7 +120,7 @@ class Peers:
         self._wishes: dict[str, asyncio.Event] = {}  # set to dial a member at once
         self._ends: dict[PeerLink, asyncio.Event] = {}
         self._met_s: dict[str, float] = {}  # when a member's newest link came up
-        self._look_at_s = monotonic()
+        self._checked_at_s = monotonic()
         self._watch: asyncio.TimerHandle | None = None
         self._log = RateLimitedLog(logger)
         self.entry_versions: dict[str, int] = {}
@@ -155,7 +155,7 @@ class Peers:
             moved_from: see :class:`PeerHello`.
             moved: by their ids, members that were met elsewhere: their address in the membership, and where they are.
         """
-        host = fence.place.host if fence.place is not None else ""
+        host = fence.history.host if fence.history is not None else ""
         self.fence, self._moved = fence, moved
         self._hello = replace(self._hello, start=fence.start, host=host, moved_from=moved_from)
 
@@ -163,8 +163,8 @@ class Peers:
         """Start connecting to the members, and pass received frames to the runtime."""
         self._runtime = runtime
         self.set_membership(membership)
-        self._look_at_s = monotonic()
-        self._watch = asyncio.get_running_loop().call_later(ALIVE_S, self._look_around)
+        self._checked_at_s = monotonic()
+        self._watch = asyncio.get_running_loop().call_later(ALIVE_S, self._check_links)
 
     def set_membership(self, membership: Membership) -> None:
         """Update the membership, and the links to match it."""
@@ -265,7 +265,7 @@ class Peers:
         if namesakes and not peer.is_member:
             raise self.lost_its_data(name, peer.address)
         self._require_newest(peer)
-        self._require_one_place(peer)
+        self._require_single_instance(peer)
         self.require_same_store(peer)
 
     def _require_newest(self, peer: PeerHello) -> None:
@@ -278,7 +278,7 @@ class Peers:
             self.on_stale(error)
             raise
 
-    def _require_one_place(self, peer: PeerHello) -> None:
+    def _require_single_instance(self, peer: PeerHello) -> None:
         """Refuse a second process of a connected member. If the first link is dead, it will time out soon."""
         for link in (self._dialled.get(peer.node), self._accepted.get(peer.node)):
             if link is None or not link.is_up:
@@ -467,12 +467,12 @@ class Peers:
             link.close()
         return link.refusal
 
-    def _look_around(self) -> None:
+    def _check_links(self) -> None:
         """Send keep-alives on idle links, and close links that have been silent for too long."""
         loop, now_s = asyncio.get_running_loop(), monotonic()
-        was_away = now_s - self._look_at_s > 2 * ALIVE_S
-        self._look_at_s = now_s
-        self._watch = loop.call_later(ALIVE_S, self._look_around)
+        was_away = now_s - self._checked_at_s > 2 * ALIVE_S
+        self._checked_at_s = now_s
+        self._watch = loop.call_later(ALIVE_S, self._check_links)
         for link in [*self._dialled.values(), *self._accepted.values()]:
             if was_away:
                 link.heard_s = now_s  # what came meanwhile could not be read

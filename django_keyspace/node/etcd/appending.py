@@ -134,7 +134,7 @@ class Appender:
         return self._head.index == self._last_index
 
     def append(self, data: bytes) -> Entry:
-        """Queue an entry for :meth:`look` to send. Raises :class:`ValueTooLarge` above ``entry_bytes_max``."""
+        """Queue an entry for :meth:`flush` to send. Raises :class:`ValueTooLarge` above ``entry_bytes_max``."""
         if len(data) > self._entry_bytes_max:
             raise ValueTooLarge(
                 f"These writes take {len(data):,} bytes together, but a log entry is limited to "
@@ -145,7 +145,7 @@ class Appender:
         self._waiting.append(entry)
         return entry
 
-    def look(self) -> None:
+    def flush(self) -> None:
         """Send waiting entries, and the log time if it is due, unless a transaction is in flight."""
         if self._request is None and not self._is_over:
             is_due = self._clock.monotonic_ms() >= self._publish_at_ms
@@ -221,7 +221,7 @@ class Appender:
         ]
         if answer.succeeded or was_applied:
             self._record(request)
-            self.look()
+            self.flush()
         else:
             self._leader.overtaken()
 
@@ -261,7 +261,7 @@ class Appender:
             self._leader.overtaken()
         else:
             self._request = None
-            self.look()
+            self.flush()
 
     def _lower_limits(self, request: _Request, error: EtcdTooLarge) -> bool:
         """Halve the limit that the request exceeded. Returns False if it cannot be split any further."""

@@ -144,8 +144,8 @@ class CatchUp:
         elif error is not None:
             self._core.fail(error)
         elif not self._core.is_over:
-            logger.info("Installed a snapshot at entry %d", snapshot.place)
-            self._core.announce(snapshot=snapshot.place)
+            logger.info("Installed a snapshot at entry %d", snapshot.last_index)
+            self._core.announce(snapshot=snapshot.last_index)
             self._core.resume()
 
 
@@ -196,15 +196,17 @@ class StoreFetch:
             self._request(("copy_begin",), self._begun)
 
     def _begun(self, facts: Any) -> None:
-        place = int(facts["revision"])
-        if place <= self._core.applied_index:
+        last_index = int(facts["revision"])
+        if last_index <= self._core.applied_index:
             self._fail(
-                NoConnection(f"The node at {self._address} is at entry {place}, which is not ahead of this node.")
+                NoConnection(f"The node at {self._address} is at entry {last_index}, which is not ahead of this node.")
             )
             return
         self._copy = facts["copy"]
-        self._core.announce(needs=place)
-        snapshot = self._snapshot = Snapshot(place, 0, make_membership(()), int(facts["log_ms"]), self._core.cluster)
+        self._core.announce(needs=last_index)
+        snapshot = self._snapshot = Snapshot(
+            last_index, 0, make_membership(()), int(facts["log_ms"]), self._core.cluster
+        )
         self._scheduler.in_thread(THREAD, lambda: self._snapshots.writer(snapshot), self._opened)
 
     def _opened(self, writer: SnapshotWriter | Exception) -> None:

@@ -106,7 +106,9 @@ class EtcdDriver(LogDriver):
         self._taking_over: Election | None = None
         self.reads = EtcdReads(self, etcd, keys, history, machine, clock, self._log_clock, scheduler, parts.settings)
         self.read = self.reads.read
-        self._snapshot_maker = SnapshotMaker(cluster, parts, lambda place: self.announce(snapshot=place), self.fail)
+        self._snapshot_maker = SnapshotMaker(
+            cluster, parts, lambda last_index: self.announce(snapshot=last_index), self.fail
+        )
         self._catch_up = CatchUp(self, parts, ask, shared)
         self._pruner = Pruner(self, etcd, keys, parts, shared)
         self._versions = NodeVersions(self, etcd, keys, clock)
@@ -128,7 +130,7 @@ class EtcdDriver(LogDriver):
         """Start following the log, and register the node."""
         latest = self.parts.snapshots.latest
         if latest is not None:
-            self.announce(snapshot=latest.place)
+            self.announce(snapshot=latest.last_index)
         self.directory.start()
         self._follower.follow()
         self._tick()
@@ -172,18 +174,18 @@ class EtcdDriver(LogDriver):
         self._timer = self._scheduler.call_later(
             self.settings.tick_ms * (1 if self._is_busy else SLOW_TICKS), self._tick
         )
-        self.history.look()
+        self.history.verify_if_due()
         if self.history.is_verified:  # otherwise the snapshot that it announces may be of another history
-            self.registration.look()
-        self.leadership.look()
+            self.registration.renew()
+        self.leadership.check_lease()
         self._campaign_if_needed()
-        self._pruner.look()
-        self._versions.look()
+        self._pruner.prune_if_due()
+        self._versions.prune_departed()
         if self._proposals.is_waiting:
             self.flush_soon()
         if not self._snapshot_maker.is_installing:
-            self._barrier.look()
-            self._upkeep.look()
+            self._barrier.advance()
+            self._upkeep.run_if_due()
         self._pump()
 
     @property
@@ -425,7 +427,7 @@ class EtcdDriver(LogDriver):
             self._give_results(entry, entry_results)
         self._pruner.applied(entries)
         self.reads.applied(entries[-1].index)
-        self._barrier.look()
+        self._barrier.advance()
         if self._proposals.is_waiting:
             self.flush_soon()
         self._pump()
@@ -439,7 +441,7 @@ class EtcdDriver(LogDriver):
 
     def _pump(self) -> None:
         if self._appender is not None:
-            self._appender.look()
+            self._appender.flush()
         self._tell_answered()
 
     def _store_is_full(self, is_full: bool) -> None:
@@ -498,7 +500,9 @@ class EtcdDriver(LogDriver):
 
     def _reset_history(self) -> None:
         # From the meta record: a read can move the store's cached log time past that of its last entry.
-        meta = self._machine.store.look("read its position", lambda txn, environment: environment.read_meta(txn))
+        meta = self._machine.store.read_transaction(
+            "read its position", lambda txn, environment: environment.read_meta(txn)
+        )
         self.history.reset(meta.revision, meta.log_ms)
 
     # --- Status -------------------------------------------------------------------------------------------------------
@@ -543,7 +547,7 @@ class EtcdDriver(LogDriver):
             "is_full": "disk" in self.lacks_room,
             "etcd_trouble": self._trouble(),
             "etcd_warning": self.etcd.compaction_warning,
-            "snapshots": [snapshot.place for snapshot in self.parts.snapshots.kept],
+            "snapshots": [snapshot.last_index for snapshot in self.parts.snapshots.kept],
             "handing_over_to": None,
             "election_timeout_ms": self.settings.election_timeout_ms,
             "promote_lag_max": self.settings.raft.promote_lag_max,

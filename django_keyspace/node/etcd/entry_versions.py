@@ -40,7 +40,7 @@ class NodeVersions:
         behind = sorted(name for name, version in versions.items() if version < ENTRY_VERSION)
         return Readers(min(versions[name] for name in behind), behind) if behind else Readers(ENTRY_VERSION)
 
-    def look(self) -> None:
+    def prune_departed(self) -> None:
         """On the leader, delete the version keys of nodes that are long gone."""
         now_ms = self._clock.monotonic_ms()
         if now_ms < self._next_ms:

@@ -84,7 +84,7 @@ class History:
         self.last = Head(entries[-1].index, entries[-1].term)
         self.log_ms = max(self.log_ms, *map(log_time_of, entries))
 
-    def look(self) -> None:
+    def verify_if_due(self) -> None:
         """Start a verification if one is due, so that an idle node does not wait for a read."""
         if not self.is_verified and not self._waiting:
             self.read([Read(self._keys.head)], lambda answer: None)

@@ -115,10 +115,10 @@ class Leadership:
             self._ask(lease)
 
     def _ask(self, lease: int) -> None:
-        look = [Read(self._keys.lead), Read(self._keys.head), Read(self._keys.time)]
+        reads = [Read(self._keys.lead), Read(self._keys.head), Read(self._keys.time)]
         write = Put(self._keys.lead, lead_value(self._node, lease), lease)
         self._etcd.transact(
-            [Compare(self._keys.lead, create_revision=0)], [write, *look[1:]], look, partial(self._answered, lease)
+            [Compare(self._keys.lead, create_revision=0)], [write, *reads[1:]], reads, partial(self._answered, lease)
         )
 
     def _answered(self, lease: int, answer: Done | EtcdError) -> None:
@@ -160,7 +160,7 @@ class Leadership:
 
     # --- Leading ------------------------------------------------------------------------------------------------------
 
-    def look(self) -> None:
+    def check_lease(self) -> None:
         """Renew the lease, or step down if it has expired, for example during a pause of this process."""
         if not self.term:
             return

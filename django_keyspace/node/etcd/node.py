@@ -89,7 +89,7 @@ def require_fitting_folder(config: NodeConfig, folder: DataFolder) -> None:
         )
 
 
-class EtcdNode(ServedMember):
+class EtcdMember(ServedMember):
     """Assembles the store, the etcd client and the driver for a node's server.
 
     Arguments:
@@ -218,15 +218,19 @@ class EtcdNode(ServedMember):
             give_up=self._failed,
         )
         facts = NodeFacts(identity.member_id, config.address, ENTRY_VERSION, release=__version__)
-        place, cluster = config.shared_snapshots, identity.cluster
-        shared = SharedSnapshots(HostDisk(place), cluster, config.node_id) if place is not None else None
+        shared_folder, cluster = config.shared_snapshots, identity.cluster
+        shared = (
+            SharedSnapshots(HostDisk(shared_folder), cluster, config.node_id) if shared_folder is not None else None
+        )
         self.runtime = EtcdDriver(facts, cluster, parts, self._etcd, self._keys, self._ask, shared)
-        self.beside = StalenessPublisher(folder.path, self.seen, self._scheduler, FRESHNESS_MS, self.store_facts, group)
+        self.staleness_publisher = StalenessPublisher(
+            folder.path, self.seen, self._scheduler, FRESHNESS_MS, self.store_facts, group
+        )
 
     def start(self) -> None:
         """Begin to follow the log."""
         self.runtime.start()
-        self.beside.start()
+        self.staleness_publisher.start()
 
     # --- Status -------------------------------------------------------------------------------------------------------
 
@@ -306,7 +310,7 @@ class EtcdNode(ServedMember):
 
     async def stop(self) -> None:
         """Shut down cleanly, after the server has answered its pending requests."""
-        self.beside.stop()
+        self.staleness_publisher.stop()
         left = asyncio.Event()
         self.runtime.stop(left.set)
         with contextlib.suppress(TimeoutError):
@@ -318,7 +322,7 @@ class EtcdNode(ServedMember):
 
     async def abandon(self) -> None:
         """Shut down at once after a failure."""
-        self.beside.stop()
+        self.staleness_publisher.stop()
         self.runtime.kill()
         self._etcd.close()
         # A diverged store may be the only copy of its writes, so it has to survive a reboot.

@@ -168,7 +168,7 @@ class Registration:
         self._is_changed = True
         self._renew_at_ms = 0
 
-    def look(self) -> None:
+    def renew(self) -> None:
         """Renew the lease, and rewrite the key if it is missing or outdated."""
         now_ms = self._clock.monotonic_ms()
         if self._is_busy or self._is_over or now_ms < self._renew_at_ms:

@@ -63,7 +63,7 @@ class Pruner:
             if not self._marks or self._bytes - self._marks[-1][1] >= STEP_BYTES:
                 self._marks.append((entry.index, self._bytes))
 
-    def look(self) -> None:
+    def prune_if_due(self) -> None:
         """Prune the log if this node leads and the interval has passed."""
         now_ms = self._clock.monotonic_ms()
         if now_ms < self._next_ms:

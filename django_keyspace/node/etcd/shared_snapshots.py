@@ -59,7 +59,7 @@ class SharedSnapshots:
         with _shared_disk_errors():
             places = [_place(name) for name in self._whole()]
             newest = places[-1] if places else 0
-            if own is None or own.place <= newest:
+            if own is None or own.last_index <= newest:
                 return newest
             self._disk.make_folder(self._folder)
             path = self._path(own.file_name)
@@ -72,7 +72,7 @@ class SharedSnapshots:
             self._disk.rename(temporary, path)
             self._disk.sync_folder(self._folder)
             self._keep(KEPT)
-        return own.place
+        return own.last_index
 
     def fetch(self, snapshots: SnapshotStore, index: int) -> Snapshot | None:
         """Copy the newest intact snapshot to a node.

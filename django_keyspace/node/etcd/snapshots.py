@@ -46,15 +46,15 @@ class SnapshotMaker:
         # The first one comes early, so that nodes that were started together spread theirs over the whole interval.
         self.applied_bytes = int(parts.settings.snapshot_bytes * (1 - jitter))
 
-    def look(self) -> None:
+    def snapshot_if_due(self) -> None:
         """Take a snapshot if one is due, and check the free disk space."""
         latest = self._snapshots.latest
-        entries = self._machine.applied_index - (latest.place if latest is not None else 0)
+        entries = self._machine.applied_index - (latest.last_index if latest is not None else 0)
         if entries >= self._entries_max or (entries > 0 and self.applied_bytes >= self._bytes_max):
             self.make()
         if not self._is_making and not self._is_measuring and not self.is_installing:
             self._is_measuring = True
-            self._scheduler.in_thread(THREAD, self._space.look, self._measured)
+            self._scheduler.in_thread(THREAD, self._space.measure, self._measured)
 
     def _measured(self, room: Room | Exception) -> None:
         self._is_measuring = False
@@ -68,7 +68,7 @@ class SnapshotMaker:
         if self._is_making or self.is_installing:
             return
         self._is_making = True
-        self._scheduler.in_thread(THREAD, lambda: self._space.look(makes_snapshot=True), self._prepared)
+        self._scheduler.in_thread(THREAD, lambda: self._space.measure(makes_snapshot=True), self._prepared)
 
     def _prepared(self, room: Room | Exception) -> None:
         self._measured(room)
@@ -98,7 +98,7 @@ class SnapshotMaker:
     def _made(self, snapshot: Snapshot, error: Exception | None) -> None:
         self._is_making = False
         if error is None:
-            self._told(snapshot.place)
+            self._told(snapshot.last_index)
         else:
             self._handle_error("No snapshot was made", error)
 

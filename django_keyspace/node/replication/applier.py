@@ -106,7 +106,7 @@ class Applier:
         while self._queue and not self._is_busy:
             group, size_bytes = self._take()
             if size_bytes > self._here_bytes_max:
-                self._apply_beside(group)
+                self._apply_in_thread(group)
                 return
             try:
                 logged = [logged_calls(entry) for entry in group]
@@ -132,7 +132,7 @@ class Applier:
             size_bytes += group[-1].size_bytes
         return group, size_bytes
 
-    def _apply_beside(self, group: list[Entry]) -> None:
+    def _apply_in_thread(self, group: list[Entry]) -> None:
         self._is_busy = True
         life = self._life
 

@@ -34,11 +34,11 @@ class CommitNotifier:
         """Something is committed."""
         if not self._is_waiting:
             self._is_waiting = True
-            self._scheduler.call_later(NOTICE_MS, self._look)
+            self._scheduler.call_later(NOTICE_MS, self._notify_if_idle)
 
-    def _look(self) -> None:
+    def _notify_if_idle(self) -> None:
         if self._is_busy():
-            self._scheduler.call_later(NOTICE_MS, self._look)
+            self._scheduler.call_later(NOTICE_MS, self._notify_if_idle)
         else:
             self._is_waiting = False
             self._is_due = True

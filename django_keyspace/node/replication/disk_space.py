@@ -103,7 +103,7 @@ class StoreSpace:
         taken_bytes = snapshots.size_of(snapshots.kept) + self._journal_bytes() + self._machine.store.copy_bytes()
         return snapshots.disk.free_bytes() + taken_bytes
 
-    def look(self, *, makes_snapshot: bool = False) -> Room:
+    def measure(self, *, makes_snapshot: bool = False) -> Room:
         """Look at the disk, on the thread of the snapshots. If it is nearly full, drop all snapshots but the newest.
 
         Arguments:

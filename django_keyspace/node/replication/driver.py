@@ -136,8 +136,8 @@ class RaftDriver(LogDriver):
         if self._proposals.is_waiting:
             self.flush_soon()
         if self.is_running and not self._persistence.is_installing:
-            self._barrier.look()  # handing over may have ended without an entry
-            self._upkeep.look()
+            self._barrier.advance()  # handing over may have ended without an entry
+            self._upkeep.run_if_due()
 
     def pass_time(self) -> None:
         """Deliver the ticks that are due, before anything that came meanwhile (step 11 of the driver's contract)."""
@@ -213,7 +213,7 @@ class RaftDriver(LogDriver):
         self._keeper.hurry()
         self.raft.applied(entries[-1].index)
         self.reads.applied(entries[-1].index)
-        self._barrier.look()
+        self._barrier.advance()
         if self._proposals.is_waiting:
             self.flush_soon()
         self._pump()
@@ -306,7 +306,7 @@ class RaftDriver(LogDriver):
             while self.is_running and (ready := self.raft.ready()) is not None:
                 self._carry_out(ready)
             if self.is_running:
-                self._look_at_role()
+                self._check_role()
         finally:
             self._is_pumping = False
         self._persistence.settle()
@@ -329,7 +329,7 @@ class RaftDriver(LogDriver):
         if ready.reads or ready.refused_reads:
             self.reads.take(ready)
 
-    def _look_at_role(self) -> None:
+    def _check_role(self) -> None:
         """Has this node begun to lead, or ceased to?"""
         now = (self.raft.role, self.raft.term)
         if now == self._was:
@@ -445,7 +445,7 @@ class RaftDriver(LogDriver):
             self._log_clock.now_ms(),
             self.pending_calls,
             self.is_full or self._keeper.is_short_of_room,
-            tuple(snapshot.place for snapshot in self.parts.snapshots.kept),
+            tuple(snapshot.last_index for snapshot in self.parts.snapshots.kept),
             self.reads.age_ms,
         )
 

@@ -30,7 +30,7 @@ class MemberVersions:
         self._links = parts.links
         self._journal = parts.journal
         self._logged_version = ENTRY_VERSION_OLDEST
-        self._looked_in_term = 0
+        self._version_read_in_term = 0
 
     def readers(self) -> Readers:
         """See :meth:`LogDriver.readers`.
@@ -43,19 +43,19 @@ class MemberVersions:
                 break
         else:
             return Readers(ENTRY_VERSION)
-        version = max(self._look_into_log(), min(map(self._version_read_by, members)))
+        version = max(self._version_in_log(), min(map(self._version_read_by, members)))
         if version == ENTRY_VERSION:
             return Readers(version)
         return Readers(version, [name_of(one) for one in members if self._version_read_by(one) < ENTRY_VERSION])
 
     def logged_version(self) -> int:
         """Return the version that the log had reached when this term began."""
-        if self._looked_in_term != self._core.term:
-            self._looked_in_term = self._core.term
-            self._look_into_log()
+        if self._version_read_in_term != self._core.term:
+            self._version_read_in_term = self._core.term
+            self._version_in_log()
         return self._logged_version
 
-    def _look_into_log(self) -> int:
+    def _version_in_log(self) -> int:
         """The version of the newest entry with operations; a member may be down, so that nobody knows what it reads."""
         journal = self._journal
         last = journal.last_index()

@@ -15,7 +15,7 @@ SWEEPS_MAX: Final = 3
 class Keeper(Protocol):
     """The interface for creating snapshots."""
 
-    def look(self) -> None:
+    def snapshot_if_due(self) -> None:
         """Make one, if it is time."""
 
 
@@ -46,14 +46,14 @@ class Upkeep:
         self._next_ms = clock.monotonic_ms() + every_ms
         self._is_logging = self._has_more = False
 
-    def look(self) -> None:
+    def run_if_due(self) -> None:
         """Look, if it is time again. What the leader finds due, it logs: nobody deletes by his own clock (rules 25, 30)."""
         now_ms = self._clock.monotonic_ms()
         if now_ms >= self._next_ms:
             self._next_ms = now_ms + self._every_ms
             if self._core.is_full:
                 self._core.has_room_again()
-            self._keeper.look()
+            self._keeper.snapshot_if_due()
         elif not self._has_more:
             return
         if self._core.may_log and not self._is_logging:

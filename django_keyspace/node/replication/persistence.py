@@ -103,20 +103,20 @@ class Persistence:
                 return
             self._done.append(number)
             if self._is_awaited:
-                self._scheduler.call_threadsafe(self.look)
+                self._scheduler.call_threadsafe(self.report_written)
 
         self._under_way += 1
         self._writer.submit(batch, done)
 
     def settle(self) -> None:
         """Look whether anything waits for what is being written. If not, its end wakes nobody, which costs as much as a short
-        sync: :meth:`look` finds it when something else has come."""
+        sync: :meth:`report_written` finds it when something else has come."""
         if self._under_way:
             self._is_awaited = self._core.raft.awaits_disk
             if self._is_awaited and self._done:  # it ended just before that
-                self.look()
+                self.report_written()
 
-    def look(self) -> None:
+    def report_written(self) -> None:
         """Tell the core what has been written meanwhile. In order: what ends while it is being told comes after that."""
         if self._is_telling:
             return
@@ -148,7 +148,7 @@ class Persistence:
         if not isinstance(error, NoSpace):
             self._core.fail(error)
             return
-        self.look()
+        self.report_written()
         if not self._is_over:
             self._core.no_room(error)
 
@@ -157,10 +157,10 @@ class Persistence:
     def _install(self) -> None:
         """Let a received snapshot take the place of the store, and then of the log."""
         wanted = self._held_back[0][0].snapshot
-        place = wanted.index if wanted is not None else 0
-        snapshot = next((one for one in self._snapshots.kept if one.place == place), None)
+        last_index = wanted.index if wanted is not None else 0
+        snapshot = next((one for one in self._snapshots.kept if one.last_index == last_index), None)
         if snapshot is None:
-            self._core.fail(BrokenInvariant(f"The snapshot of entry {place} is missing and cannot be installed."))
+            self._core.fail(BrokenInvariant(f"The snapshot of entry {last_index} is missing and cannot be installed."))
             return
         self._core.installing(begins=True)
         self._is_replacing = True

@@ -26,13 +26,13 @@ class ServedMember(ABC):
     Attributes:
         machine: its store.
         runtime: its part in the log.
-        beside: publishes the state of the store to local replicas.
+        staleness_publisher: publishes the state of the store to local replicas.
         waits_for: why the node takes no part in its cluster yet.
     """
 
     machine: Machine
     runtime: LogDriver
-    beside: StalenessPublisher
+    staleness_publisher: StalenessPublisher
 
     def __init__(self, config: NodeConfig, folder: DataFolder) -> None:
         self.config = config
@@ -119,9 +119,9 @@ class ServedMember(ABC):
         """Return what this process has done with the store that counts."""
         return self.machine.store.counters
 
-    def look(self, what: str, do: Callable[[Any, Environment], None]) -> None:
+    def read_transaction(self, what: str, do: Callable[[Any, Environment], None]) -> None:
         """Run a function in a read transaction of the current store."""
-        self.machine.store.look(what, do)
+        self.machine.store.read_transaction(what, do)
 
     def read(self, name: str, *arguments: Any) -> Any:
         """Read what this node has, whether it is current or not: for operators."""

@@ -110,10 +110,10 @@ class SnapshotKeeper:
 
     # --- Making -------------------------------------------------------------------------------------------------------
 
-    def look(self) -> None:
+    def snapshot_if_due(self) -> None:
         """Make a snapshot if enough has happened since the last one."""
         latest, self._has_received = self._snapshots.latest, False
-        entries = self._machine.applied_index - (latest.place if latest is not None else 0)
+        entries = self._machine.applied_index - (latest.last_index if latest is not None else 0)
         store_bytes = self._room.store_bytes
         if (
             4 * store_bytes < 3 * self._peak_bytes
@@ -130,7 +130,7 @@ class SnapshotKeeper:
                 self.make()
         if not self._is_making and not self._is_measuring and not self.is_installing:
             self._is_measuring = True
-            self._scheduler.in_thread(THREAD, self._space.look, self._measured)
+            self._scheduler.in_thread(THREAD, self._space.measure, self._measured)
 
     def hurry(self) -> None:
         """Make a snapshot now, before the next :meth:`look`, if so much was applied that the journal grows too long."""
@@ -176,7 +176,7 @@ class SnapshotKeeper:
         if self._is_making or self.is_installing:
             return
         self._is_making = True
-        self._scheduler.in_thread(THREAD, lambda: self._space.look(makes_snapshot=True), self._prepared)
+        self._scheduler.in_thread(THREAD, lambda: self._space.measure(makes_snapshot=True), self._prepared)
 
     def _prepared(self, room: Room | Exception) -> None:
         self._measured(room)
@@ -212,7 +212,7 @@ class SnapshotKeeper:
                 copy.__exit__(None, None, None)
             if drops_history:
                 self._snapshots.keep_newest()
-            return self._space.look()
+            return self._space.measure()
 
         self._scheduler.in_thread(THREAD, write, lambda result: self._made(snapshot, result))
         return True
@@ -280,24 +280,24 @@ class SnapshotKeeper:
         if under_way is not None:
             self._end(request.to, arrived=None)
         snapshot = self._snapshots.latest
-        if snapshot is None or snapshot.place < request.snapshot.index:
+        if snapshot is None or snapshot.last_index < request.snapshot.index:
             self._core.report_snapshot(request.to, arrived=False)
             return
         self._counter += 1
         request = request._replace(snapshot=snapshot.meta)
         sending = _Sending(request, request.term << 32 | self._counter & 0xFFFFFFFF)
         self._sendings[request.to] = sending
-        logger.info("Sending the snapshot of entry %d to %s", snapshot.place, request.to)
+        logger.info("Sending the snapshot of entry %d to %s", snapshot.last_index, request.to)
 
         def begin() -> list[SnapshotBegin | SnapshotChunk]:
             if snapshot not in self._snapshots.kept:
-                raise StorageError(f"The snapshot of entry {snapshot.place} was replaced by a newer one.")
+                raise StorageError(f"The snapshot of entry {snapshot.last_index} was replaced by a newer one.")
             sending.sender = SnapshotSender(self._snapshots, snapshot, sending.number)
             return sending.sender.messages()
 
         self._scheduler.in_thread(THREAD, begin, lambda found: self._send_messages(sending, found))
         if self._timer is None:
-            self._timer = self._scheduler.call_later(self._settings.transfer_retry_ms, self._look_at_sendings)
+            self._timer = self._scheduler.call_later(self._settings.transfer_retry_ms, self._check_transfers)
 
     def _send_messages(self, sending: _Sending, found: list[SnapshotBegin | SnapshotChunk] | Exception) -> None:
         peer = sending.request.to
@@ -335,7 +335,7 @@ class SnapshotKeeper:
 
         self._scheduler.in_thread(THREAD, work, lambda found: self._send_messages(sending, found))
 
-    def _look_at_sendings(self) -> None:
+    def _check_transfers(self) -> None:
         for peer, sending in list(self._sendings.items()):
             sender = sending.sender
             if sender is not None and sender.state == REFUSED:
@@ -347,7 +347,7 @@ class SnapshotKeeper:
             sending.is_heard = False
         self._timer = None
         if self._sendings:
-            self._timer = self._scheduler.call_later(self._settings.transfer_retry_ms, self._look_at_sendings)
+            self._timer = self._scheduler.call_later(self._settings.transfer_retry_ms, self._check_transfers)
 
     def stop_sending(self) -> None:
         """This node leads no more."""
@@ -383,7 +383,7 @@ class SnapshotKeeper:
             if not isinstance(request, SnapshotRequest) or request.sender != peer:
                 raise BadMessage(f"A snapshot from {peer} arrived without its request.")
             message = SnapshotBegin(*_checked(fields[1:], (int, int, int, str, int)))
-            if (message.place, message.term) != (request.snapshot.index, request.snapshot.term):
+            if (message.last_index, message.term) != (request.snapshot.index, request.snapshot.term):
                 raise BadMessage(f"A snapshot from {peer} does not match its request.")
             self._requests = {message.transfer: request}
         else:
@@ -408,7 +408,7 @@ class SnapshotKeeper:
         if ack.state == DONE and request is not None and not self.is_installing:
             del self._requests[ack.transfer]
             latest = self._snapshots.latest
-            if latest is not None and latest.place > request.snapshot.index:
+            if latest is not None and latest.last_index > request.snapshot.index:
                 request = request._replace(snapshot=latest.meta)
             self._has_received = True
             self._core.step(request)

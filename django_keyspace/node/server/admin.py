@@ -72,18 +72,18 @@ class Control:
 
     Attributes:
         links: the links to the other nodes; None for a node that runs alone.
-        beside: tells processes of this host about the store.
+        staleness_publisher: tells processes of this host about the store.
         warnings: returns what else an operator should know, as sentences.
-        second_places: returns where members were seen a second time, by their ids.
+        duplicate_addresses: returns where members were seen a second time, by their ids.
         handlers: who answers the other requests of ``operations.CONTROLS``, by name.
     """
 
     def __init__(self, server: AdminServer) -> None:
         self._server = server
         self.links: NodeLinks | None = None
-        self.beside: StalenessPublisher | None = None
+        self.staleness_publisher: StalenessPublisher | None = None
         self.handlers: dict[str, Handler] = {}
-        self.second_places: Callable[[], dict[str, str]] = dict
+        self.duplicate_addresses: Callable[[], dict[str, str]] = dict
         self.warnings: Callable[[], list[str]] = list
 
     @property
@@ -108,9 +108,9 @@ class Control:
             if call[0] == "node_status":
                 done(self.status())
             elif call[0] == "node_store":
-                if self.beside is None:
+                if self.staleness_publisher is None:
                     raise NotSupported(f"Node {self._server.config.node_id} does not expose the location of its store.")
-                done(self.beside.answer())
+                done(self.staleness_publisher.answer())
             elif call[0] == "node_digest":
                 self._cluster().digest(done)
             elif call[0] in MEMBER_CHANGES:
@@ -161,7 +161,7 @@ class Control:
             connected = self.links.connected() if self.links is not None else []
             versions = self.links.entry_versions if self.links is not None else {}
             found |= runtime.describe(connected, versions)
-            doubles = self.second_places()
+            doubles = self.duplicate_addresses()
             for member in found["members"]:
                 member["second_place"] = doubles.get(member["id"])
             if self.links is not None and self.links.removed is not None:

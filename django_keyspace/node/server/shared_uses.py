@@ -71,13 +71,13 @@ class SharedUses:
     def _usage(self) -> Usage:
         """Return this node's access statistics. A follower starts collecting them at the same fill level as the leader."""
 
-        def look(txn: Any, environment: Environment) -> Usage:
+        def read_usage(txn: Any, environment: Environment) -> Usage:
             usage = environment.usage
             if not usage.size:
                 usage.begin(environment.data_bytes(txn), self._runtime.log_time_ms())
             return usage
 
-        return self._store().look("uses", look)
+        return self._store().read_transaction("uses", read_usage)
 
     def _tell(self) -> None:
         """Send the next part to the leader, if there is something to tell."""

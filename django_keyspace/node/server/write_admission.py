@@ -152,7 +152,7 @@ class WriteAdmission:
         """Return what a call needs, going by this node's copy of the store."""
         estimate = Estimate(self._service.hello.frame_bytes_max, self._pending, decompresses)
         with suppress(StorageError):  # the store is being replaced or is damaged, which the call itself will report
-            self._service.store.look("estimate", partial(estimate.add, unwrap_once(call)))
+            self._service.store.read_transaction("estimate", partial(estimate.add, unwrap_once(call)))
         return estimate
 
     def propose(self, call: Call, size_bytes: int, estimate: Estimate, done: Done) -> None:

@@ -210,8 +210,8 @@ def snapshot_to_start_from(snapshots: SnapshotStore, first_index: int, remedy: s
         DamagedSnapshot: there is none, and the journal alone is not enough.
     """
     snapshot = snapshots.newest_sound()
-    place = snapshot.place if snapshot is not None else 0
-    if place + 1 < first_index:
+    last_index = snapshot.last_index if snapshot is not None else 0
+    if last_index + 1 < first_index:
         raise DamagedSnapshot(
             f"The store cannot be rebuilt: the journal begins at entry {first_index}, and no valid snapshot covers the "
             f"earlier entries. Nothing was changed. To let the node join again as a fresh learner: {remedy}"

@@ -45,14 +45,14 @@ class Snapshot(NamedTuple):
     """The header of a snapshot.
 
     Attributes:
-        place: the index of the last entry that it covers.
+        last_index: the index of the last entry that it covers.
         term: that entry's term.
         membership: the members at that index.
         log_ms: the log clock there.
         cluster: the cluster's id.
     """
 
-    place: int
+    last_index: int
     term: int
     membership: Membership
     log_ms: int = 0
@@ -61,24 +61,24 @@ class Snapshot(NamedTuple):
     @property
     def meta(self) -> SnapshotMeta:
         """The snapshot as the consensus core describes it."""
-        return SnapshotMeta(self.place, self.term, self.membership)
+        return SnapshotMeta(self.last_index, self.term, self.membership)
 
     @property
     def file_name(self) -> str:
         """The name of its file."""
-        return f"{self.place:020d}-{self.term:020d}.snapshot"
+        return f"{self.last_index:020d}-{self.term:020d}.snapshot"
 
     def pack(self) -> bytes:
         """The head's bytes."""
-        fields = (self.place, self.term, self.membership.to_bytes(), self.log_ms, self.cluster)
+        fields = (self.last_index, self.term, self.membership.to_bytes(), self.log_ms, self.cluster)
         packed: bytes = msgpack.packb(fields)
         return packed
 
 
 def _unpack(data: bytes) -> Snapshot:
     try:
-        place, term, membership, log_ms, cluster = msgpack.unpackb(data)
-        return Snapshot(place, term, membership_from_bytes(membership), log_ms, cluster)
+        last_index, term, membership, log_ms, cluster = msgpack.unpackb(data)
+        return Snapshot(last_index, term, membership_from_bytes(membership), log_ms, cluster)
     except (ValueError, TypeError, BadMessage) as error:
         raise DamagedSnapshot(f"The header of a snapshot cannot be read: {error}.") from error
 
@@ -256,10 +256,10 @@ class SnapshotStore:
             if name.endswith(NEW_SUFFIX):
                 disk.remove(self.path(name))
             elif FILE_NAME.fullmatch(name):
-                self._look_at(name)
+                self._load_file(name)
         disk.sync_folder(folder)
 
-    def _look_at(self, name: str) -> None:
+    def _load_file(self, name: str) -> None:
         try:
             with SnapshotReader(self.disk, self.path(name)) as reader:
                 if reader.snapshot.file_name != name:
@@ -280,7 +280,7 @@ class SnapshotStore:
     @property
     def compactable_index(self) -> int:
         """The index up to which the journal may be compacted: the older snapshot's, or the one left by :meth:`keep_newest`."""
-        return max(self.kept[-KEPT].place if len(self.kept) >= KEPT else 0, self._superfluous_index)
+        return max(self.kept[-KEPT].last_index if len(self.kept) >= KEPT else 0, self._superfluous_index)
 
     def build(self, snapshot: Snapshot, pieces: Iterable[bytes]) -> None:
         """Make a snapshot. May run on a thread of its own, while the store is used.
@@ -299,7 +299,7 @@ class SnapshotStore:
 
     def adopt(self, temporary: str, snapshot: Snapshot) -> None:
         """Add a complete, verified and synced file, and remove the snapshots that are no longer kept."""
-        if self.kept and snapshot.place <= self.kept[-1].place:
+        if self.kept and snapshot.last_index <= self.kept[-1].last_index:
             self.disk.remove(temporary)
             return
         self.disk.rename(temporary, self.path(snapshot.file_name))
@@ -324,7 +324,7 @@ class SnapshotStore:
             while len(self.kept) > 1:
                 self.disk.remove(self.path(self.kept.pop(0).file_name))
             self.disk.sync_folder(self.folder)
-            self._superfluous_index = self.kept[0].place
+            self._superfluous_index = self.kept[0].last_index
 
     def reader(self, snapshot: Snapshot) -> SnapshotReader:
         """Return a reader for a snapshot, to be used as a context manager."""

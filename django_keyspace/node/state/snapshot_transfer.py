@@ -31,7 +31,7 @@ class SnapshotBegin(NamedTuple):
     """Leader to follower, before the first chunk: which snapshot, and how large its file is."""
 
     transfer: int
-    place: int
+    last_index: int
     term: int
     cluster: str
     size_bytes: int
@@ -110,8 +110,8 @@ class SnapshotSender:
         if self.state != MORE:
             return found
         if self._sent < 0:
-            place, term = self.snapshot.place, self.snapshot.term
-            found.append(SnapshotBegin(self.transfer, place, term, self.snapshot.cluster, self._size))
+            last_index, term = self.snapshot.last_index, self.snapshot.term
+            found.append(SnapshotBegin(self.transfer, last_index, term, self.snapshot.cluster, self._size))
             self._sent = self.acknowledged
         while self._sent < self._size and self._sent + self._chunk_bytes <= self.acknowledged + self._window_bytes:
             data = self._file.read_at(self._sent, min(self._chunk_bytes, self._size - self._sent))
@@ -206,17 +206,17 @@ class SnapshotReceiver:
         if begin.transfer < self._newest:
             return None  # a delayed message of a superseded transfer
         self._newest = begin.transfer
-        if begin.place <= applied_index:
+        if begin.last_index <= applied_index:
             return self._refuse(begin.transfer, f"this node has applied {applied_index} already")
         if self._cluster and begin.cluster != self._cluster:
             return self._refuse(
                 begin.transfer, f"it belongs to cluster {begin.cluster!r:.80}, and this node to {self._cluster!r:.80}"
             )
         kept = self._snapshots.latest
-        if kept is not None and kept.place >= begin.place:
+        if kept is not None and kept.last_index >= begin.last_index:
             # It came for an earlier leader, and was not installed. A later one holds all that this one does, if it is sound.
             kept = self._snapshots.newest_sound()
-            if kept is not None and kept.place >= begin.place:
+            if kept is not None and kept.last_index >= begin.last_index:
                 self.cancel()
                 self._require_room(begin.size_bytes)
                 self._last = SnapshotAck(begin.transfer, begin.size_bytes, DONE)
@@ -265,9 +265,9 @@ class SnapshotReceiver:
                 for _ in reader:
                     pass
                 snapshot = reader.snapshot
-            if (snapshot.place, snapshot.term, snapshot.cluster) != (begin.place, begin.term, begin.cluster):
+            if (snapshot.last_index, snapshot.term, snapshot.cluster) != (begin.last_index, begin.term, begin.cluster):
                 raise DamagedSnapshot(
-                    f"The snapshot has index {snapshot.place} and term {snapshot.term}, not what was announced."
+                    f"The snapshot has index {snapshot.last_index} and term {snapshot.term}, not what was announced."
                 )
         except DamagedSnapshot as error:
             return self._refuse(begin.transfer, str(error))

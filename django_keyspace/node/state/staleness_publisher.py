@@ -27,8 +27,8 @@ from django_keyspace.store.files.staleness_record import (
     ENDED,
     FRESHNESS_FILE,
     LIFE_BYTES,
-    LOOK_MS,
     READABLE,
+    REFRESH_MS,
     Freshness,
 )
 
@@ -37,7 +37,7 @@ logger = logging.getLogger("django_keyspace.node")
 INTERVAL_MS_LEAST: Final = 20
 INTERVAL_MS_MOST: Final = 200
 ALONE_INTERVAL_MS: Final = 100
-FORGET_MS: Final = 3 * LOOK_MS
+FORGET_MS: Final = 3 * REFRESH_MS
 """Within this time, local readers notice that the node has restarted."""
 
 
@@ -143,7 +143,7 @@ class StalenessPublisher:
 
     Arguments:
         folder: the node's data folder.
-        look: returns the store's position, or None while the store must not be read. Called on the loop's thread.
+        position: returns the store's position, or None while the store must not be read. Called on the loop's thread.
         scheduler: the node's.
         interval_ms: how often to write.
         facts: returns the rest of the reply to ``node_store``, including the generation and the store's folder.
@@ -154,7 +154,7 @@ class StalenessPublisher:
     def __init__(
         self,
         folder: Path,
-        look: Callable[[], StorePosition | None],
+        position: Callable[[], StorePosition | None],
         scheduler: Scheduler,
         interval_ms: int,
         facts: Callable[[], dict[str, Any]],
@@ -162,7 +162,7 @@ class StalenessPublisher:
         boot_ms: Callable[[], int] = clock.boot_ms,
     ) -> None:
         self._folder = folder
-        self._look = look
+        self._read_position = position
         self._scheduler = scheduler
         self._interval_ms = min(max(interval_ms, INTERVAL_MS_LEAST), INTERVAL_MS_MOST)
         self._facts = facts
@@ -260,7 +260,7 @@ class StalenessPublisher:
 
     def _record(self) -> Freshness:
         boot_ms = self._boot_ms()  # read first, so that the position is at least this fresh
-        seen = self._look()
+        seen = self._read_position()
         if seen is None:
             return self._unreadable(0, boot_ms)
         age_ms = UNKNOWN_AGE_MS if seen.age_ms is None else seen.age_ms
@@ -289,7 +289,7 @@ class LoneStore(Protocol):
         """The log clock now."""
 
 
-def beside_alone(
+def standalone_publisher(
     config: NodeConfig, folder: Path, path: str, store: LoneStore, scheduler: Scheduler
 ) -> StalenessPublisher:
     """Return the publisher of a standalone node. Its store has every acknowledged write, so local reads are safe.

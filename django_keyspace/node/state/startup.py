@@ -66,9 +66,9 @@ def _bring_together(machine: Machine, journal: Journal, snapshots: SnapshotStore
             logger.info("Rebuilding the store from the journal")
             machine.begin()
         else:
-            logger.info("Rebuilding the store from the snapshot of entry %d", snapshot.place)
+            logger.info("Rebuilding the store from the snapshot of entry %d", snapshot.last_index)
             machine.install(snapshots, snapshot)
-            _take_over(snapshot.place, journal, snapshots)
+            _take_over(snapshot.last_index, journal, snapshots)
     journal.require_reaches(machine.applied_index)
 
 
@@ -76,6 +76,6 @@ def _take_over(applied_index: int, journal: Journal, snapshots: SnapshotStore) -
     """Finish the installation of a snapshot that a crash has interrupted between store and journal."""
     if applied_index <= journal.hard_state().commit:
         return
-    installed = next((snapshot for snapshot in snapshots.kept if snapshot.place == applied_index), None)
+    installed = next((snapshot for snapshot in snapshots.kept if snapshot.last_index == applied_index), None)
     if installed is not None:
         journal.restore(installed.meta)

@@ -248,10 +248,10 @@ class Machine:
         self._generations.install(snapshots, snapshot, self._boot_id)
         self._open_store()  # unless _retire() has done so
         self.is_trustworthy = True
-        if self.applied_index != snapshot.place:
+        if self.applied_index != snapshot.last_index:
             raise DamagedSnapshot(
                 f"The snapshot {snapshot.file_name} holds a store that has applied entry {self.applied_index}, not "
-                f"{snapshot.place}. The node has to stop."
+                f"{snapshot.last_index}. The node has to stop."
             )
 
     def close(self, clean: bool = True) -> None:

@@ -107,7 +107,7 @@ def is_lost(txn: Any, store: Environment, database: int, key: bytes, collection_
 class LostPages:
     """Looks for pages without a record, a portion of the store's collections at a time."""
 
-    _OWNERS_PER_LOOK: Final = 250
+    _OWNERS_PER_SCAN: Final = 250
     _FOUND_MAX: Final = 50
 
     def __init__(self) -> None:
@@ -121,7 +121,7 @@ class LostPages:
         for seen, (row, key) in enumerate(rows):
             if not row.startswith(OWNERS):
                 break
-            if seen == self._OWNERS_PER_LOOK or len(lost) == self._FOUND_MAX:
+            if seen == self._OWNERS_PER_SCAN or len(lost) == self._FOUND_MAX:
                 self._start = row
                 break
             (database,), collection_id = _DATABASE.unpack_from(row, len(OWNERS)), row[-ID_BYTES:]

@@ -31,7 +31,7 @@ class ReaderWatch:
         self._told: set[tuple[str, str, str]] = set()
         self.oldest_s = 0.0
 
-    def look(self, table: str, last_transaction: int, now_s: float) -> None:
+    def check(self, table: str, last_transaction: int, now_s: float) -> None:
         """Check the reader table, and log transactions that have become too old.
 
         Arguments:

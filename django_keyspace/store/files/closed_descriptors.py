@@ -16,7 +16,7 @@ from typing import Final
 from django_keyspace._utils.file_identity import Identity as Identity
 from django_keyspace._utils.file_identity import identity_of as identity_of
 
-_LOOKED_AT: Final = 256
+_DESCRIPTORS_CHECKED: Final = 256
 
 
 def close_unless_reused(descriptor: int, identity: Identity | None) -> None:
@@ -34,7 +34,7 @@ def find_descriptors(files: Collection[Identity], count: int, first: int) -> dic
         first: the lowest number that was free before.
     """
     found: dict[int, Identity] = {}
-    for descriptor in range(first, first + _LOOKED_AT):
+    for descriptor in range(first, first + _DESCRIPTORS_CHECKED):
         identity = identity_of(descriptor)
         if identity is not None and identity in files:
             found[descriptor] = identity

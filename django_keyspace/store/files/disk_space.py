@@ -68,7 +68,7 @@ class DiskLimit:
         self._refusals = self._writes = 0
         self._last_refusal_s = 0.0
 
-    def look(self, data_bytes: Callable[[], int]) -> int | None:
+    def measure(self, data_bytes: Callable[[], int]) -> int | None:
         """Look at the disk, as is done once a second.
 
         Arguments:

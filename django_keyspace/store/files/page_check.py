@@ -175,16 +175,16 @@ class LmdbFile:
             limit_s: stop after so many seconds. Each commit replaces the upper pages, so these show best whether a state is
                 still there.
         """
-        ends_s, looked_at = steady_s() + limit_s, 0
+        ends_s, examined = steady_s() + limit_s, 0
         # The number of each page, and whether its tree has values with pages of their own.
         level = [(root, True) for root in (self._free_root, self._main_root) if root != _NO_PAGE]
         while level:
             below: list[tuple[int, bool]] = []
             for number, has_overflow in sorted(level):  # in the order of the file
-                looked_at += 1
-                if looked_at > self.last_page:
+                examined += 1
+                if examined > self.last_page:
                     raise lmdb.CorruptedError("a page leads back to itself")
-                if looked_at > _CHECKED_PAGES_MIN and steady_s() > ends_s:
+                if examined > _CHECKED_PAGES_MIN and steady_s() > ends_s:
                     return
                 kind, page = self._page(number)
                 if kind == _BRANCH:
@@ -238,10 +238,10 @@ class LmdbFile:
     def _leaves(self, root: int) -> Iterator[bytes]:
         """The leaf pages of a tree, in order."""
         waiting = [root] if root != _NO_PAGE else []
-        looked_at = 0
+        examined = 0
         while waiting:
-            looked_at += 1
-            if looked_at > self.last_page:
+            examined += 1
+            if examined > self.last_page:
                 raise lmdb.CorruptedError("a page leads back to itself")
             kind, page = self._page(waiting.pop())
             if kind == _LEAF:

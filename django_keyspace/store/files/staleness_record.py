@@ -19,7 +19,7 @@ READABLE: Final = 1
 """The store is at a place in the log that the node may show."""
 ENDED: Final = 2
 """The node has ended, and will not write again."""
-LOOK_MS: Final = 10
+REFRESH_MS: Final = 10
 """How long readers cache the record before they read the file again."""
 
 _MAGIC: Final = b"kfr1"

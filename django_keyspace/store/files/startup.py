@@ -68,7 +68,7 @@ def open_with_lock(
             try:
                 lock.acquire(_SETTLED_WAIT_S)
             except LockTimeout:
-                if (environment := open_beside_writer(folder, options)) is not None:
+                if (environment := open_while_locked(folder, options)) is not None:
                     return environment, lock
                 wait_s -= _SETTLED_WAIT_S
         if not lock.is_mine():
@@ -228,7 +228,7 @@ def _moment(time_ms: int) -> str:
     return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(" ", "milliseconds")
 
 
-def open_beside_writer(folder: Folder, options: StoreOptions) -> Environment | None:
+def open_while_locked(folder: Folder, options: StoreOptions) -> Environment | None:
     """Open a store for reading while another process holds the writer lock. The first write opens it again.
 
     Returns:

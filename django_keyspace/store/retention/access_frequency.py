@@ -314,7 +314,7 @@ class Usage:
 
     # ------------------------------------------------------------------------------------------------ the file
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Map the file that lies there now, and add to its figures what this process has counted."""
         is_told = self._told == (self.hits, self.misses)
         self._attach()
@@ -344,7 +344,7 @@ class Usage:
 
     def close(self) -> None:
         """Let go of the file. It stays mapped until reads that are under way have ended."""
-        self.look()
+        self.refresh()
         self.scores = self._tables = self._figures = self._format_1 = None
 
     def _attach(self) -> None:

@@ -115,7 +115,7 @@ class Admission:
         if incoming < self.room_bytes:
             return None  # nearly every write ends here; needs_plan() asks the same
         incoming = max(incoming, context.store.page_bytes)
-        used = self._look(context, incoming)
+        used = self._measure_fill(context, incoming)
         if limit >> 6 <= incoming < limit:
             refusal = self._disk_refuses(used, incoming)
             if refusal is not None:
@@ -173,7 +173,7 @@ class Admission:
             The addresses for an ``evict`` before the operations, and as :meth:`admit`.
         """
         incoming = max(sum(map(incoming_bytes, calls)), context.store.page_bytes)
-        used = self._look(context, incoming)
+        used = self._measure_fill(context, incoming)
         if not self._is_full or not any(map(grows, calls)):
             return [], None
         now_ms = context.log_time_ms
@@ -197,7 +197,7 @@ class Admission:
         stored = context.txn.get(address[1], None, context.databases[address[0]])
         return stored is not None and unpack_header(stored)[3] <= self._planned_revision
 
-    def _look(self, context: WriteContext, incoming: int) -> int:
+    def _measure_fill(self, context: WriteContext, incoming: int) -> int:
         """The fill of the store in bytes; notes whether it leaves too little room."""
         used = context.store.used_bytes(context.txn, has_written=context.changed)
         self._watch_file(context.store.file_bytes)

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 SLICE_RECORDS: Final = 1000
 """Deleting so many takes a few milliseconds, for which other writers wait."""
-_LOOK_RECORDS: Final = 20_000
+_SCAN_RECORDS: Final = 20_000
 """So many records are looked at in one read transaction: while it lives, the map cannot grow and the process cannot fork."""
 _EVICTABLE: Final = int(Flag.EVICTABLE)
 
@@ -34,7 +34,7 @@ def clear_evictable(store: Store, database: int, wait_s: float) -> int:
     """
     is_within = store.is_writing  # an outer call of this thread starts over: once is enough
     deleted = None if is_within else delete_evictable(store, store, database, wait_s)
-    if deleted is not None and not store.look(
+    if deleted is not None and not store.read_transaction(
         "clear", lambda txn, environment: txn.stat(environment.overlay)["entries"]
     ):
         return deleted
@@ -64,11 +64,13 @@ def delete_evictable(
     Returns:
         The number of records deleted. None if one ``clear`` is as good.
     """
-    if not always and not store.look("clear", lambda txn, environment: _goes_in_slices(txn, environment, database)):
+    if not always and not store.read_transaction(
+        "clear", lambda txn, environment: _goes_in_slices(txn, environment, database)
+    ):
         return None
     deleted, key = 0, b""
     while True:
-        found, next_key = _evictable_from(store, database, key, 1, _LOOK_RECORDS)
+        found, next_key = _evictable_from(store, database, key, 1, _SCAN_RECORDS)
         if found:
             number, next_key = _delete_slice(store, orderer, database, found[0], wait_s)
             deleted += number
@@ -112,4 +114,4 @@ def _evictable_from(
             more = cursor.next()
         return found, bytes(cursor.key()) if more else None
 
-    return store.look("clear", do)
+    return store.read_transaction("clear", do)

@@ -48,7 +48,7 @@ _SHORT_ROUNDS: Final = 32
 """After a full search has found almost only recently read records, this many rounds search less."""
 _PLACES_KEPT: Final = 16
 _WORTHS_KEPT: Final = 512
-_LOOK_ROUNDS: Final = 8
+_REFRESH_ROUNDS: Final = 8
 """After so many rounds, what is known of the whole store is looked at anew."""
 _SCALE: Final = 256
 """Makes whole numbers of logarithms."""
@@ -99,7 +99,7 @@ class Evictor:
         self._numbers: list[int] = []
         self._least: Worth = (_IDLE, UNKNOWN - 1, 0, 0)  # below all records: the first round takes a sample
         self._stride = self._entries = 1
-        self._looked_at = self._revision = self._new_after = self._rounds = self._short_until = 0
+        self._rows_scanned = self._revision = self._new_after = self._rounds = self._short_until = 0
         self._places: deque[Address] = deque(maxlen=_PLACES_KEPT)  # where stretches last found victims
         self._worths: deque[Worth] = deque(maxlen=_WORTHS_KEPT)
 
@@ -187,8 +187,8 @@ class Evictor:
 
     def _walk(self, context: WriteContext, generator: random.Random) -> Iterator[tuple[Address, int]]:
         """Yield victims: those below the threshold first, then the least valuable of the records that the hand has passed."""
-        if self._rounds % _LOOK_ROUNDS == 0 or not self._numbers:
-            self._look(context)
+        if self._rounds % _REFRESH_ROUNDS == 0 or not self._numbers:
+            self._refresh_threshold(context)
         self._rounds += 1
         if not self._numbers:
             return
@@ -199,9 +199,9 @@ class Evictor:
             for stretch in range(stretches):
                 if len(passed) >= self._entries:
                     break
-                rows = self._looked_at
+                rows = self._rows_scanned
                 is_barren = yield from self._stretch(context, passed)
-                if self._looked_at - rows >= _STRETCH_ROWS_MAX:
+                if self._rows_scanned - rows >= _STRETCH_ROWS_MAX:
                     return
                 if is_barren:
                     self._jump(context, generator, stretch % 3)
@@ -228,22 +228,22 @@ class Evictor:
             self._database, self._key = self._numbers[0], b""
         database, least, barren, has_found = self._database, self._least, 0, False
         cursor = context.txn.cursor(db=context.databases[database])
-        weigh, last_row = self._weigher(context, database), self._looked_at + _STRETCH_ROWS_MAX
+        weigh, last_row = self._weigher(context, database), self._rows_scanned + _STRETCH_ROWS_MAX
         for key, record in cursor if cursor.set_range(self._key or b"\0") else ():
             worth = weigh(key, record)
             barren += 1
             if worth is not None:
                 address = database, key
                 passed[address] = worth
-                self._looked_at += 1
-                if self._looked_at % self._stride == 0 and worth[0] == _IDLE:
+                self._rows_scanned += 1
+                if self._rows_scanned % self._stride == 0 and worth[0] == _IDLE:
                     self._worths.append(worth)
                 if worth <= least:
                     if not has_found:
                         self._places.append(address)
                     barren, has_found, self._key = 0, True, key
                     yield address, context.store.footprint(len(key) + size_of(record))
-                    if self._looked_at >= last_row:
+                    if self._rows_scanned >= last_row:
                         return False
             if barren >= _BARREN_MAX:
                 return True
@@ -264,7 +264,7 @@ class Evictor:
         self._revision = context.store.read_meta(context.txn).revision
         self._new_after = context.store.usage.new_after(self._revision, records)
 
-    def _look(self, context: WriteContext) -> None:
+    def _refresh_threshold(self, context: WriteContext) -> None:
         """Find the databases with evictable records, and compute the threshold from the sample."""
         databases = context.store.databases
         self._numbers = [number for number in databases if has_evictable(context, number)]

@@ -117,7 +117,7 @@ class ViewTransaction:
 
     def delete(self, key: bytes, value: bytes = b"", db: Any = None) -> bool:
         """Delete a key. Returns whether it existed."""
-        is_there = self.look(key, db) is not None
+        is_there = self.peek(key, db) is not None
         if is_there:
             self._note(db, bytes(key), None)
         return is_there
@@ -135,7 +135,7 @@ class ViewTransaction:
                 figures["entries"] += (record is not None) - (self.base.get(key, None, db) is not None)
         return figures
 
-    def look(self, key: bytes, db: Any) -> bytes | None:
+    def peek(self, key: bytes, db: Any) -> bytes | None:
         """Like :meth:`get`, but do not record the read."""
         changes = self._changes.get(id(db))
         if changes is not None and key in changes.records:
@@ -230,7 +230,7 @@ class ViewCursor:
 
     def value(self) -> bytes:
         """Return the current record."""
-        return (self._view.look(self._key, self._db) if self._key is not None else None) or b""
+        return (self._view.peek(self._key, self._db) if self._key is not None else None) or b""
 
     def first(self) -> bool:
         """Move to the first key."""

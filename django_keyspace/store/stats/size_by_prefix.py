@@ -103,7 +103,7 @@ def survey(store: Store, pause: Callable[[], None]) -> Contents:
     for database in (*numbers, *(MODELS_BASE + number for number in numbers)):
         after = b""
         while True:
-            rows = store.look("survey", partial(_slice, database, after))
+            rows = store.read_transaction("survey", partial(_slice, database, after))
             for key, size_bytes in rows:
                 contents.add(database, key, size_bytes)
             if len(rows) < SLICE_RECORDS:

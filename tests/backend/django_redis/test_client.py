@@ -135,7 +135,7 @@ def test_an_interrupted_transaction_leaves_no_state(cache, client, monkeypatch):
 
     client.ping()
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(cache._runtime.engine, "execute", interrupt)
+        patch.setattr(cache._alias_state.engine, "execute", interrupt)
         client.pipeline().set("a", 1).execute()
     assert client.get("a") is None
 
@@ -194,7 +194,7 @@ def test_collection_methods_during_an_outage(closed_port):
 
 
 def test_limits_apply_in_every_form(cache, client):
-    too_large = b"x" * (cache._runtime.codec.limit_bytes + 1)
+    too_large = b"x" * (cache._alias_state.codec.limit_bytes + 1)
     for words in [("SET", "", 1), ("GET", "k" * 1025), ("SET", "a", too_large), ("SADD", "a", *range(20_001))]:
         with pytest.raises(redis.ResponseError):
             client.execute_command(*words)
@@ -211,7 +211,7 @@ def test_the_client_follows_its_cache_to_a_temporary_store(store_folder, tmp_pat
     cache, other = DjangoRedisCache(store_folder, {}), DjangoRedisCache(tmp_path / "other", {})
     client = cache.client.get_client()
     client.set("real", 1)
-    cache._attach(other._runtime)
+    cache._attach(other._alias_state)
     client.flushall()
     assert DjangoRedisCache(store_folder, {}).client.get_client().get("real") == b"1"
     other.shutdown()

@@ -119,7 +119,7 @@ def storm(folder: str, children: int, threads: int) -> None:
     over.set()
     for thread in busy:
         thread.join()
-    store = cache._runtime.engine.store
+    store = cache._alias_state.engine.store
     stale = store.check_readers()
     say(
         {
@@ -143,7 +143,7 @@ def _busy_transaction(cache: Any) -> Iterator[threading.Thread]:
     from django_keyspace.store.queries import READS
 
     inside, over = threading.Event(), threading.Event()
-    store = cache._runtime.engine.store
+    store = cache._alias_state.engine.store
 
     def long_read(txn: Any, environment: Any, now_ms: int) -> str:
         inside.set()
@@ -179,7 +179,7 @@ def _use(cache: Any) -> str:
 
 def _rest(cache: Any) -> None:
     """Stop the upkeep thread: it, too, would rightly make an unannounced fork unsafe, once in a while."""
-    cache._runtime.engine.store._maintenance.stop()
+    cache._alias_state.engine.store._maintenance.stop()
 
 
 def fork_quietly(folder: str, how: str) -> None:

@@ -124,7 +124,7 @@ def wait_for_lock(folder: str, timeout_ms: int) -> None:
 def use_while_growing(folder: str, writes: int, options: dict[str, Any]) -> None:
     """Read and write small things; or, with ``writes``, write so much that the map must grow."""
     cache = make_cache(folder, timeout_ms=30_000, **options)
-    store = cache._runtime.engine.store
+    store = cache._alias_state.engine.store
     cache.add("counted", 0)
     cache.get("counted")
     maps = [cache.status()["map_bytes"]]
@@ -217,7 +217,7 @@ def first_process_of_a_namespace(folder: str) -> None:
     """Use the store, and tell this process's id as it sees it; keep a transaction open until told to end it."""
     cache = make_cache(folder)
     outcome = _outcome(cache.set, "key", os.getpid())
-    store = cache._runtime.engine.store
+    store = cache._alias_state.engine.store
     if outcome != "True":
         say([os.getpid(), outcome])
         return
@@ -232,7 +232,7 @@ def take_all_reader_slots(folder: str) -> None:
 
     cache = make_cache(folder)
     cache.get("key")
-    begin = cache._runtime.engine.store._environment.begin
+    begin = cache._alias_state.engine.store._environment.begin
     held = []
     try:
         while True:
@@ -252,7 +252,7 @@ def use_and_probe_lock(folder: str) -> None:
     cache.get("key")
     cache.status()
     cache.list_keys()
-    store = cache._runtime.engine.store
+    store = cache._alias_state.engine.store
     store._maintenance.tick()
     store.check_readers()
     for _ in range(3):

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from django_keyspace.node.cluster import disk_watch
-from django_keyspace.node.cluster.disk_watch import LOOKS, DiskWatch
+from django_keyspace.node.cluster.disk_watch import STALL_CHECKS, DiskWatch
 
 
 @pytest.fixture
@@ -27,30 +27,30 @@ def test_a_write_that_does_not_end_is_told_once_and_that_it_has_ended_too(
     monkeypatch: pytest.MonkeyPatch, told: pytest.LogCaptureFixture
 ) -> None:
     writer, watch, now_s = watching(monkeypatch)
-    watch.look()
+    watch.check_writer()
     writer.busy_since_s = 5.0
-    for looks in range(1, 3 * LOOKS):
+    for looks in range(1, 3 * STALL_CHECKS):
         now_s[0] = 5.0 + looks / 10
-        watch.look()
+        watch.check_writer()
     assert told.messages == [
         "The disk of node n1 has not finished a write for 1.1 seconds. Until it does, the node cannot accept entries "
         "or lead. Check the disk."
     ]
     writer.busy_since_s, now_s[0] = 9.5, 9.5  # the next write
-    watch.look()
+    watch.check_writer()
     assert told.messages[1:] == ["The disk of node n1 has recovered after 4.5 seconds."]
     for _ in range(3):
-        watch.look()
+        watch.check_writer()
     assert len(told.messages) == 2
 
 
 def test_writes_that_end_are_not_news(monkeypatch: pytest.MonkeyPatch, told: pytest.LogCaptureFixture) -> None:
     writer, watch, now_s = watching(monkeypatch)
     for write in range(5):
-        for _ in range(LOOKS):
+        for _ in range(STALL_CHECKS):
             writer.busy_since_s = now_s[0] = float(write)
-            watch.look()
+            watch.check_writer()
         now_s[0] += 100.0  # the process was stopped
         writer.busy_since_s = None
-        watch.look()
+        watch.check_writer()
     assert not told.messages

@@ -15,8 +15,8 @@ from django_keyspace.node.cluster.fencing import (
     Fence,
     StaleFolder,
     StartHistory,
-    read_place,
-    write_place,
+    read_start_history,
+    write_start_history,
 )
 from django_keyspace.node.identity import member_info
 from django_keyspace.node.io.disk import HostDisk
@@ -42,9 +42,9 @@ def test_an_older_copy_finds_out(tmp_path: Path) -> None:
     (tmp_path / "member").mkdir()
     (tmp_path / "copy").mkdir()
     begin(tmp_path / "member")
-    place = read_place(HostDisk(str(tmp_path / "member")))
+    place = read_start_history(HostDisk(str(tmp_path / "member")))
     assert place is not None
-    write_place(HostDisk(str(tmp_path / "copy")), place)
+    write_start_history(HostDisk(str(tmp_path / "copy")), place)
     later = begin(tmp_path / "member")
     with pytest.raises(
         StaleFolder, match="The data folder of node n1 is an older copy: node n2 has seen a later start"
@@ -53,7 +53,7 @@ def test_an_older_copy_finds_out(tmp_path: Path) -> None:
 
 
 def test_a_folder_of_an_earlier_release_is_never_called_a_copy(tmp_path: Path) -> None:
-    assert read_place(HostDisk(str(tmp_path))) is None
+    assert read_start_history(HostDisk(str(tmp_path))) is None
     Fence().require_newest("7.abcdef01", "n1", "n2")
 
 
@@ -79,7 +79,7 @@ def test_a_full_disk_does_not_keep_a_node_from_starting(tmp_path: Path, monkeypa
 @pytest.mark.parametrize("content", ["", "[]", "{}", "nonsense", '{"address": 5}'])
 def test_a_damaged_record_is_written_anew(content: str, tmp_path: Path) -> None:
     (tmp_path / "place.json").write_text(content)
-    assert read_place(HostDisk(str(tmp_path))) is None
+    assert read_start_history(HostDisk(str(tmp_path))) is None
     assert begin(tmp_path).start.startswith("1.")
 
 

@@ -242,7 +242,7 @@ def test_a_node_that_was_away_for_long_copies_another_ones_store(make: Make) -> 
     fleet.settle()
     assert away.here(b"n") == b"119"
     newest = away.runtime.parts.snapshots.latest
-    assert newest is not None and newest.place > 20
+    assert newest is not None and newest.last_index > 20
 
 
 def test_the_log_keeps_what_only_one_node_has_in_a_snapshot(make: Make) -> None:

@@ -39,8 +39,8 @@ class Host:
         if found is None:
             return None
         with self.snapshots.reader(found) as reader:
-            assert b"".join(reader) == content(found.place) and reader.snapshot.log_ms == 5 * found.place
-        return found.place
+            assert b"".join(reader) == content(found.last_index) and reader.snapshot.log_ms == 5 * found.last_index
+        return found.last_index
 
 
 def content(place: int) -> bytes:

@@ -30,7 +30,7 @@ def test_a_cache_goes_on_and_evicts(fleet: Fleet) -> None:
         assert fleet.leader().write(put(b"page%d" % number, bytes(PAGE_BYTES), kept=False)) == [True]
         fleet.run(200)
     assert not any(node.runtime.is_full for node in fleet)
-    assert all(node.runtime.parts.snapshots.latest.place > 60 for node in fleet), "there is room for snapshots"
+    assert all(node.runtime.parts.snapshots.latest.last_index > 60 for node in fleet), "there is room for snapshots"
     assert max(node.machine.store.limit_bytes for node in fleet) < OPTIONS.max_bytes
     for node in fleet:
         node.disk.capacity_bytes = 2**40

@@ -188,7 +188,7 @@ def test_rule_35_power_may_go_out_anywhere_while_one_is_installed(received: Snap
         journal.append([Batch(HardState(3, "", 10))])
         disk.cut_power_after(operation)
         try:
-            snapshots.build(received, [content(received.place, 20_000)])
+            snapshots.build(received, [content(received.last_index, 20_000)])
             generations.install(snapshots, received, "boot")
             journal.restore(received.meta)
             done = True
@@ -198,8 +198,8 @@ def test_rule_35_power_may_go_out_anywhere_while_one_is_installed(received: Snap
         shelf = Shelf(disk)
         snapshots, generations = SnapshotStore(disk), shelf.generations
         data = data_of(disk, generations)
-        place = {content(at, 20_000): at for at in (10, received.place)}[data]
-        assert not done or place == received.place
+        place = {content(at, 20_000): at for at in (10, received.last_index)}[data]
+        assert not done or place == received.last_index
         journal = open_journal(disk, bootstrap=None)
         assert journal.first_index() <= place + 1, "the journal continues the store"
         assert journal.hard_state().term == 3
@@ -260,7 +260,7 @@ def test_rule_48_a_copy_is_a_store_that_can_be_opened(real: Any) -> None:
     installed = open_in(generations.folder)
     assert all(got(installed, b"key%d" % number) == b"v" * number for number in range(300))
     assert got(installed, b"later") is None
-    assert meta_of(installed).revision == made.place
+    assert meta_of(installed).revision == made.last_index
     put(installed, b"and", b"goes on")
     assert got(installed, b"and") == b"goes on"
 
@@ -311,8 +311,8 @@ def test_the_store_is_used_while_it_is_copied(real: Any) -> None:
         ended.set()
         thread.join()
     installed = open_in(generations.folder)
-    assert got(installed, b"count") == b"%d" % made.place
-    assert meta_of(installed).revision == made.place
+    assert got(installed, b"count") == b"%d" % made.last_index
+    assert meta_of(installed).revision == made.last_index
 
 
 def test_the_old_store_is_marked_for_those_who_read_it(real: Any) -> None:

@@ -46,7 +46,7 @@ def test_rule_38_the_last_two_are_kept_and_the_journal_since_the_older(disk: Any
         build(snapshots, place)
         assert snapshots.compactable_index == place - 10
     for opened in (snapshots, SnapshotStore(disk)):
-        assert [kept.place for kept in opened.kept] == [30, 40]
+        assert [kept.last_index for kept in opened.kept] == [30, 40]
         assert opened.compactable_index == 30
         assert len(disk.list("snapshots")) == 2
 
@@ -55,7 +55,7 @@ def test_an_older_one_than_the_newest_is_dropped(disk: Any) -> None:
     snapshots = SnapshotStore(disk)
     build(snapshots, 20)
     build(snapshots, 10)
-    assert [kept.place for kept in snapshots.kept] == [20]
+    assert [kept.last_index for kept in snapshots.kept] == [20]
     assert len(disk.list("snapshots")) == 1
 
 
@@ -83,7 +83,7 @@ def made_byte(made: Snapshot, at: int, _cache: dict[str, bytes] = {}) -> int:  #
     if made.file_name not in _cache:
         disk = sim_disk()
         snapshots = SnapshotStore(disk)
-        build(snapshots, made.place, size=3_000)
+        build(snapshots, made.last_index, size=3_000)
         file = disk.open(snapshots.path(made.file_name))
         _cache[made.file_name] = file.read_at(0, file.size)
     return _cache[made.file_name][at]
@@ -138,7 +138,7 @@ def test_the_store_is_made_from_the_newest_sound_one_that_the_journal_continues(
     assert snapshot_to_start_from(snapshots, 21, "join") == newer
     disk.flip_bit(snapshots.path(newer.file_name), 300_000)
     found = snapshot_to_start_from(snapshots, 11, "join")
-    assert found is not None and found.place == 10
+    assert found is not None and found.last_index == 10
     with pytest.raises(DamagedSnapshot, match="begins at entry 12"):
         snapshot_to_start_from(snapshots, 12, "join")
 
@@ -161,7 +161,7 @@ def test_one_that_fails_leaves_those_before(kind: str, after: int) -> None:
         build(snapshots, 20)
     except (NoSpace, DiskFailed):
         assert disk.counts[kind] == 1
-        assert [kept.place for kept in snapshots.kept] == [10]
+        assert [kept.last_index for kept in snapshots.kept] == [10]
         if kind != "eio_sync":
             assert disk.list("snapshots") == [older.file_name]
             build(snapshots, 20)
@@ -184,11 +184,11 @@ def test_rule_35_power_may_go_out_anywhere_while_one_is_built() -> None:
             pass
         disk.crash()
         snapshots = SnapshotStore(disk)
-        places = [kept.place for kept in snapshots.kept]
+        places = [kept.last_index for kept in snapshots.kept]
         assert places in ([10, 20], [20, 30], [10, 20, 30]), places
         assert not done or 30 in places, "it was durable before build returned"
         for kept in snapshots.kept:
-            assert read(snapshots, kept) == content(kept.place, 300_000)
+            assert read(snapshots, kept) == content(kept.last_index, 300_000)
         assert not [name for name in disk.list("snapshots") if name.endswith(".new")]
         operation += 1
     assert operation > 12

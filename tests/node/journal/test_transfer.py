@@ -202,7 +202,7 @@ def test_rule_42_a_failed_sync_is_for_the_process_to_end() -> None:
         pair.run(pair.sender)
 
 
-@pytest.mark.parametrize("change", [{"place": 21}, {"term": 2}, {"size_bytes": 99_000}, {"size_bytes": 0}])
+@pytest.mark.parametrize("change", [{"last_index": 21}, {"term": 2}, {"size_bytes": 99_000}, {"size_bytes": 0}])
 def test_rule_44_one_that_is_not_what_was_announced_is_refused(change: dict[str, int]) -> None:
     pair = Pair()
     begin = pair.sender.messages()[0]._replace(**change)

@@ -22,7 +22,7 @@ class Bench:
     """A core, a disk thread and an applier's thread that a test plays."""
 
     def __init__(self, *places: int) -> None:
-        self.kept = [SimpleNamespace(place=place) for place in places]
+        self.kept = [SimpleNamespace(last_index=place) for place in places]
         self.told: list[Any] = []
         self.jobs: list[tuple[str, Any, Callable[[Any], None]]] = []
         self.later: list[tuple[Any, ...]] = []
@@ -116,10 +116,10 @@ def test_what_ends_while_the_core_is_being_told_is_told_after_that() -> None:
         bench.take(number)
     bench.raft.awaits_disk = False
     bench.persistence.settle()
-    bench.meanwhile = [lambda: bench.finish("batch"), bench.persistence.look, lambda: bench.finish("batch")]
+    bench.meanwhile = [lambda: bench.finish("batch"), bench.persistence.report_written, lambda: bench.finish("batch")]
     bench.finish("batch")
     assert bench.told == []
-    bench.persistence.look()
+    bench.persistence.report_written()
     assert bench.told == [1, 3]
 
 
@@ -199,8 +199,8 @@ def test_what_nobody_waits_for_is_told_when_somebody_looks() -> None:
     bench.finish("batch")
     bench.finish("batch")
     assert bench.told == []
-    bench.persistence.look()
-    bench.persistence.look()
+    bench.persistence.report_written()
+    bench.persistence.report_written()
     assert bench.told == [2], "the last one stands for those before it"
 
 
@@ -217,7 +217,7 @@ def test_what_nobody_waits_for_counts_when_something_else_comes() -> None:
     bench.finish("batch")
     bench.persistence.note()
     bench.persistence.note()
-    bench.persistence.look()
+    bench.persistence.report_written()
     assert noted == [2] and bench.told == []
     bench.take(3)
     bench.persistence.abandon()

@@ -80,7 +80,7 @@ class FakeStore:
             raise self.result
         return self.result
 
-    def look(self, what: str, do: Any) -> None:
+    def read_transaction(self, what: str, do: Any) -> None:
         """No-op: every write is estimated to need no memory."""
 
     def answer(self, call: Any) -> Any:

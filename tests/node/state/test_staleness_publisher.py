@@ -17,8 +17,8 @@ from django_keyspace.node.state.staleness_publisher import (
     FreshnessFile,
     StalenessPublisher,
     StorePosition,
-    beside_alone,
     group_id,
+    standalone_publisher,
 )
 from django_keyspace.store.files.folder import boot_id, process_space
 from django_keyspace.store.files.staleness_record import (
@@ -77,7 +77,7 @@ class Node:
         self.seen: StorePosition | None = StorePosition(3, 17, 1_000_000, 12)
         self.now_ms = 5_000
         self.path = folder / FRESHNESS_FILE
-        self.beside = StalenessPublisher(
+        self.publisher = StalenessPublisher(
             folder,
             lambda: self.seen,
             self.turns,  # type: ignore[arg-type]
@@ -93,7 +93,7 @@ class Node:
 
     @property
     def life(self) -> bytes:
-        return bytes(self.beside.answer()["life"])
+        return bytes(self.publisher.answer()["life"])
 
 
 @pytest.fixture
@@ -102,7 +102,7 @@ def node(tmp_path: Path) -> Node:
 
 
 def test_it_is_told_at_once_and_then_again_and_again(node: Node) -> None:
-    node.beside.start()
+    node.publisher.start()
     node.turns.thread()
     assert node.told == Freshness(READABLE, os.getpid(), 3, 17, 1_000_000, 12, 5_000, node.life)
     node.now_ms, node.seen = 5_040, StorePosition(3, 20, 1_000_040, 0)
@@ -113,7 +113,7 @@ def test_it_is_told_at_once_and_then_again_and_again(node: Node) -> None:
 
 
 def test_the_file_is_its_users_alone_and_never_changes_its_size(node: Node) -> None:
-    node.beside.start()
+    node.publisher.start()
     node.turns.thread()
     first = node.path.stat()
     assert stat.S_IMODE(first.st_mode) == 0o600 and first.st_size == RECORD_BYTES
@@ -125,13 +125,13 @@ def test_the_file_is_its_users_alone_and_never_changes_its_size(node: Node) -> N
 @pytest.mark.parametrize(("tick_ms", "interval_ms"), [(1, 20), (40, 40), (6_000, 200)])
 def test_how_often(tmp_path: Path, tick_ms: int, interval_ms: int) -> None:
     node = Node(tmp_path, tick_ms)
-    node.beside.start()
+    node.publisher.start()
     assert node.turns.timers[0][0] == interval_ms
 
 
 def test_a_store_that_is_not_to_be_shown(node: Node) -> None:
     node.seen = None
-    node.beside.start()
+    node.publisher.start()
     node.turns.thread()
     assert node.told == Freshness(0, os.getpid(), 0, 0, 0, UNKNOWN_AGE_MS, 5_000, node.life)
     node.seen = StorePosition(3, 17, 1_000_000, None)
@@ -141,7 +141,7 @@ def test_a_store_that_is_not_to_be_shown(node: Node) -> None:
 
 
 def test_a_disk_that_hangs_holds_up_nobody(node: Node) -> None:
-    node.beside.start()
+    node.publisher.start()
     for _ in range(10):
         node.turns.tick()
     assert len(node.turns.work) == 1, "nothing piles up behind it"
@@ -155,7 +155,7 @@ def test_a_disk_that_hangs_holds_up_nobody(node: Node) -> None:
 
 def test_a_disk_that_fails_is_no_reason_to_end(node: Node, caplog: pytest.LogCaptureFixture) -> None:
     node.path.mkdir()
-    node.beside.start()
+    node.publisher.start()
     node.turns.thread()
     node.turns.tick()
     node.turns.thread()
@@ -180,7 +180,7 @@ def test_a_group_may_read_once_all_is_there(tmp_path: Path, shares: bool) -> Non
     for path in (store / "data.mdb", store / "lock.mdb", store / "keyspace.json", tmp_path / "node.json"):
         path.touch(mode=0o600)
     node = Node(tmp_path, group=os.getgid() if shares else None)
-    node.beside.start()
+    node.publisher.start()
     node.turns.thread()
     (tmp_path / "node.sock").touch(mode=0o600)
     node.turns.tick()
@@ -206,11 +206,11 @@ def test_groups_are_named() -> None:
 
 
 def test_the_end_is_told_and_nothing_after_it(node: Node) -> None:
-    node.beside.start()
-    node.beside.stop()
-    node.beside.stop()
+    node.publisher.start()
+    node.publisher.stop()
+    node.publisher.stop()
     node.turns.tick()
-    node.beside.start()
+    node.publisher.start()
     while node.turns.work:
         node.turns.thread()
     assert node.told is not None and (node.told.flags, node.told.life) == (ENDED, node.life)
@@ -218,33 +218,33 @@ def test_the_end_is_told_and_nothing_after_it(node: Node) -> None:
 
 
 def test_an_end_before_the_beginning(node: Node) -> None:
-    node.beside.stop()
+    node.publisher.stop()
     node.turns.thread()
     assert node.told is not None and node.told.flags == ENDED
 
 
 def test_the_first_word_is_there_before_anything_else_happens(tmp_path: Path) -> None:
     first, second = Node(tmp_path), Node(tmp_path)
-    assert first.beside.begin() is False
+    assert first.publisher.begin() is False
     assert first.told is not None and first.told.life == first.life
     before = first.path.stat().st_ino
-    assert second.beside.begin() is True, "somebody may read as of the life before"
+    assert second.publisher.begin() is True, "somebody may read as of the life before"
     assert second.told is not None and second.told.life == second.life and second.path.stat().st_ino != before
     assert second.turns.work == second.turns.timers == []
 
 
 def test_a_disk_without_room_takes_the_word_of_the_life_before(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first, second = Node(tmp_path), Node(tmp_path)
-    first.beside.begin()
+    first.publisher.begin()
 
     def full(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(FreshnessFile, "write", full)
-    assert second.beside.begin() is True
+    assert second.publisher.begin() is True
     assert not second.path.exists()
     monkeypatch.undo()
-    second.beside.start()
+    second.publisher.start()
     second.turns.thread()
     assert second.told is not None and second.told.life == second.life
 
@@ -253,7 +253,7 @@ def test_a_node_does_not_serve_beside_a_word_that_stays(tmp_path: Path) -> None:
     node = Node(tmp_path)
     node.path.mkdir()
     with pytest.raises(StorageError, match="neither replaced nor removed"):
-        node.beside.begin()
+        node.publisher.begin()
 
 
 def test_a_lone_store_that_cannot_be_read_is_not_shown(tmp_path: Path) -> None:
@@ -265,11 +265,11 @@ def test_a_lone_store_that_cannot_be_read_is_not_shown(tmp_path: Path) -> None:
             raise StorageError("It cannot be read.")
 
     config = NodeConfig("n1", "127.0.0.1", 0, str(tmp_path))
-    beside = beside_alone(config, tmp_path, str(tmp_path / "store"), Broken(), Turns())  # type: ignore[arg-type]
-    beside.begin()
+    publisher = standalone_publisher(config, tmp_path, str(tmp_path / "store"), Broken(), Turns())  # type: ignore[arg-type]
+    publisher.begin()
     told = unpack((tmp_path / FRESHNESS_FILE).read_bytes())
     assert told is not None and told.flags == 0
-    assert (beside.answer()["alone"], beside.answer()["generation"]) == (True, 5)
+    assert (publisher.answer()["alone"], publisher.answer()["generation"]) == (True, 5)
 
 
 def test_another_life_does_not_write_into_the_file_of_the_one_before(tmp_path: Path) -> None:
@@ -290,7 +290,7 @@ def test_another_life_does_not_write_into_the_file_of_the_one_before(tmp_path: P
 
 
 def test_what_is_answered(node: Node, tmp_path: Path) -> None:
-    answer = node.beside.answer()
+    answer = node.publisher.answer()
     assert answer | {"life": b""} == {
         "folder": str(tmp_path),
         "boot_id": boot_id(),

@@ -209,7 +209,7 @@ def test_a_snapshot_of_which_the_journal_was_not_told_yet(host: Host) -> None:
     host.snapshot(snapshots, note=False)
     host.power_cut()
     machine, journal, snapshots = host.start()
-    assert machine.applied_index == 7 and [one.place for one in snapshots.kept] == [7]
+    assert machine.applied_index == 7 and [one.last_index for one in snapshots.kept] == [7]
     assert (journal.first_index(), journal.last_index()) == (1, 9), "what is behind it stays"
 
 
@@ -224,7 +224,7 @@ def test_a_damaged_snapshot_is_set_aside_and_the_one_before_counts(host: Host) -
     host.disk.flip_bit(snapshots.path(snapshots.kept[-1].file_name), 5_000)
     host.power_cut()
     machine, _, snapshots = host.start()
-    assert machine.applied_index == 5 and [one.place for one in snapshots.kept] == [5]
+    assert machine.applied_index == 5 and [one.last_index for one in snapshots.kept] == [5]
 
 
 def test_rule_45_without_a_sound_snapshot_a_compacted_journal_is_not_enough(host: Host) -> None:
@@ -250,7 +250,7 @@ def test_a_received_snapshot_that_was_not_installed_does_not_count(host: Host, d
     host.kill()
     machine, journal, snapshots = host.start()
     assert (machine.applied_index, journal.last_index()) == (3, 3)
-    assert [one.place for one in snapshots.kept] == [20]
+    assert [one.last_index for one in snapshots.kept] == [20]
 
 
 def test_rule_35_a_snapshot_whose_store_counts_already_is_taken_over_by_the_journal(host: Host, donor: Host) -> None:

@@ -138,7 +138,7 @@ def test_what_a_power_cut_has_left_is_never_looked_at(host: Host, monkeypatch: p
     monkeypatch.setattr(Store, "_open_environment", note)
     again = host.open(boot="boot-2")
     again.install(snapshots, snapshot)
-    assert has(again, b"a") and again.applied_index == snapshot.place
+    assert has(again, b"a") and again.applied_index == snapshot.last_index
     assert opened == ["store-2"]
     assert host.disk().list() == ["generation.json", "snapshots", "store-2"]
 
@@ -269,7 +269,7 @@ def test_a_store_from_a_snapshot_knows_what_was_used(host: Host) -> None:
 def test_a_snapshot_that_holds_another_index_stops_the_node(host: Host) -> None:
     machine, snapshots = host.begun(), SnapshotStore(host.disk())
     write(machine, set_call(b"a"))
-    snapshot = take_snapshot(machine, snapshots, place=7)
+    snapshot = take_snapshot(machine, snapshots, last_index=7)
     with pytest.raises(DamagedSnapshot, match="applied entry 1, not 7"):
         machine.install(snapshots, snapshot)
 

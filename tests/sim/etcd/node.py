@@ -162,7 +162,7 @@ class EtcdNode(SimNode):
     def has_durable_place(self) -> int:
         """The last entry that the node has even if the power goes out."""
         latest = self.snapshots.latest if self.lives else None
-        return latest.place if latest is not None else 0
+        return latest.last_index if latest is not None else 0
 
     def describe(self) -> str:
         if self.runtime is None:

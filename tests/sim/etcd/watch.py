@@ -42,7 +42,7 @@ class EtcdWatch(Watch):
         def watched_install(snapshots: Any, snapshot: Any) -> None:
             install(snapshots, snapshot)
             self.world.counts["install"] += 1
-            self.compare_digest(node, snapshot.place)
+            self.compare_digest(node, snapshot.last_index)
 
         machine.apply, machine.install = watched_apply, watched_install
 

@@ -37,7 +37,7 @@ def page_rows(store: Store) -> dict[bytes, bytes]:
     def read(txn: Any, environment: Any) -> dict[bytes, bytes]:
         return {row: data for row, data in txn.cursor(environment.deadlines) if row >= pages.OWNERS}
 
-    return store.look("test", read)
+    return store.read_transaction("test", read)
 
 
 def check_pages(store: Store) -> int:
@@ -73,6 +73,6 @@ def check_pages(store: Store) -> int:
                 assert bool(sizes) == bool(record[1] & Flag.PAGED)
                 assert not sizes or rows.pop(pages.OWNERS + address) == key
 
-    store.look("test", check)
+    store.read_transaction("test", check)
     assert not rows, "no page has leaked"
     return max(depths)

@@ -114,7 +114,7 @@ def exclusively(store: Store) -> Any:
 CALLS: dict[str, Callable[[Store], Any]] = {
     "write": lambda store: store.write("incr", 0, b"n", 1, 0, None, 0),
     "read": lambda store: store.read("get", 0, b"old"),
-    "listing": lambda store: store.look("list", lambda txn, environment: 1),
+    "listing": lambda store: store.read_transaction("list", lambda txn, environment: 1),
     "block": lambda store: store.write("atomic", [], [("set", 0, b"a", val(b"1"), None, "always")]),
     "mark clean": lambda store: store.mark_clean(),
     "script": exclusively,
@@ -211,7 +211,7 @@ def test_a_time_limit_that_is_an_os_error_passes_through_at_any_line(
         put(store, b"kept", kept=True)
         if name == "checkpoint":
             store.mark_clean()
-        store._look_at_ms = store._look_at_boot_ms = 0  # so that a read looks at the folder
+        store._next_refresh_ms = store._next_file_check_ms = 0  # so that a read looks at the folder
 
     before, swallowed = signal.signal(signal.SIGUSR1, time_limit), []
     try:

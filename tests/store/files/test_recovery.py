@@ -52,7 +52,7 @@ def stored(store: Store) -> int:
 
 
 def format_of(store: Store) -> int:
-    return store.look("format", lambda txn, environment: environment.read_meta(txn).format)
+    return store.read_transaction("format", lambda txn, environment: environment.read_meta(txn).format)
 
 
 def finish(store: Store) -> None:
@@ -67,7 +67,7 @@ def test_dropped_records_are_hidden_until_slices_have_deleted_them(store: Store)
     finish(store)
     assert records(store) == {b"kept": b"v", CACHED[-1]: b"new"}
     assert format_of(store) == META_FORMAT and store.recovery_progress() is None
-    assert store.look("index", lambda txn, environment: txn.stat(environment.deadlines)["entries"]) == 0
+    assert store.read_transaction("index", lambda txn, environment: txn.stat(environment.deadlines)["entries"]) == 0
 
 
 def test_recovery_resumes_after_a_kill(store: Store) -> None:

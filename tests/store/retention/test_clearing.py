@@ -20,7 +20,7 @@ CACHED, KEPT = (1, int(Flag.EVICTABLE), b"v"), (1, 0, b"v")
 @pytest.fixture
 def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
     monkeypatch.setattr(clearing, "SLICE_RECORDS", 10)
-    monkeypatch.setattr(clearing, "_LOOK_RECORDS", 7)
+    monkeypatch.setattr(clearing, "_SCAN_RECORDS", 7)
     store = Store(str(tmp_path / "store"), small_options())
     store._maintenance.start = lambda: None
     yield store

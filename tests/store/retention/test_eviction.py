@@ -269,7 +269,7 @@ def test_what_is_read_on_another_node_stays(make_store: MakeStore, tmp_path: Pat
     names = [b"session%02d" % index for index in range(20)]
     for name in names:
         put(store, name, PAGE)
-    usage = store.look("uses", lambda _, environment: environment.usage)
+    usage = store.read_transaction("uses", lambda _, environment: environment.usage)
     elsewhere = Usage(str(tmp_path), other_bytes * MIB, makes_file=True)
     elsewhere.begin(other_bytes * MIB, 0)
     number = 0
