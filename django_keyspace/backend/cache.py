@@ -121,8 +121,8 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         config = state.config
         self._alias_state = state
         self._database = config.database
-        self._do = state.engine.execute
-        self._ado = state.engine.aexecute
+        self._send_operation = state.engine.execute
+        self._asend_operation = state.engine.aexecute
         self._read = state.engine.read
         self._write = state.engine.write
         self._reads_inline = state.engine.reads_inline
@@ -132,7 +132,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         self._encode = state.codec.encode
         self._decode = state.codec.decode
         self._counters = state.counters
-        self._note = state.last_status.set
+        self._set_last_status = state.last_status.set
         self._held_record = state.codec.held_record
         self._reverse = config.reverse_key_function
 
@@ -141,29 +141,29 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     def _execute(self, call: Call) -> Any:
         try:
             if call[0] in PLANNED:
-                answer = run_steps(self._plan(call), lambda operation: self._do(*operation))
+                answer = run_steps(self._plan(call), lambda step: self._send_operation(*step))
             else:
-                answer = self._do(*call)
+                answer = self._send_operation(*call)
                 if call[0] in self._unchecked and checking.has_tagged_values(call, answer):
-                    answer = run_steps(self._checked(call, answer), lambda operation: self._do(*operation))
+                    answer = run_steps(self._checked(call, answer), lambda step: self._send_operation(*step))
         except KeyspaceError as error:
             answer = self._failed(call, error)
         else:
-            self._note(status_of_answer(answer))
+            self._set_last_status(status_of_answer(answer))
         return answer
 
     async def _aexecute(self, call: Call) -> Any:
         try:
             if call[0] in PLANNED:
-                answer = await arun_steps(self._plan(call), lambda operation: self._ado(*operation))
+                answer = await arun_steps(self._plan(call), lambda step: self._asend_operation(*step))
             else:
-                answer = await self._ado(*call)
+                answer = await self._asend_operation(*call)
                 if call[0] in self._unchecked and checking.has_tagged_values(call, answer):
-                    answer = await arun_steps(self._checked(call, answer), lambda operation: self._ado(*operation))
+                    answer = await arun_steps(self._checked(call, answer), lambda step: self._asend_operation(*step))
         except KeyspaceError as error:
             answer = self._failed(call, error)
         else:
-            self._note(status_of_answer(answer))
+            self._set_last_status(status_of_answer(answer))
         return answer
 
     def _plan(self, call: Call) -> Steps[Any]:
@@ -177,7 +177,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     def _failed(self, call: Call, error: KeyspaceError) -> Any:
         """Raise an operation's error; or, with ``on_error="miss"``, make an outage a miss."""
-        self._note(status_of_error(error))
+        self._set_last_status(status_of_error(error))
         invalidations = self._alias_state.invalidations
         if isinstance(error, OUTAGES) and (invalidations is not None or call[0] == "invalidate"):
             self._alias_state.pending.remember(call, error)
@@ -225,14 +225,14 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             else:
                 record = self._read("get", self._database, full)
             if self._is_remote and record and record[0] == PLACEHOLDER:
-                record = run_steps(self._checked(("get",), record), lambda operation: self._do(*operation))
+                record = run_steps(self._checked(("get",), record), lambda step: self._send_operation(*step))
         except KeyspaceError as error:
             self._failed(("get", self._database, full), error)
         else:
             if record is None:
-                self._note(_FAILED)
+                self._set_last_status(_FAILED)
             else:
-                self._note(_SUCCESS)
+                self._set_last_status(_SUCCESS)
                 try:
                     value = self._decode(record, full)
                 except Unreadable:
@@ -334,7 +334,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             stored: bool = self._write("set", self._database, full, encoded, expire, "always")
         except KeyspaceError as error:
             return bool(self._failed(("set", self._database, full, encoded, expire, "always"), error))
-        self._note(_SUCCESS)
+        self._set_last_status(_SUCCESS)
         return stored
 
     async def aset(  # type: ignore[override]
@@ -355,10 +355,10 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         full, encoded = self._key(key, version), self._encode(value)
         call = ("set", self._database, full, encoded, expire, "always")
         try:
-            stored: bool = await self._ado(*call)
+            stored: bool = await self._asend_operation(*call)
         except KeyspaceError as error:
             return bool(self._failed(call, error))
-        self._note(_SUCCESS)
+        self._set_last_status(_SUCCESS)
         return stored
 
     def _add(
@@ -482,7 +482,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
                 return answer
             except MissingKey as missing:
                 raise _missing_counter(key) from missing
-        self._note(_SUCCESS)
+        self._set_last_status(_SUCCESS)
         return number
 
     def _decr(

@@ -33,16 +33,16 @@ class CacheCore(Protocol):
         """Converts a record and its stored key to a value."""
 
     @property
-    def _note(self) -> Callable[[Status], object]:
+    def _set_last_status(self) -> Callable[[Status], object]:
         """Sets ``last_status``."""
 
     @property
-    def _do(self) -> Callable[..., Any]:
+    def _send_operation(self) -> Callable[..., Any]:
         """Sends an operation as it is. An outage raises, whatever ``on_error`` says."""
 
     @property
-    def _ado(self) -> Callable[..., Awaitable[Any]]:
-        """Async version of :attr:`_do`."""
+    def _asend_operation(self) -> Callable[..., Awaitable[Any]]:
+        """Async version of :attr:`_send_operation`."""
 
     def _key(self, key: Any, version: Any) -> bytes:
         """Return the stored key."""

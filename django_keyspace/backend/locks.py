@@ -161,11 +161,11 @@ class BaseLock(Lease):
         while True:
             if is_free and (token := (yield from self._claim(owner, fencing=True))):
                 self._held.owner, self._held.token = owner, token
-                self._cache._note(Status.SUCCESS)
+                self._cache._set_last_status(Status.SUCCESS)
                 return True
             wait_s = min(wait_s, until_s - monotonic())
             if wait_s <= 0:
-                self._cache._note(Status.FAILED)
+                self._cache._set_last_status(Status.FAILED)
                 return False
             pause_s = min(next(lengths_s), wait_s)
             wait_s -= pause_s  # ends the wait even if a test has frozen the clock

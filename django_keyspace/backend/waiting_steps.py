@@ -67,9 +67,9 @@ class Waiting(Steppable):
         if kind == ENCODE:
             return self._cache._encode(call[1])
         try:
-            return self._noted(self._cache._do(*call))
+            return self._noted(self._cache._send_operation(*call))
         except KeyspaceError as error:
-            self._cache._note(status_of_error(error))
+            self._cache._set_last_status(status_of_error(error))
             raise
 
     async def _aexecute(self, call: Call) -> Any:
@@ -82,15 +82,15 @@ class Waiting(Steppable):
         if kind == ENCODE:
             return await self._aencode(call[1])
         try:
-            return self._noted(await self._cache._ado(*call))
+            return self._noted(await self._cache._asend_operation(*call))
         except KeyspaceError as error:
-            self._cache._note(status_of_error(error))
+            self._cache._set_last_status(status_of_error(error))
             raise
 
     def _noted(self, answer: Any) -> Any:
         """Set the cache's ``last_status`` from an answer, and return the answer."""
         verdict = answer[0] if isinstance(answer, list | tuple) and answer else answer
-        self._cache._note(Status.FAILED if verdict is None or verdict is False else Status.SUCCESS)
+        self._cache._set_last_status(Status.FAILED if verdict is None or verdict is False else Status.SUCCESS)
         return answer
 
     async def _aencode(self, value: Any) -> Any:

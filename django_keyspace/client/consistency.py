@@ -136,7 +136,7 @@ class LeveledEngine:
         self.engine = engine
         self._level = level
         self._max_staleness_ms = max_staleness_ms
-        self._note = note
+        self._set_last_read = note
         self.read: Callable[..., Any] = self.execute
         self.write = self.execute
         self.close = engine.close
@@ -147,7 +147,7 @@ class LeveledEngine:
             return self.engine.execute(name, *arguments)
         call = (name, *arguments)
         answer, index, age_ms, node = self.engine.execute("at", self._level, 0, self._max_staleness_ms, call)
-        self._note((node, index, age_ms))
+        self._set_last_read((node, index, age_ms))
         return answer
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
@@ -156,5 +156,5 @@ class LeveledEngine:
             return await self.engine.aexecute(name, *arguments)
         call = (name, *arguments)
         answer, index, age_ms, node = await self.engine.aexecute("at", self._level, 0, self._max_staleness_ms, call)
-        self._note((node, index, age_ms))
+        self._set_last_read((node, index, age_ms))
         return answer

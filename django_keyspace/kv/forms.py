@@ -77,7 +77,9 @@ class ModelForm(PartialSaveForm):
         stored = _loaded(self.instance) if is_stale else None
         super()._update_instance(update)
         if is_stale:
-            self._note(Conflict(f"{self.instance!r} was changed since the form was shown.", self.instance, stored))
+            self._add_save_error(
+                Conflict(f"{self.instance!r} was changed since the form was shown.", self.instance, stored)
+            )
 
     def save(self, commit: bool = True) -> Any:
         """Store the object.
@@ -112,10 +114,10 @@ class ModelForm(PartialSaveForm):
             else:
                 is_own = not error.fields or error.fields in self.instance._meta.unique_groups
             if is_own and self.instance._state.record is record:
-                self._note(error)
+                self._add_save_error(error)
             raise
 
-    def _note(self, error: Conflict | DuplicateValue) -> None:
+    def _add_save_error(self, error: Conflict | DuplicateValue) -> None:
         if isinstance(error, Conflict):
             self.conflict = error
             sentence = _("Another user has changed this object. Reload the page to see the changes.")

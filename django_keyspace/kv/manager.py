@@ -147,7 +147,7 @@ class Manager(_FromQuerySet[T]):
         found = self._by_key(trees, keywords)
         if found is not None:
             storage, key_bytes = found
-            record = storage._do("get", storage.database, storage.record_key(key_bytes))
+            record = storage._send_operation("get", storage.database, storage.record_key(key_bytes))
             if record is not None and not (storage.schema.known.unfilled and storage.unfilled(record)):
                 obj: T = storage.instance(record)
                 return obj
@@ -158,7 +158,7 @@ class Manager(_FromQuerySet[T]):
         found = self._by_key(trees, keywords)
         if found is not None:
             storage, key_bytes = found
-            record = await storage._ado("get", storage.database, storage.record_key(key_bytes))
+            record = await storage._asend_operation("get", storage.database, storage.record_key(key_bytes))
             if record is not None and not (storage.schema.known.unfilled and storage.unfilled(record)):
                 obj: T = storage.instance(record)
                 return obj

@@ -188,8 +188,8 @@ def test_nobody_wins_or_holds_a_lock_while_the_store_is_out_of_reach(
         raise error
 
     with monkeypatch.context() as patch:
-        patch.setattr(cache, "_do", fail)
-        patch.setattr(cache, "_ado", afail)
+        patch.setattr(cache, "_send_operation", fail)
+        patch.setattr(cache, "_asend_operation", afail)
         lock = cache.lock("job")
         for method in (lock.acquire, lock.locked, held.release, held.extend, held.owned):
             with pytest.raises(type(error)):
@@ -211,7 +211,7 @@ def test_a_failing_block_is_reported_and_not_what_became_of_its_lease(
         raise StorageError("disk")
 
     with pytest.raises(ZeroDivisionError), cache.lock("job"):
-        monkeypatch.setattr(cache, "_do", fail)
+        monkeypatch.setattr(cache, "_send_operation", fail)
         raise ZeroDivisionError
 
 
@@ -231,7 +231,7 @@ def test_ctrl_c_while_waiting_and_while_holding_leaves_nothing(
     with pytest.raises(KeyboardInterrupt), cache.lock("job"):
         raise KeyboardInterrupt
     # The operation was carried out, and its answer was never seen:
-    do: Callable[..., Any] = cache._do
+    do: Callable[..., Any] = cache._send_operation
 
     def interrupted(name: str, *arguments: Any) -> Any:
         answer = do(name, *arguments)
@@ -239,7 +239,7 @@ def test_ctrl_c_while_waiting_and_while_holding_leaves_nothing(
             raise KeyboardInterrupt
         return answer
 
-    monkeypatch.setattr(cache, "_do", interrupted)
+    monkeypatch.setattr(cache, "_send_operation", interrupted)
     with pytest.raises(KeyboardInterrupt):
         cache.lock("job").acquire()
     assert cache.keys() == []

@@ -169,7 +169,7 @@ def test_values_that_ask_the_database_are_stored_from_a_loop(local: KeyspaceCach
 
 def break_engine(cache: KeyspaceCache, error: Exception, operations: tuple[str, ...]) -> None:
     """Let some operations of a cache fail."""
-    do, ado, read = cache._do, cache._ado, cache._read
+    do, ado, read = cache._send_operation, cache._asend_operation, cache._read
 
     def fail(name: str, *arguments: Any) -> Any:
         if name in operations:
@@ -181,7 +181,7 @@ def break_engine(cache: KeyspaceCache, error: Exception, operations: tuple[str, 
             raise error
         return await ado(name, *arguments)
 
-    cache._do, cache._ado = fail, afail
+    cache._send_operation, cache._asend_operation = fail, afail
     cache._read = lambda name, *arguments: fail(name, *arguments) if name in operations else read(name, *arguments)
 
 
@@ -246,7 +246,7 @@ def test_a_waiter_computes_after_two_computations_that_stored_nothing(
 @pytest.mark.parametrize("is_late", [False, True], ids=["applied", "applied after the first release"])
 def test_a_claim_with_an_unknown_outcome_leaves_no_lease(store_folder: Path, is_late: bool) -> None:
     cache = KeyspaceCache(str(store_folder), {"OPTIONS": {"on_error": "miss"}})
-    do, lost, releases = cache._do, [], cache._alias_state.pending._releases
+    do, lost, releases = cache._send_operation, [], cache._alias_state.pending._releases
 
     def lose_the_answer(name: str, *arguments: Any) -> Any:
         if name != "atomic":
@@ -254,7 +254,7 @@ def test_a_claim_with_an_unknown_outcome_leaves_no_lease(store_folder: Path, is_
         lost.append(arguments) if is_late else do(name, *arguments)
         raise UnknownOutcome("The connection broke.")
 
-    cache._do = lose_the_answer
+    cache._send_operation = lose_the_answer
     assert cache.get_or_set("k", "made", lock=600) == "made"
     with pytest.raises(UnknownOutcome):
         cache.lock("job", timeout=600).acquire()

@@ -144,7 +144,7 @@ def broken(request: pytest.FixtureRequest, store_folder: Path) -> Iterator[Calla
         def make(error: Exception, **options: Any) -> Face:
             cache = KeyspaceCache(str(store_folder), {"OPTIONS": options})
             cache._alias_state.engine = engine = BrokenEngine(error)
-            cache._do, cache._ado, cache._read, cache._write = (
+            cache._send_operation, cache._asend_operation, cache._read, cache._write = (
                 engine.execute,
                 engine.aexecute,
                 engine.read,

@@ -128,7 +128,7 @@ def test_a_computation_that_began_before_an_invalidation_is_not_stored(
         elif event == "clear":
             cache.clear()
         elif event == "lost log":
-            cache._do("delete", cache._database, LOG_KEY)
+            cache._send_operation("delete", cache._database, LOG_KEY)
         cache.set("bystander", "new", tags="other")
         depends_on("t")
         return "old"
@@ -154,7 +154,7 @@ def test_other_invalidations_do_not_keep_a_value_out(face: Face, monkeypatch: py
 
 def test_an_evicted_tag_record_causes_a_miss(face: Face) -> None:
     face.set("k", 1, tags="t")
-    face.cache._do("delete", face.cache._database, tag_key(face.cache.key_prefix, "t"))
+    face.cache._send_operation("delete", face.cache._database, tag_key(face.cache.key_prefix, "t"))
     assert face.get("k") is None
 
 

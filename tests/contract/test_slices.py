@@ -34,8 +34,8 @@ def test_prune_deletes_all_keys_of_a_prefix_however_many(face: Face, number: int
 def test_prune_is_atomic_up_to_a_limit(place: Any, number: int, atomic: bool | None, seen: set[int]) -> None:
     cache, reader, counts = place.cache(), place.cache(), set()
     cache.set_many({f"news:{n}": n for n in range(number)})
-    do = cache._do
-    cache._do = lambda *call: counts.add(reader.count()) or do(*call)
+    do = cache._send_operation
+    cache._send_operation = lambda *call: counts.add(reader.count()) or do(*call)
     assert cache.prune("news:", atomic=atomic) == number
     assert counts == seen and reader.count() == 0
 
@@ -48,7 +48,7 @@ def test_prune_frees_a_full_disk_in_slices_unless_it_must_be_atomic(place: Any) 
 
     cache = place.cache()
     cache.set("news:1", 1)
-    cache._do = full_disk
+    cache._send_operation = full_disk
     with pytest.raises(NoSpace):
         cache.prune("news:", atomic=True)
     with pytest.raises(InvalidArgument):

@@ -49,7 +49,7 @@ def store(field: Any, values: Any, has_layout: bool = True) -> Any:
 
 
 def erase(model: Any, prefix: bytes) -> None:
-    assert model._storage()._do("prune", model._storage().database, prefix)
+    assert model._storage()._send_operation("prune", model._storage().database, prefix)
 
 
 @both_releases

@@ -39,7 +39,7 @@ class Raw:
 
     def __init__(self) -> None:
         self.storage = Person._storage()
-        self.execute = self.storage._do
+        self.execute = self.storage._send_operation
         self.meta = Person._meta
 
     def entry(self, name: str, index: str) -> bytes:

@@ -121,7 +121,7 @@ def test_records_that_are_no_objects_are_listed() -> None:
     book = define(meta={"indexes": ["pages"]})
     storage = book._storage()
     key = storage.record_key(book._meta.make_key("b001"))
-    storage._do("set", storage.database, key, (int(Tag.MSGPACK), 0, b"\xc1"), None, "always")
+    storage._send_operation("set", storage.database, key, (int(Tag.MSGPACK), 0, b"\xc1"), None, "always")
     with pytest.raises(CommandError, match=r"reindex\.Book 'b001': it cannot be read"):
         reindex()
     assert ready(book) == frozenset()

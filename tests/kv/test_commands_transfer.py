@@ -261,7 +261,7 @@ def test_bad_input(tmp_path: Path, written: Any) -> None:
     Note(id=1).save()
     file = tmp_path / "dump.jsonl"
     file.write_text("the last dump")
-    storage._do("set", storage.database, storage.record_key(b"x"), (1, 0, b"\xc1"), None, "always")
+    storage._send_operation("set", storage.database, storage.record_key(b"x"), (1, 0, b"\xc1"), None, "always")
     with pytest.raises(CommandError, match=r"is not an object of samples.Note.* The dump is not complete\."):
         call_command("keyspace_dump_models", "samples.note", output=str(file), stderr=io.StringIO())
     assert file.read_text() == "the last dump" and list(tmp_path.glob("*.new")) == []

@@ -56,17 +56,17 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def between_reads(monkeypatch: pytest.MonkeyPatch, write: Callable[[], object]) -> None:
     storage = Mover._storage()
-    execute = storage._do
+    execute = storage._send_operation
 
     def do(*call: Any) -> Any:
         answer = execute(*call)
         if call[0] != "atomic":
-            storage._do = execute
+            storage._send_operation = execute
             write()
-            storage._do = do
+            storage._send_operation = do
         return answer
 
-    monkeypatch.setattr(storage, "_do", do)
+    monkeypatch.setattr(storage, "_send_operation", do)
 
 
 def start_moving(monkeypatch: pytest.MonkeyPatch, cities: str, seed: int) -> None:

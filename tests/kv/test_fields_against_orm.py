@@ -170,6 +170,6 @@ def test_every_combination_of_hooks(transactional_db: None, embedded_alias: None
                 editor.delete_model(table)
         ours = define(kv.Model, field, base.options, is_indexed)
         storage = ours._storage()
-        storage._do("clear", storage.database, True)
+        storage._send_operation("clear", storage.database, True)
         assert observe(ours, base, is_boxed) == theirs, (hooks, is_boxed)
         assert drift(storage.runtime.engine, ours) == []

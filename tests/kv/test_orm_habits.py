@@ -188,18 +188,18 @@ def test_malformed_input_is_a_validation_error() -> None:
 def interfere(monkeypatch: pytest.MonkeyPatch, times: int) -> list[int]:
     """Let another writer change the first note just before so many blocks. Returns the sizes of all blocks."""
     storage, sizes = Note._storage(), []
-    execute = storage._do
+    execute = storage._send_operation
 
     def do(*call: Any) -> Any:
         if call[0] == "atomic":
             sizes.append(len(call[1]))
             if len(sizes) <= times:
-                storage._do = execute
+                storage._send_operation = execute
                 Note.objects.filter(pk=1).update(rank=F("rank") + 1)
-                storage._do = do
+                storage._send_operation = do
         return execute(*call)
 
-    monkeypatch.setattr(storage, "_do", do)
+    monkeypatch.setattr(storage, "_send_operation", do)
     return sizes
 
 

@@ -163,7 +163,7 @@ def test_renew_timeout(define: Define, name: str, renews: bool) -> None:
     assert (key.ttl() > 100) is renews
     storage = model._storage()
     (entry,) = storage.entries({"name": "a"}, key.key_bytes())
-    assert (storage._do("ttl", storage.database, entry) > 100_000) is renews
+    assert (storage._send_operation("ttl", storage.database, entry) > 100_000) is renews
 
 
 def test_maintenance_renews_no_timeout(define: Define) -> None:

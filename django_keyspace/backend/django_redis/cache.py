@@ -64,7 +64,7 @@ def _methods(
 
     @functools.wraps(steps)
     def guarded(self: DjangoRedisCache, /, *args: P.args, **kwargs: P.kwargs) -> Steps[R]:
-        self._note(Status.SUCCESS)
+        self._set_last_status(Status.SUCCESS)
         try:
             result = yield from steps(self, *args, **kwargs)
         except KeyspaceError as error:

@@ -35,7 +35,7 @@ def move_objects(storage: Storage) -> None:
         storage._run(storage.raise_sequence(highest_id))
     for prefix in index_repair.entry_prefixes(storage):
         while rows := storage._run(storage.page(prefix, None))[0]:
-            storage._do("delete_many", storage.database, [entry for entry, _ in rows])
+            storage._send_operation("delete_many", storage.database, [entry for entry, _ in rows])
     for key, _ in _all(storage):
         storage._run(_move(storage, key))
     storage._run(_store(storage, unindexed))

@@ -77,7 +77,7 @@ class Storage(Steppable):
         self.meta = model._meta.under(runtime.config.model_prefix)
         self.database = MODELS_BASE + runtime.config.database
         self.schema = Schema(self)
-        self._do, self._ado = runtime.safe_engine.execute, runtime.safe_engine.aexecute
+        self._send_operation, self._asend_operation = runtime.safe_engine.execute, runtime.safe_engine.aexecute
         self._value_bytes_max = runtime.config.store.value_bytes_max
         self._loading = Loading(model)
         self._names = frozenset(self.meta.plans)
@@ -89,7 +89,7 @@ class Storage(Steppable):
             return getattr(target, rest[0])(**rest[1])
         if name == ELSEWHERE:
             return target._run(*rest)
-        return target() if name == BLOCKING else self._do(*call)
+        return target() if name == BLOCKING else self._send_operation(*call)
 
     async def _aexecute(self, call: Call) -> Any:
         name, target, *rest = call
@@ -97,7 +97,7 @@ class Storage(Steppable):
             return await getattr(target, f"a{rest[0]}")(**rest[1])
         if name == ELSEWHERE:
             return await target._arun(*rest)
-        return await (sync_to_async(target)() if name == BLOCKING else self._ado(*call))
+        return await (sync_to_async(target)() if name == BLOCKING else self._asend_operation(*call))
 
     # ------------------------------------------------------------------------------------------- from records
 

@@ -23,7 +23,7 @@ SIGNATURE = "ca8a59f69e774301bfc2d8ba624847f7"
 
 
 def stored(cache: KeyspaceCache, key: str) -> bytes:
-    return cache._do("get", 0, cache._key(key, None))
+    return cache._send_operation("get", 0, cache._key(key, None))
 
 
 def test_only_large_evictable_pickles_have_the_new_type(store_folder: Path) -> None:
@@ -50,7 +50,7 @@ def test_a_changed_or_unsigned_record_is_not_loaded(store_folder: Path, signed: 
         (Tag.PICKLE, flags | Flag.SIGNED, payload),
         (tag, flags, payload[16:]),
     ]:
-        cache._do("set", 0, b":1:k", value, None, "always")
+        cache._send_operation("set", 0, b":1:k", value, None, "always")
         assert reader.get("k") is None
 
 
@@ -60,7 +60,7 @@ def test_a_fallback_key_reads_it_and_resigning_keeps_it(store_folder: Path, sett
     settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = "another", [settings.SECRET_KEY]
     record = stored(cache, "k")
     assert cache.get("k") == PAGE and codec.signing_key_index(record) == 1
-    cache._do("set", 0, b":1:k", (record[0], record[1], codec.resigned_payload(record)), None, "always")
+    cache._send_operation("set", 0, b":1:k", (record[0], record[1], codec.resigned_payload(record)), None, "always")
     settings.SECRET_KEY_FALLBACKS = []
     assert cache.get("k") == PAGE
 

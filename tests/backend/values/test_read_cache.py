@@ -40,8 +40,8 @@ def test_every_read_is_current_and_a_new_object(location: str, compressor: str |
 def test_a_changed_payload_under_a_known_signature_is_refused(cache: KeyspaceCache) -> None:
     cache.set("k", [PAGE])
     assert cache.get("k") == [PAGE]
-    record = cache._do("get", 0, b":1:k")
-    cache._do(
+    record = cache._send_operation("get", 0, b":1:k")
+    cache._send_operation(
         "set", 0, b":1:k", (record[0], record[1], record[HEADER_BYTES:].replace(b"text", b"evil")), None, "always"
     )
     assert cache.get("k") is None
@@ -84,8 +84,8 @@ def test_a_popular_record_gets_into_a_full_cache_and_survives_a_scan() -> None:
 def test_a_node_does_not_resend_a_held_value(location: str, consistency: str, value: object) -> None:
     cache = KeyspaceCache(location, {"OPTIONS": {"consistency": consistency}})
     cache.set("k", value)
-    do, answers = cache._do, []
-    cache._do = cache._read = lambda *call: answers.append(do(*call)) or answers[-1]
+    do, answers = cache._send_operation, []
+    cache._send_operation = cache._read = lambda *call: answers.append(do(*call)) or answers[-1]
     assert [cache.get("k") for _ in range(3)] == [value] * 3
     assert len(answers[0]) > len(PAGE) and answers[1:] == [UNCHANGED] * 2
     cache.touch("k", 600)
@@ -96,7 +96,7 @@ def test_a_node_does_not_resend_a_held_value(location: str, consistency: str, va
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_node_that_refuses_conditional_reads_is_asked_only_once(cache: KeyspaceCache, is_async: bool) -> None:
     cache.set("k", [PAGE])
-    do, refused = cache._do, []
+    do, refused = cache._send_operation, []
 
     def old_node(*call: Any) -> Any:
         if len(call) == 4:
@@ -104,7 +104,7 @@ def test_a_node_that_refuses_conditional_reads_is_asked_only_once(cache: Keyspac
             raise InvalidArgument("Operation get takes database, key; 3 arguments came.")
         return do(*call)
 
-    cache._read, cache._ado = old_node, sync_to_async(old_node)
+    cache._read, cache._asend_operation = old_node, sync_to_async(old_node)
     assert [asyncio.run(cache.aget("k")) if is_async else cache.get("k") for _ in range(4)] == [[PAGE]] * 4 and len(
         refused
     ) == 1
