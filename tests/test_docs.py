@@ -201,20 +201,18 @@ def public_methods() -> dict[str, Any]:
 
 def test_every_method_is_documented_with_its_arguments() -> None:
     methods = public_methods()
-    documented, twins = {}, {}
+    documented = {}
     for cells in method_rows():
         name, arguments = re.fullmatch(r"(\w+)\((.*)\)", codes(cells[0])[0]).groups()  # type: ignore[union-attr]
         documented[name] = arguments
-        twins[name] = codes(cells[1])[0] if codes(cells[1]) else ""
     has_twin = {name for name in methods if f"a{name}" in methods}
     assert set(documented) == set(methods) - {f"a{name}" for name in has_twin} - BASE_METHODS
     for name, arguments in documented.items():
         assert arguments == signature_text(methods[name]), name
         if name in has_twin:
-            assert twins[name] == f"a{name}"
             assert signature_text(methods[f"a{name}"]) == arguments
-        else:
-            assert not twins[name].startswith("a") or twins[name] == "async with", name
+    exceptions_to_async = read("docs/cache.md").partition("## Async code\n\n")[2].partition("\n\n")[0]
+    assert set(documented) - has_twin == set(codes(exceptions_to_async)) - {"async with"}
 
 
 def test_every_method_on_collections_is_listed() -> None:
@@ -244,8 +242,8 @@ def as_async(source: str) -> str:
 def method_examples() -> list[tuple[str, str]]:
     found = []
     for cells in method_rows():
-        if len(cells) > 3:
-            found += re.findall(r"`([^`]+)` → `([^`]+)`", cells[3])
+        if len(cells) > 2:
+            found += re.findall(r"`([^`]+)` → `([^`]+)`", cells[2])
     return found
 
 
@@ -273,38 +271,60 @@ def test_each_method_has_an_example() -> None:
 
 
 def test_statuses() -> None:
-    rows = {codes(cells[0])[0]: int(cells[1]) for cells in table_rows(read("docs/cache.md"), "Status")}
-    assert rows == {status.name: int(status) for status in Status}
+    page = read("docs/cache.md")
+    rows = {codes(cells[0])[0]: int(cells[1]) for cells in table_rows(page, "Status")}
+    others = {name: int(number) for name, number in re.findall(r"`([A-Z_]+)` \((-\d+)\)", page)}
+    assert rows | others == {status.name: int(status) for status in Status}
 
 
-def outage_rows() -> dict[str, tuple[str, str]]:
-    rows = table_rows(read("docs/cache.md"), "Operation")
-    return {cells[0]: (codes(cells[1])[0], cells[2]) for cells in rows}
+# For each operation, a cache method that uses it, and the method's arguments.
+OUTAGE_CALLS: dict[str, tuple[Any, ...]] = {
+    **{name: (name, "k") for name in ("get", "length", "ttl", "match_regex", "match_similar", "touch", "delete")},
+    **{name: (name, "k") for name in ("incr", "incr_float", "remove", "prune", "remove_expiry")},
+    **{name: (name,) for name in ("count", "members", "clear", "clear_expiries", "status", "batch", "atomic")},
+    **{name: (name, "k", "text") for name in ("set", "append", "rename")},
+    **{name: (name, ["k"]) for name in ("get_many", "delete_many")},
+    "exists": ("has_key", "k"),
+    "list": ("list_keys",),
+    "at": ("dirty_get", "k"),
+    "set_many": ("set_many", {"k": 1}),
+    "cas": ("cas", "k", None, 1),
+    "set_expiry": ("set_expiry", "k", 60),
+    "collection_read": ("smembers", "k"),
+    "collection_write": ("sadd", "k", 1),
+    "script": ("script", "hlen", {"table_key": "k"}),
+}
+
+
+def outage_answers() -> dict[str, str]:
+    """The page's answer for each method."""
+    return {name: cells[1] for cells in table_rows(read("docs/cache.md"), "Methods") for name in codes(cells[0])}
 
 
 def test_every_operation_says_what_an_outage_makes_of_it() -> None:
     internal = {"cull", "sweep", "evict", "once", "expire_sessions", "revisions_at", "changes"}
-    assert set(outage_rows()) == set(operations.OPERATIONS) - internal
-    raising = {name for name, (_, answer) in outage_rows().items() if answer == "the error"}
-    assert raising == set(operations.OPERATIONS) - set(MISS_ANSWERS) - internal
+    assert set(OUTAGE_CALLS) == set(operations.OPERATIONS) - internal
+    answers = outage_answers()
+    assert set(answers) == {call[0] for call in OUTAGE_CALLS.values()}
+    raising = {name for name, call in OUTAGE_CALLS.items() if answers[call[0]] == "raise the error"}
+    assert raising - {"batch"} == set(operations.OPERATIONS) - set(MISS_ANSWERS) - internal
 
 
-def test_answers_during_an_outage(store_folder: Path, loop: asyncio.AbstractEventLoop) -> None:
+def test_answers_during_an_outage() -> None:
+    answers = outage_answers()
+    results = {"an empty result": ["[]", "{}", "set()"], "the list of its keys": ["['k']"]}
     with socket.socket() as listener:  # bound and not listening: nobody answers there
         listener.bind(("127.0.0.1", 0))
         port = listener.getsockname()[1]
         caches = our_cache(f"keyspace://127.0.0.1:{port}/0", on_error="miss")
         with configured(caches):
-            namespace = {"cache": default_cache}
-            for source, answer in outage_rows().values():
-                if answer == "the error" and "atomic" not in source:
-                    with pytest.raises(KeyspaceError):
-                        evaluate(source, namespace, loop)
-                elif codes(answer) and hasattr(exceptions, codes(answer)[0]):
-                    with pytest.raises(getattr(exceptions, codes(answer)[0])):
-                        evaluate(source, namespace, loop)
-                elif codes(answer):
-                    check_example(source, codes(answer)[0], namespace, loop)
+            for name, *arguments in OUTAGE_CALLS.values():
+                method, answer = getattr(default_cache, name), answers[name]
+                if not answer.startswith("raise"):
+                    assert repr(method(*arguments)) in results.get(answer, codes(answer)), name
+                elif name not in ("batch", "atomic"):
+                    with pytest.raises(exceptions.MissingKey if "MissingKey" in answer else exceptions.NoConnection):
+                        method(*arguments)
             with default_cache.batch() as batch:
                 reply = batch.set("k", 1)
             with pytest.raises(exceptions.NoConnection):
