@@ -75,7 +75,7 @@ def await_beside(cache: KeyspaceCache, node: str | None = None) -> None:
     await_true(look, f"never beside {node}: {replica(cache).figures()}")
 
 
-def test_dirty_and_session_reads_are_what_the_cluster_has(site: Any) -> None:
+def test_dirty_and_session_reads_from_a_local_replica_are_correct(site: Any) -> None:
     beside, far = site("web1", consistency="session"), site("web1")
     await_beside(beside, "web1")
     for number in range(100):
@@ -97,7 +97,7 @@ def test_dirty_and_session_reads_are_what_the_cluster_has(site: Any) -> None:
     assert beside.status()["replica"]["node"] == "web1" and beside.report()["replica_reads"] > 0
 
 
-def test_coroutines_and_fresh_sessions(site: Any) -> None:
+def test_local_replica_with_async_calls_and_new_sessions(site: Any) -> None:
     beside = site("n1", consistency="session")
     await_beside(beside, "n1")
 
@@ -113,7 +113,7 @@ def test_coroutines_and_fresh_sessions(site: Any) -> None:
         assert seen.as_dict(), "what it has read"
 
 
-def test_a_node_that_is_killed_and_started_again(four: RunningCluster, site: Any) -> None:
+def test_local_replica_recovers_after_its_node_is_killed(four: RunningCluster, site: Any) -> None:
     beside = site("web1", consistency="session")
     beside.set("a", "before")
     await_beside(beside, "web1")
@@ -128,7 +128,7 @@ def test_a_node_that_is_killed_and_started_again(four: RunningCluster, site: Any
     await_true(lambda: beside.get("a") == "after", "it never caught up")
 
 
-def test_a_node_that_is_stopped_is_left_at_once(four: RunningCluster, site: Any) -> None:
+def test_local_replica_is_dropped_when_its_node_stops(four: RunningCluster, site: Any) -> None:
     beside = site("web1", consistency="session")
     beside.set("a", "1")
     await_beside(beside, "web1")
@@ -138,7 +138,7 @@ def test_a_node_that_is_stopped_is_left_at_once(four: RunningCluster, site: Any)
     await_beside(beside, "web1")
 
 
-def test_a_node_that_is_wiped_and_joins_again(four: RunningCluster, site: Any) -> None:
+def test_local_replica_recovers_after_its_node_is_wiped(four: RunningCluster, site: Any) -> None:
     beside = site("web1", consistency="session")
     beside.set("a", "1")
     await_beside(beside, "web1")
@@ -151,7 +151,7 @@ def test_a_node_that_is_wiped_and_joins_again(four: RunningCluster, site: Any) -
     assert beside.get("a") == "2"
 
 
-def test_auto_finds_a_node_and_a_node_that_runs_alone_is_none(four: RunningCluster, site: Any) -> None:
+def test_auto_finds_a_member_and_a_standalone_node_is_not_used(four: RunningCluster, site: Any) -> None:
     await_beside(site("auto", consistency="dirty"))
     with running_node(secret=SECRET) as alone:
         stranger = site("web1", consistency="session", replica=str(alone.data))
@@ -175,7 +175,7 @@ def test_a_fleet_of_learners_on_one_machine(four: RunningCluster, site: Any) -> 
         await_true(partial(is_read_at, beside, name), f"{name} is behind")
 
 
-def test_a_full_cluster_keeps_what_is_read_beside_a_follower() -> None:
+def test_eviction_keeps_keys_read_from_a_followers_replica() -> None:
     """The leader evicts, and learns from the others what is in use there."""
     with running_cluster(3, max_bytes=2**20) as cluster:
         leader, follower = cluster.leader(), cluster.followers()[0]

@@ -123,7 +123,7 @@ def restart_all_without_a_pause(cluster: RunningCluster, work: Work) -> None:
 
 
 @pytest.mark.parametrize("trouble", [kill_and_start, freeze_and_thaw, restart_all_in_turn, restart_all_without_a_pause])
-def test_a_minority_that_goes_is_no_error_and_every_write_happens_once(
+def test_losing_a_minority_causes_no_errors_or_duplicate_writes(
     cluster: RunningCluster, engine: RemoteEngine, trouble: Callable[[RunningCluster, Work], None]
 ) -> None:
     with Work(engine) as work:
@@ -134,7 +134,7 @@ def test_a_minority_that_goes_is_no_error_and_every_write_happens_once(
     assert counted(engine) == work.done
 
 
-def test_the_same_on_an_event_loop(cluster: RunningCluster, engine: RemoteEngine) -> None:
+def test_losing_a_minority_causes_no_errors_in_async_calls(cluster: RunningCluster, engine: RemoteEngine) -> None:
     async def count(number: int) -> None:
         for _ in range(number):
             await engine.aexecute("incr", 0, KEY, 1, 0, None, 0)
@@ -152,7 +152,7 @@ def test_the_same_on_an_event_loop(cluster: RunningCluster, engine: RemoteEngine
     assert counted(engine) == 401
 
 
-def test_one_address_is_enough_whichever_it_is(cluster: RunningCluster) -> None:
+def test_any_single_address_finds_the_cluster(cluster: RunningCluster) -> None:
     for name in cluster.nodes:
         engine = new_engine(cluster, [name])
         assert engine.execute("set", 0, name.encode(), value(name), None, "always") is True
@@ -174,7 +174,7 @@ def test_a_session_reads_its_own_writes_from_any_node(engine: RemoteEngine) -> N
     assert len(nodes) > 1
 
 
-def test_an_alias_of_each_level(cluster: RunningCluster) -> None:
+def test_aliases_with_each_consistency_level(cluster: RunningCluster) -> None:
     location = f"keyspace://{','.join(cluster.addresses.values())}/0"
     for consistency in ("safe", "lease", "session"):
         cache = KeyspaceCache(location, {"OPTIONS": {"secret": SECRET, "consistency": consistency}})
@@ -195,7 +195,7 @@ def statuses(client: Client) -> tuple[str, ...]:
     return tuple(str(str_status(code)).removeprefix("KEYSPACE_") for code in codes)
 
 
-def test_what_keyspaces_client_says_of_a_minority(cluster: RunningCluster) -> None:
+def test_keyspace_client_statuses_without_a_majority(cluster: RunningCluster) -> None:
     nodes = list(cluster.addresses.values())
     client = Client(nodes, secret=SECRET)
     assert client.set("k", "v") == 0 and client.get("k") == "v"

@@ -33,7 +33,7 @@ def test_three_nodes_know_each_other_and_one_leads(cluster: RunningCluster) -> N
     assert facts["members"] == "n1, n2, n3"
 
 
-def test_the_leader_writes_and_the_others_name_it(cluster: RunningCluster) -> None:
+def test_leader_accepts_writes_and_followers_redirect(cluster: RunningCluster) -> None:
     leader = cluster.leader()
     put(cluster, "written", "here")
     for follower in cluster.followers():
@@ -83,7 +83,7 @@ def test_a_killed_leader_is_replaced_and_nothing_is_lost(cluster: RunningCluster
     assert members(cluster, leader.node_id)["cluster"] == members(cluster, successor.node_id)["cluster"]
 
 
-def test_without_a_majority_nothing_is_done(cluster: RunningCluster) -> None:
+def test_calls_are_refused_without_a_majority(cluster: RunningCluster) -> None:
     leader = cluster.leader()
     for node in cluster.nodes.values():
         if node is not leader:
@@ -108,7 +108,7 @@ def test_all_nodes_are_killed_at_once_and_come_back(cluster: RunningCluster) -> 
     assert members(cluster, "n1")["cluster"] == before["cluster"]
 
 
-def test_a_leader_that_is_told_to_stop_hands_over_first(cluster: RunningCluster) -> None:
+def test_stopping_leader_transfers_leadership_first(cluster: RunningCluster) -> None:
     put(cluster, "kept", "x")
     leader = cluster.leader()
     for name in cluster.nodes:
@@ -186,7 +186,7 @@ def test_a_wiped_node_is_refused_and_joins_again(cluster: RunningCluster) -> Non
     await_copy(cluster, name, "before the wipe")
 
 
-def test_a_learner_joins_and_a_removed_node_is_told(cluster: RunningCluster) -> None:
+def test_learner_joins_and_removed_node_is_notified(cluster: RunningCluster) -> None:
     learner = cluster.join("n9")
     put(cluster, "for the learner", "x")
     await_copy(cluster, "n9", "for the learner")

@@ -66,7 +66,7 @@ def members(cluster: RunningCluster) -> dict[str, str]:
     return {member["name"]: member["role"] for member in json.loads(out)["members"]}
 
 
-def test_the_command_that_add_prints_starts_the_node_as_it_is_typed(tmp_path: Path) -> None:
+def test_start_command_printed_by_add_works_verbatim(tmp_path: Path) -> None:
     """Also in a cluster with a secret, whose file the operator has named."""
     secret_file = tmp_path / "the secret"
     secret_file.write_text("known to friends only")
@@ -100,7 +100,7 @@ def test_the_command_for_another_host_has_an_address_of_that_host() -> None:
         assert port == 7081 and not is_loopback(host)
 
 
-def test_the_life_of_a_cluster() -> None:
+def test_cluster_lifecycle_through_commands() -> None:
     with running_cluster(3, election_timeout_ms=ELECTION_MS) as cluster:
         put(cluster, "a", "1")
         state = await_state(cluster, lambda found: all(node["lag"] == 0 for node in found["nodes"]))

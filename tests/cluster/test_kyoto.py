@@ -63,7 +63,7 @@ def test_every_node_answers_as_the_leader_does(cluster: RunningCluster) -> None:
     assert rpc(nodes[0].facts["kyoto"], "match_prefix", "prefix\t\n") == (200, b"num\t3\n_h\t0\n_latest\t1\n_n\t2\n")
 
 
-def test_files_of_the_originals_run_on_every_node(cluster: RunningCluster) -> None:
+def test_original_kyoto_scripts_run_on_every_node(cluster: RunningCluster) -> None:
     for number, node in enumerate(cluster.nodes.values(), 1):
         assert rpc(node.facts["kyoto"], "play_script", "name\tvisit\n") == (200, b"_n\t%d\n" % number)
         greet = b"\x68" + pack("!IiII", 5, 0, 1, 1) + b"greet" + b"g" + b"x"

@@ -67,7 +67,7 @@ def status(cluster: RunningCluster) -> str:
     return subprocess.run(command, capture_output=True, text=True, timeout=60).stdout
 
 
-def test_a_copy_takes_no_part_until_somebody_says_what_it_is(cluster: RunningCluster, tmp_path: Path) -> None:
+def test_copied_folder_stays_out_until_the_operator_confirms_it(cluster: RunningCluster, tmp_path: Path) -> None:
     node = follower(cluster)
     name = node.node_id
     put(cluster, "before", "x")
@@ -104,7 +104,7 @@ def test_a_copy_takes_no_part_until_somebody_says_what_it_is(cluster: RunningClu
         copy.close()
 
 
-def test_a_backup_that_is_put_back_under_a_member(cluster: RunningCluster, tmp_path: Path) -> None:
+def test_member_restored_from_an_older_backup_is_refused(cluster: RunningCluster, tmp_path: Path) -> None:
     node = follower(cluster)
     name = node.node_id
     node.stop()
@@ -127,7 +127,7 @@ def test_a_backup_that_is_put_back_under_a_member(cluster: RunningCluster, tmp_p
         )
 
 
-def test_a_wiped_member_is_told_the_command(cluster: RunningCluster) -> None:
+def test_wiped_member_prints_the_rejoin_command(cluster: RunningCluster) -> None:
     node = follower(cluster)
     name = node.node_id
     node.stop()
@@ -187,7 +187,7 @@ def test_a_whole_cluster_moves(cluster: RunningCluster, tmp_path: Path) -> None:
     )
 
 
-def test_a_second_machine_with_the_configuration_of_a_member(cluster: RunningCluster, tmp_path: Path) -> None:
+def test_second_machine_with_a_members_name_is_refused(cluster: RunningCluster, tmp_path: Path) -> None:
     node = follower(cluster)
     name = node.node_id
     members = ",".join(cluster.addresses.values())

@@ -51,20 +51,20 @@ def skip_for(reason: str | None) -> None:
 
 @pytest.mark.timeout(300)
 @pytest.mark.exhaustive
-def test_no_trouble_shows_in_an_answer(tmp_path: Path) -> None:
+def test_answers_stay_correct_under_faults(tmp_path: Path) -> None:
     trouble(tmp_path, 1, FAULTS)
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.exhaustive
-def test_full_disks_show_in_no_answer(tmp_path: Path) -> None:
+def test_answers_stay_correct_with_full_disks(tmp_path: Path) -> None:
     skip_for(why_no_small_disks())
     trouble(tmp_path, 2, NEED_DISKS, "small")
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.exhaustive
-def test_hanging_disks_show_in_no_answer(tmp_path: Path) -> None:
+def test_answers_stay_correct_with_hanging_disks(tmp_path: Path) -> None:
     skip_for(why_no_hanging_disks())
     trouble(
         tmp_path,
@@ -76,7 +76,7 @@ def test_hanging_disks_show_in_no_answer(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(300)
 @pytest.mark.exhaustive
-def test_wrong_clocks_show_in_no_answer(tmp_path: Path) -> None:
+def test_answers_stay_correct_with_clock_skew(tmp_path: Path) -> None:
     trouble(tmp_path, 5, ("set_clock_of_leader", "set_clocks_apart"))
 
 
@@ -84,7 +84,7 @@ def test_wrong_clocks_show_in_no_answer(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.exhaustive
-def test_trouble_for_etcd_shows_in_no_answer(tmp_path: Path) -> None:
+def test_answers_stay_correct_under_etcd_faults(tmp_path: Path) -> None:
     faults = ("kill_leader", "kill_leader_of_etcd", "cut_off_leader", "lose_lease", "compact_under_a_frozen_follower")
     trouble(tmp_path, 6, (*faults, "wipe_follower"), log="etcd")
 
@@ -106,7 +106,7 @@ def test_a_clock_can_be_set(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(300)
 @pytest.mark.exhaustive
-def test_lost_packets_show_in_no_answer() -> None:
+def test_answers_stay_correct_with_packet_loss() -> None:
     """In a process that has a network of its own."""
     skip_for(why_no_namespaces())
     faults = "cut_off_leader_from_all,deafen_leader,mute_leader,cut_one_pair,unplug_leader"
@@ -152,7 +152,7 @@ def test_a_missing_write_is_noticed() -> None:
 
 
 @pytest.mark.parametrize("found", [b"1", b"5", b"6"])
-def test_an_increment_too_few_or_too_many_is_noticed(found: bytes) -> None:
+def test_lost_or_duplicate_increment_is_detected(found: bytes) -> None:
     events = [count(1), count(1), count(2, "unknown"), count(100, "refused")]
     for right in (b"2", b"3", b"4"):
         check_totals(Records({b"total:0": pack_record((3, 0, right))}), events)

@@ -48,7 +48,7 @@ class Site(threading.Thread):
             self.error = error
 
 
-def test_one_becomes_three(tmp_path: Path) -> None:
+def test_standalone_node_grows_into_a_three_node_cluster(tmp_path: Path) -> None:
     addresses = [f"127.0.0.1:{port}" for port in _free_ports(3)]
     with running_node(data=tmp_path / "n1", node_id="n1", listen=addresses[0], durability="commit") as node:
         site = Site(node.location, b"n")

@@ -67,7 +67,7 @@ def test_with_tls(tmp_path: Path) -> None:
                 assert client.incr(f"by-{node.node_id}") == 1
 
 
-def test_the_others_go_on_when_the_leader_is_gone(cluster: RunningCluster) -> None:
+def test_remaining_nodes_keep_serving_when_the_leader_dies(cluster: RunningCluster) -> None:
     with contextlib.ExitStack() as stack:
         clients = clients_of(cluster, stack)
         leader = cluster.leader()

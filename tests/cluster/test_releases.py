@@ -57,7 +57,7 @@ def versions(cluster: RunningCluster, name: str) -> dict[str, int | None]:
     return {member["name"]: member["entry_version"] for member in cluster.ask(name, "node_status")["members"]}
 
 
-def test_a_rolling_upgrade_shows_in_no_answer_and_a_downgrade_is_refused(next_release: Path) -> None:
+def test_rolling_upgrade_is_transparent_and_downgrade_is_refused(next_release: Path) -> None:
     with (
         running_cluster(3, secret=SECRET) as cluster,
         writing(cluster.location, ours=OURS, next=next_release) as writers,
@@ -130,7 +130,7 @@ def do_new(cluster: RunningCluster, *call: Any) -> Any:
     return found[0]
 
 
-def test_releases_that_have_no_version_in_common_say_so(later_release: Path) -> None:
+def test_releases_without_a_common_version_report_it(later_release: Path) -> None:
     with running_cluster(3, secret=SECRET) as cluster, writing(cluster.location, ours=OURS) as writers:
         leader = cluster.leader().node_id
         late = cluster.followers()[0]

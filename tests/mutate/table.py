@@ -47,7 +47,7 @@ class Mutation:
 
 TABLE = [
     Mutation(
-        "send-before-durable", 1, "state.State.needed_number", always(0), ELECTIONS, "a_vote_leaves_when_it_is_durable"
+        "send-before-durable", 1, "state.State.needed_number", always(0), ELECTIONS, "vote_is_sent_only_when_durable"
     ),
     Mutation(
         "ask-before-durable",
@@ -55,7 +55,7 @@ TABLE = [
         "state.State.needed_number",
         always(0),
         ELECTIONS,
-        "a_candidate_asks_when_its_vote_is_durable",
+        "candidate_requests_votes_once_its_own_is_durable",
     ),
     Mutation(
         "count-own-unwritten-log",
@@ -67,7 +67,12 @@ TABLE = [
     ),
     Mutation("use-old-terms", 2, "core.Raft._may_use_old", always(True), ELECTIONS, "old_messages_change_nothing"),
     Mutation(
-        "ignore-higher-terms", 2, "core.Raft._take_term", always(True), ELECTIONS, "a_higher_term_ends_everything"
+        "ignore-higher-terms",
+        2,
+        "core.Raft._take_term",
+        always(True),
+        ELECTIONS,
+        "higher_term_makes_the_leader_step_down",
     ),
     Mutation(
         "count-old-pre-votes",
@@ -75,13 +80,13 @@ TABLE = [
         "elections.is_to_present_attempt",
         always(True),
         ELECTIONS,
-        "answers_to_earlier_questions_do_not_count",
+        "pre_votes_of_an_earlier_attempt_do_not_count",
     ),
     Mutation(
         "count-old-votes", 3, "core.Raft._may_use_old", always(True), ELECTIONS, "votes_of_an_earlier_term_do_not_count"
     ),
     Mutation(
-        "vote-for-anybody", 4, "log.Log.is_up_to_date", always(True), ELECTIONS, "votes_go_to_logs_that_have_everything"
+        "vote-for-anybody", 4, "log.Log.is_up_to_date", always(True), ELECTIONS, "votes_go_only_to_up_to_date_logs"
     ),
     Mutation(
         "no-pre-vote", 5, "elections.asks_first", always(False), ELECTIONS, "an_isolated_node_does_not_raise_its_term"
@@ -111,7 +116,7 @@ TABLE = [
         "state.State.hears_leader",
         always(False),
         ELECTIONS,
-        "who_hears_a_leader_ignores_candidates",
+        "node_with_a_live_leader_ignores_candidates",
     ),
     Mutation(
         "silent-to-lower-terms",
@@ -152,10 +157,15 @@ TABLE = [
         "log.Log.first_conflict",
         changes.forget_conflicts,
         LOG,
-        "a_late_append_that_matches_shortens_nothing",
+        "late_matching_append_does_not_truncate",
     ),
     Mutation(
-        "cut-committed", 12, "log.Log.truncate_from", changes.cut_committed, LOG, "what_is_committed_is_never_cut"
+        "cut-committed",
+        12,
+        "log.Log.truncate_from",
+        changes.cut_committed,
+        LOG,
+        "committed_entries_are_never_truncated",
     ),
     Mutation(
         "count-whole-log",
@@ -163,7 +173,7 @@ TABLE = [
         "replication.take_entries",
         changes.count_the_whole_log,
         LOG,
-        "only_what_is_proven_counts",
+        "follower_acknowledges_only_the_matched_prefix",
     ),
     Mutation("commit-old-terms", 14, "replication.may_commit", always(True), LOG, "figure_8"),
     Mutation(
@@ -172,7 +182,7 @@ TABLE = [
         "replication.follower_commit",
         lambda _: lambda message, verified: message.commit,
         LOG,
-        "a_followers_commit_ends_where_the_message_does",
+        "follower_commits_only_entries_the_message_confirmed",
     ),
     Mutation(
         "ack-before-durable",
@@ -196,7 +206,7 @@ TABLE = [
         "log.Log.truncate_from",
         changes.write_counts_by_term,
         LOG,
-        "a_replaced_write_does_not_stand_for_its_successor",
+        "sync_of_a_replaced_entry_does_not_acknowledge_its_successor",
     ),
     Mutation("unbounded-proposals", 17, "leadership.has_room", always(True), LOG, "proposals_are_bounded"),
     Mutation(
@@ -205,7 +215,7 @@ TABLE = [
         "progress.Progress.has_room",
         changes.room_for_everything,
         LOG,
-        "what_is_sent_is_bounded",
+        "inflight_appends_are_bounded",
     ),
     Mutation(
         "no-hints",
@@ -221,7 +231,7 @@ TABLE = [
         "reads.confirmed_round",
         lambda _: lambda state: state.round,
         READS,
-        "a_read_waits_for_a_majority_after_it_came",
+        "read_waits_for_a_majority_after_it_arrives",
     ),
     Mutation(
         "read-before-own-commit",
@@ -293,7 +303,7 @@ TABLE = [
         "log.Log.matches",
         changes.restart_always,
         LOG,
-        "a_snapshot_that_the_log_has_keeps_what_is_behind_it",
+        "snapshot_contained_in_the_log_keeps_later_entries",
     ),
     Mutation("take-old-snapshot", 36, "replication.is_old", always(False), LOG, "an_older_snapshot_is_refused"),
     Mutation(
@@ -302,7 +312,7 @@ TABLE = [
         "progress.Progress.snapshot_failed",
         always(None),
         LOG,
-        "a_snapshot_that_does_not_move_is_given_up",
+        "stalled_snapshot_is_abandoned",
     ),
     Mutation("no-2015-correction", 39, "leadership.require_changeable", always(None), MEMBERS, "add_and_remove"),
     Mutation("no-2015-correction-adds", 39, "leadership.require_changeable", always(None), MEMBERS, "two_adds"),
@@ -314,7 +324,7 @@ TABLE = [
         "membership.History.truncate_from",
         changes.keep_the_membership,
         MEMBERS,
-        "a_change_holds_from_the_log_on_and_goes_with_it",
+        "change_applies_when_logged_and_reverts_on_truncation",
     ),
     Mutation(
         "promote-anybody",
@@ -333,7 +343,12 @@ TABLE = [
         "a_removed_leader_leads_until_its_removal_is_committed",
     ),
     Mutation(
-        "removed-nodes-disturb", 40, "state.State.hears_leader", always(False), MEMBERS, "removed_nodes_disturb_nobody"
+        "removed-nodes-disturb",
+        40,
+        "state.State.hears_leader",
+        always(False),
+        MEMBERS,
+        "removed_nodes_do_not_disrupt_the_cluster",
     ),
     Mutation(
         "remove-the-quorum",
@@ -344,7 +359,7 @@ TABLE = [
         "the_quorum_cannot_be_removed",
     ),
     Mutation(
-        "go-on-after-failed-write", 42, "core.Raft.fail", always(None), MEMBERS, "nothing_is_done_after_a_failed_write"
+        "go-on-after-failed-write", 42, "core.Raft.fail", always(None), MEMBERS, "core_stops_after_a_failed_write"
     ),
     Mutation(
         "lead-without-room",
@@ -352,7 +367,7 @@ TABLE = [
         "elections.may_campaign",
         always(True),
         MEMBERS,
-        "a_node_without_room_leads_nobody_and_still_follows",
+        "node_with_a_full_disk_follows_but_does_not_lead",
     ),
     Mutation(
         "lead-with-stuck-disk",
@@ -368,7 +383,7 @@ TABLE = [
         "leadership.lost_quorum",
         always(False),
         READS,
-        "a_leader_that_slept_is_none_until_proven",
+        "leader_steps_down_after_a_long_pause",
     ),
     Mutation(
         "overlook-two-leaders",

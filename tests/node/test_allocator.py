@@ -30,5 +30,5 @@ def page_faults(**settings: str) -> int:
     return int(subprocess.check_output([sys.executable, "-c", PROGRAM], env=usual | settings))
 
 
-def test_freed_buffers_are_reused_unless_the_operator_says_otherwise() -> None:
+def test_freed_buffers_are_reused_unless_configured_otherwise() -> None:
     assert page_faults() * 10 < page_faults(MALLOC_MMAP_THRESHOLD_="131072")

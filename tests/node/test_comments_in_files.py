@@ -67,7 +67,7 @@ def test_comments_alone_are_refused(tmp_path: Path, content: bytes) -> None:
     ],
     ids=range(6),
 )
-def test_a_text_that_was_one_secret_is_still_preferred_as_a_whole(secret: bytes) -> None:
+def test_whole_text_of_a_secret_is_still_the_preferred_secret(secret: bytes) -> None:
     assert secrets_of(check_secret(secret))[0] == secret
 
 

@@ -39,7 +39,7 @@ async def turn() -> None:
         await asyncio.sleep(0)
 
 
-async def test_what_arrives_in_one_turn_becomes_one_group() -> None:
+async def test_writes_of_one_loop_iteration_form_one_group() -> None:
     store, results, committed = FakeStore(), [], []
     log = LocalLog(store, asyncio.get_running_loop())
     log.on_commit(committed.append)
@@ -120,7 +120,7 @@ async def test_errors_of_the_store() -> None:
     assert log.pending_calls == 0
 
 
-async def test_a_commit_after_the_loop_has_gone_is_only_logged(caplog: pytest.LogCaptureFixture) -> None:
+async def test_commit_after_the_loop_has_closed_is_only_logged(caplog: pytest.LogCaptureFixture) -> None:
     store = FakeStore()
 
     async def leave_behind() -> None:
@@ -156,7 +156,7 @@ class QuickStore(FakeStore):
 SET: tuple[Any, ...] = ("set", 0, b"k")
 
 
-async def test_small_groups_are_written_at_once_where_no_disk_is_waited_for() -> None:
+async def test_small_groups_are_written_inline_when_no_sync_is_needed() -> None:
     store, results, committed = QuickStore(), [], []
     log = LocalLog(store, asyncio.get_running_loop(), may_write_here=True)
     log.on_commit(committed.append)
@@ -179,7 +179,7 @@ def no_group_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("no_group_is_slow")
-async def test_a_client_that_writes_alone_need_not_wait_for_the_next_turn() -> None:
+async def test_single_client_writes_without_waiting_for_the_next_iteration() -> None:
     store, groups = QuickStore(), []
     log = LocalLog(
         store, asyncio.get_running_loop(), may_write_here=True, on_group=lambda *group: groups.append(group[0])
@@ -196,7 +196,7 @@ async def test_a_client_that_writes_alone_need_not_wait_for_the_next_turn() -> N
 
 
 @pytest.mark.usefixtures("no_group_is_slow")
-async def test_a_write_at_once_overtakes_nobody() -> None:
+async def test_inline_write_does_not_overtake_queued_writes() -> None:
     store, results = QuickStore(), []
     log = LocalLog(store, asyncio.get_running_loop(), may_write_here=True)
     log.write_at_once(SET, 10, 1)
@@ -228,7 +228,7 @@ async def test_other_groups_go_to_the_stores_thread(calls: list[Any], size_bytes
     assert [group for group, _ in store.groups] == [calls]
 
 
-async def test_a_taken_lock_and_order_send_groups_to_the_stores_thread() -> None:
+async def test_held_lock_or_ordering_sends_groups_to_the_store_thread() -> None:
     store, results = QuickStore(), []
     log = LocalLog(store, asyncio.get_running_loop(), may_write_here=True)
     store.locked = True
@@ -247,7 +247,7 @@ async def test_a_taken_lock_and_order_send_groups_to_the_stores_thread() -> None
     assert len(results) == 3
 
 
-async def test_after_a_slow_group_the_loop_leaves_writing_to_the_stores_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_group_moves_writes_to_the_store_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_keyspace.node.commit_log.AWAY_S_MIN", 3_600.0)
     store = QuickStore()
     log = LocalLog(store, asyncio.get_running_loop(), may_write_here=True)
@@ -258,7 +258,7 @@ async def test_after_a_slow_group_the_loop_leaves_writing_to_the_stores_thread(m
     assert (len(store.here), len(store.groups)) == (1, 1)
 
 
-async def test_the_loop_writes_again_when_that_moment_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_inline_writes_resume_after_the_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_keyspace.node.commit_log.AWAY_S_MIN", 0.0)
     store = QuickStore()
     log = LocalLog(store, asyncio.get_running_loop(), may_write_here=True)

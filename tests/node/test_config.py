@@ -30,7 +30,7 @@ SOUND: dict[str, Any] = {"node_id": "n1", "host": "127.0.0.1", "port": 0, "data"
 
 @pytest.mark.parametrize("node_id", ["n1", "a", "A.b-c_9", "x" * 64])
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "::1", "localhost"])
-def test_sound_configurations(node_id: str, host: str) -> None:
+def test_valid_configurations(node_id: str, host: str) -> None:
     config = NodeConfig(**SOUND | {"node_id": node_id, "host": host})
     assert config.store_options().durability == "interval"
 
@@ -172,7 +172,7 @@ def test_folder_in_use_names_its_holder(tmp_path: Path) -> None:
         ('{"format": 3, "node": "n1"}', "format 3"),
     ],
 )
-def test_folder_with_an_identity_that_is_not_ours(tmp_path: Path, text: str, words: str) -> None:
+def test_folder_with_a_foreign_identity_file(tmp_path: Path, text: str, words: str) -> None:
     (tmp_path / "node.json").write_text(text)
     with pytest.raises(ForeignStore, match=words):
         DataFolder(str(tmp_path), "n1")
@@ -289,7 +289,7 @@ def test_configuration_files_that_are_not_utf8(tmp_path: Path, data: bytes, word
         configured(["--config", str(tmp_path / "node.toml")])
 
 
-def test_configuration_files_as_people_write_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_configuration_file_variations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     text = 'id = "n4"\nscripts = "~/lua"\nlisten = "127.0.0.1:7080"\njoin = ["127.0.0.1:7082", "127.0.0.1:7083"]\n'
     (tmp_path / "node.toml").write_bytes(b"\xef\xbb\xbf" + text.encode())
@@ -305,7 +305,7 @@ def test_the_same_secret_may_be_given_twice(private_file: Path) -> None:
     )
 
 
-def test_a_key_that_everybody_may_read_is_refused(tmp_path: Path) -> None:
+def test_world_readable_key_is_refused(tmp_path: Path) -> None:
     key = tmp_path / "key.pem"
     key.write_text("key")
     key.chmod(0o644)

@@ -14,7 +14,7 @@ from django_keyspace.node.__main__ import main
 from django_keyspace.operations import arguments
 
 
-def test_a_right_configuration(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_valid_configuration(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     script = tmp_path / "shop.lua"
     script.write_text("function hello() return 'hello' end\n")
     file = tmp_path / "node.toml"
@@ -26,7 +26,7 @@ def test_a_right_configuration(tmp_path: Path, capsys: pytest.CaptureFixture[str
     assert not (tmp_path / "data").exists()
 
 
-def test_the_version_names_the_form(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_shows_whether_the_build_is_compiled(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["--version"])
     assert capsys.readouterr().out == f"django-keyspace {__version__} ({BUILD_FORM})\n"
@@ -41,7 +41,7 @@ def test_the_version_names_the_form(capsys: pytest.CaptureFixture[str]) -> None:
         ('tls_cert = "missing.pem"\ntls_key = "missing.key"', "missing"),
     ],
 )
-def test_what_is_wrong_is_named(
+def test_errors_are_named(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, line: str, wanted: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -51,7 +51,7 @@ def test_what_is_wrong_is_named(
     assert wanted in capfd.readouterr().err
 
 
-def test_the_site_s_command_has_it_too(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_management_command_supports_the_check(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     call_command("keyspace_node", "--id", "n1", "--data", str(tmp_path), "--check")
     assert capsys.readouterr().out.startswith("The configuration is valid")
     with pytest.raises(CommandError, match="not a valid port"):

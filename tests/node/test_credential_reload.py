@@ -37,7 +37,7 @@ async def shows(context: ssl.SSLContext, port: int) -> bool:
     return found == b"ok"
 
 
-async def test_a_node_reads_its_authorities_again(tmp_path: Path) -> None:
+async def test_node_reloads_its_ca_certificates(tmp_path: Path) -> None:
     files = Certificates(tmp_path)
     tls = ServerTls(files.cert, files.key, files.ca)
 
@@ -66,7 +66,7 @@ async def test_a_node_reads_its_authorities_again(tmp_path: Path) -> None:
         assert (await shows(old, port), await shows(new, port)) == (False, True)
 
 
-def test_certificates_that_end_soon_are_told(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_certificates_that_expire_soon_are_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     files = Certificates(tmp_path)
     tls = ServerTls(files.cert, files.key, None)
     assert tls.warnings() == []
@@ -83,7 +83,7 @@ def test_certificates_that_end_soon_are_told(tmp_path: Path, caplog: pytest.LogC
     assert validity_of(files.key) == validity_of(str(tmp_path / "none")) == []
 
 
-def test_nodes_and_clients_have_one_policy_on_all_versions(tmp_path: Path) -> None:
+def test_nodes_and_clients_use_the_same_verify_flags(tmp_path: Path) -> None:
     files = Certificates(tmp_path)
     tls = ServerTls(files.cert, files.key, None)
     tls.meet_peers(files.ca)
@@ -131,7 +131,7 @@ def test_a_secret_is_changed_without_an_outage() -> None:
     assert not greet(OLD, NEW)
 
 
-def test_a_running_node_takes_the_secret_of_its_file(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_running_node_reloads_its_secret_file(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     file = tmp_path / "secret"
     file.write_bytes(OLD)
     file.chmod(0o600)

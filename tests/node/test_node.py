@@ -32,7 +32,7 @@ def resident_bytes(pid: int) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("durability", ["commit", "interval", "none"])
-def test_killed_node_keeps_what_it_has_answered(durability: str) -> None:
+def test_killed_node_keeps_acknowledged_writes(durability: str) -> None:
     with running_node(durability=durability) as node:
         engine = engine_for(node)
         for number in range(200):
@@ -52,7 +52,7 @@ def test_start_prints_one_block_and_the_folder_says_where_the_node_is(node: Runn
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_orderly_end(node: RunningNode, number: int) -> None:
+def test_clean_shutdown(node: RunningNode, number: int) -> None:
     engine = engine_for(node)
     put(engine, b"k")
     node.send_signal(number)
@@ -66,7 +66,7 @@ def test_orderly_end(node: RunningNode, number: int) -> None:
 
 
 @pytest.mark.slow
-def test_orderly_end_answers_what_is_under_way_and_says_goodbye(node: RunningNode) -> None:
+def test_clean_shutdown_answers_inflight_calls_and_notifies_clients(node: RunningNode) -> None:
     client = RawClient(node.address)
     for number in range(1, 501):
         client.send((number, "incr", 0, b"n", 1, 0, None, 0))
@@ -271,7 +271,7 @@ def test_requests_are_answered_by_id_and_writes_in_order(raw: Any, engine: Remot
     assert engine.execute("get", 0, b"log").endswith(b"".join(b"%d," % number for number in range(1, 301)))
 
 
-def test_client_that_ends_its_side_still_gets_its_answers(raw: Any) -> None:
+def test_half_closed_client_still_gets_its_replies(raw: Any) -> None:
     client = raw()
     client.send(*[(number, "set", 0, b"k", value(b"v"), None, "always") for number in range(1, 50)])
     client.socket.shutdown(socket.SHUT_WR)
@@ -282,7 +282,7 @@ def test_client_that_ends_its_side_still_gets_its_answers(raw: Any) -> None:
 
 
 @pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="reads the memory of a process from /proc")
-def test_client_that_never_reads_costs_no_memory_and_holds_up_nobody(
+def test_client_that_never_reads_uses_bounded_memory_and_blocks_no_others(
     shared_node: RunningNode, raw: Any, engine: RemoteEngine
 ) -> None:
     put(engine, b"large", b"x" * 2**20)
@@ -314,7 +314,7 @@ def test_more_writes_in_flight_than_one_connection_may_have(raw: Any) -> None:
 
 
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts descriptors in /proc")
-def test_clients_that_go_leave_nothing_behind(shared_node: RunningNode, raw: Any, engine: RemoteEngine) -> None:
+def test_disconnected_clients_leave_no_state(shared_node: RunningNode, raw: Any, engine: RemoteEngine) -> None:
     engine.execute("exists", 0, b"k")
     folder = f"/proc/{shared_node.pid}/fd"
     before = len(os.listdir(folder))

@@ -77,7 +77,7 @@ def test_timers_turns_and_calls_of_other_threads() -> None:
     assert order == ["soon", "thread", "later"]
 
 
-def test_what_comes_after_the_end_of_the_loop_is_dropped() -> None:
+def test_callbacks_after_the_loop_closes_are_dropped() -> None:
     loop = asyncio.new_event_loop()
     scheduler = LoopScheduler(loop)
     loop.close()

@@ -29,7 +29,7 @@ class Turns:
         return self.barrier.hold(lambda error: self.told.append((name, error)))
 
 
-def test_turns_come_one_after_the_other_when_it_is_quiet() -> None:
+def test_turns_are_granted_in_order_once_writes_have_drained() -> None:
     turns = Turns()
     turns.quiet = False
     one, two = turns.hold("one"), turns.hold("two")
@@ -45,7 +45,7 @@ def test_turns_come_one_after_the_other_when_it_is_quiet() -> None:
     assert turns.resumed == 1 and not turns.barrier.is_held
 
 
-def test_who_waits_no_longer_gives_way() -> None:
+def test_cancelled_waiter_is_skipped() -> None:
     turns = Turns()
     one, two, three = turns.hold("one"), turns.hold("two"), turns.hold("three")
     turns.barrier.let_go(two)
@@ -55,7 +55,7 @@ def test_who_waits_no_longer_gives_way() -> None:
     assert turns.resumed == 1
 
 
-def test_when_leadership_ends_those_who_wait_are_told() -> None:
+def test_step_down_fails_waiting_scripts() -> None:
     turns = Turns()
     one = turns.hold("one")
     turns.hold("two")
@@ -81,7 +81,7 @@ def held_write(node: Node, *calls: Any) -> list[Any]:
     return results
 
 
-def test_nothing_comes_between_what_a_script_read_and_what_it_writes(cluster: Cluster) -> None:
+def test_no_write_lands_between_a_scripts_reads_and_writes(cluster: Cluster) -> None:
     leader = cluster.leader()
     before = [leader.propose(incr()) for _ in range(3)]
     cluster.run(0.1)
@@ -99,7 +99,7 @@ def test_nothing_comes_between_what_a_script_read_and_what_it_writes(cluster: Cl
     cluster.settle()
 
 
-def test_who_holds_the_log_again_at_once_lets_the_others_go_first(cluster: Cluster) -> None:
+def test_queued_writes_run_before_the_barrier_is_held_again(cluster: Cluster) -> None:
     leader = cluster.leader()
     leader.write(incr())
     turn, told = hold(leader)
@@ -162,7 +162,7 @@ def test_a_turn_is_refused_and_its_writes_too_when_leadership_ends(cluster: Clus
     assert new.write(incr()) == [1]
 
 
-def test_a_turn_comes_when_handing_over_has_come_to_nothing(cluster: Cluster) -> None:
+def test_turn_is_granted_after_a_failed_leadership_transfer(cluster: Cluster) -> None:
     """Nothing is logged then that could say so. A script that waited for it kept everybody's writes waiting, too."""
     leader = cluster.leader()
     target, other = cluster.followers()

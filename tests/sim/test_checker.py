@@ -40,7 +40,7 @@ def busy_store(seed: int, draw: toy.Draw = toy.draw_any_call, **settings: Any) -
 
 
 @pytest.mark.exhaustive
-def test_small_histories_as_all_orders_say() -> None:
+def test_checker_agrees_with_brute_force_on_small_histories() -> None:
     right = 0
     for seed in range(SMALL_HISTORIES):
         events = small_history(Random(seed))
@@ -190,7 +190,7 @@ def test_a_broken_search_is_noticed(broken: type[Search]) -> None:
 
 
 @pytest.mark.parametrize("draw", [toy.draw_any_call, toy.draw_counter_call, toy.draw_register_call])
-def test_right_histories_are_accepted(draw: toy.Draw) -> None:
+def test_valid_histories_are_accepted(draw: toy.Draw) -> None:
     for seed in range(12):
         store, end_us = busy_store(seed, draw, clients=8, calls=80)
         toy.read_all(store, end_us + 10, KEYS)
@@ -219,7 +219,7 @@ def test_incidents_are_found(name: str) -> None:
                 report.require(allow_undecided=True)
 
 
-def test_every_answer_that_is_wrong_alone_is_found() -> None:
+def test_any_single_wrong_answer_is_detected() -> None:
     """In histories without overlapping calls each answer is certain: changing any of them is found."""
     changed = 0
     for seed in range(4):
@@ -254,7 +254,7 @@ def test_the_checks_without_a_search(kind: str, name: str) -> None:
         assert kind in kinds
 
 
-def test_answers_that_do_not_keep_their_bounds() -> None:
+def test_answers_that_violate_their_bounds_are_detected() -> None:
     base = Event("c", 0, ("get", 0, b"a"), 10, 11, "ok", None, level="dirty")
     assert not list(direct.bounds([base]))
     assert list(direct.bounds([replace(base, age_us=11, max_staleness_us=10)]))
@@ -267,7 +267,7 @@ def test_answers_that_do_not_keep_their_bounds() -> None:
 # --- Bounds of the search, parts, and what is printed ---------------------------------------------------------------------
 
 
-def test_a_search_without_end_is_no_success() -> None:
+def test_unfinished_search_is_not_a_success() -> None:
     store, _ = busy_store(1, toy.draw_counter_call)
     report = check(store.events, steps_max=10)
     assert report.verdict == "undecided"
@@ -291,13 +291,13 @@ def test_keys_are_joined_by_the_calls_that_touch_several() -> None:
     ]
 
 
-def test_a_listing_of_what_nobody_wrote() -> None:
+def test_listing_of_unwritten_keys_is_rejected() -> None:
     call = ("list", 0, b"q", b"", False, True, 5, False)
     for rows in ((), (b"q1",)):
         assert is_accepted([Event("c", 0, call, 1, 2, "ok", (rows, False))]) == (not rows)
 
 
-def test_a_violation_is_shown_with_what_is_around_it() -> None:
+def test_violation_is_shown_with_context() -> None:
     events = bad_history("stale read", 0)
     (violation,) = check(events).violations
     assert violation.event in events

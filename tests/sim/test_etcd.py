@@ -44,6 +44,6 @@ def test_the_same_seed_gives_the_same_trace() -> None:
     assert run_seed(4, "everything", log="etcd").digest not in digests
 
 
-def test_there_is_a_way_to_do_each_fault() -> None:
+def test_every_fault_is_implemented() -> None:
     for name in FAULTS:
         assert callable(getattr(EtcdSpirit, name))

@@ -125,7 +125,7 @@ def ways_of(cell: model.Cell, call: tuple[Any, ...], *, evicting: bool = False) 
     return {(toy.number(way.result), way.changes.get(address, cell)) for way in ways}
 
 
-def test_a_record_with_a_deadline_may_be_gone_and_stays_gone() -> None:
+def test_expiring_record_may_vanish_but_never_returns() -> None:
     value = (1, 0, b"x")
     mortal, fused = model.Cell(value, mortal=True), model.Cell(value, fused=True)
     assert ways_of(mortal, ("get", 0, b"a")) == {(value, mortal), (None, model.EMPTY)}
@@ -146,14 +146,14 @@ def test_evictable_records_may_be_gone_where_a_store_evicts() -> None:
     assert ways_of(kept, ("exists", 0, b"a"), evicting=True) == {(True, kept)}
 
 
-def test_deletions_of_many_count_what_was_still_there() -> None:
+def test_bulk_delete_counts_only_records_that_still_existed() -> None:
     cells = {(0, b"a"): model.Cell((1, 0, b"x"), mortal=True), (0, b"b"): model.Cell((1, 0, b"x"))}
     (way,) = model.outcomes(cells.__getitem__, sorted(cells), ("prune", 0, b""))
     assert [number for number in range(5) if way.result == number] == [1, 2]
     assert set(way.changes.values()) == {model.EMPTY}
 
 
-def test_a_condition_on_a_revision_is_left_open() -> None:
+def test_revision_condition_allows_both_outcomes() -> None:
     value, call = (1, 0, b"x"), ("cas", 0, ("revision", b"a", 7), None, None)
     cell = model.Cell(value)
     assert ways_of(cell, call) == {((False, value), cell), ((True, value), model.EMPTY)}

@@ -61,7 +61,7 @@ def test_the_same_seed_gives_the_same_trace() -> None:
     assert f"{run_seed(7, 'everything').digest:08x}" in found
 
 
-def test_a_run_says_what_never_happened() -> None:
+def test_summary_lists_faults_that_never_occurred() -> None:
     totals = Totals()
     totals.add(Outcome(1, "calm", Counter({"loss": 2}), 3_600_000_000, 10, 0, 0.5))
     assert "loss" not in totals.missing
@@ -71,7 +71,7 @@ def test_a_run_says_what_never_happened() -> None:
     assert lines[-1].startswith("Never happened: fault:all_down")
 
 
-def test_there_is_a_way_to_do_each_fault() -> None:
+def test_every_fault_is_implemented() -> None:
     from tests.sim.faults import Spirit
 
     for _, profile in PROFILES:
@@ -82,7 +82,7 @@ def test_there_is_a_way_to_do_each_fault() -> None:
 # --- The parts --------------------------------------------------------------------------------------------------------
 
 
-def test_things_happen_in_order_and_those_of_the_dead_do_not() -> None:
+def test_events_run_in_order_and_skip_dead_processes() -> None:
     world, seen = World(1), []
     life = Life("n1", lambda: None)
     world.at(20, None, seen.append, "c")
@@ -96,7 +96,7 @@ def test_things_happen_in_order_and_those_of_the_dead_do_not() -> None:
     assert world.now_us == 30
 
 
-def test_what_comes_while_a_process_is_stopped_waits_for_it() -> None:
+def test_events_for_a_paused_process_wait_until_it_resumes() -> None:
     world, seen = World(1), []
     life = Life("n1", lambda: None)
     life.paused = True
@@ -109,12 +109,12 @@ def test_what_comes_while_a_process_is_stopped_waits_for_it() -> None:
     assert seen == ["b", "a"]
 
 
-def test_sources_of_chance_are_told_apart_by_name() -> None:
+def test_random_streams_are_independent_by_name() -> None:
     world = World(5)
     assert world.random("a").random() == World(5).random("a").random() != world.random("b").random()
 
 
-def test_a_frame_that_is_not_plain_is_noticed() -> None:
+def test_frame_with_non_plain_values_is_detected() -> None:
     world = World(1)
     net = network.Network(world, lambda *arguments: None)
     net.send("n1", "n1.a", "n2", "n2.a", ("raft", ["a list arrives as a tuple"]))
@@ -122,7 +122,7 @@ def test_a_frame_that_is_not_plain_is_noticed() -> None:
         world.run_until(1_000_000)
 
 
-def test_links_lose_double_and_delay() -> None:
+def test_links_drop_duplicate_and_delay() -> None:
     world, arrived = World(3), []
     net = network.Network(world, lambda *frame: arrived.append(frame[-1][0]))
     net.weather = network.Weather(loss=0.2, duplicate=0.2, reorder=1.0, spike=0.1)

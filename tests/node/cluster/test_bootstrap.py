@@ -63,7 +63,7 @@ def decided(by: str, node: str = "", **answers: Any) -> Identity:
 # --- Bootstrap, as a decision
 
 
-def test_the_smallest_name_draws_the_id_when_all_are_there_and_empty() -> None:
+def test_lowest_name_generates_the_cluster_id_when_all_peers_are_empty() -> None:
     identity = decided("n1", n2=empty("n2"), n3=empty("n3"))
     assert (identity.cluster, identity.members, identity.initialised) == ("c0ffee", FIRST, False)
     assert addresses_of(identity.members) == {IDS[name]: ADDRESSES[name] for name in NAMES}
@@ -82,7 +82,7 @@ def test_the_smallest_name_draws_the_id_when_all_are_there_and_empty() -> None:
         ("n3", {"n1": member("n1", first=Membership(), now=Membership()), "n2": AWAY}, "knows the initial members"),
     ],
 )
-def test_until_then_it_waits_and_says_for_what(by: str, answers: dict[str, Any], words: str) -> None:
+def test_bootstrap_waits_for_all_peers_and_says_why(by: str, answers: dict[str, Any], words: str) -> None:
     with pytest.raises(NotYet, match=words):
         decided(by, **answers)
 
@@ -96,12 +96,12 @@ def test_until_then_it_waits_and_says_for_what(by: str, answers: dict[str, Any],
         {"n1": member("n1", first=Membership()), "n2": member("n2")},
     ],
 )
-def test_who_is_listed_takes_over_what_the_others_have(answers: dict[str, Any]) -> None:
+def test_listed_node_adopts_the_existing_cluster_identity(answers: dict[str, Any]) -> None:
     identity = decided("n3", **answers)
     assert (identity.cluster, identity.members) == ("c1", FIRST)
 
 
-def test_a_node_that_draws_would_rather_take_over() -> None:
+def test_lowest_name_prefers_an_existing_identity_to_a_new_one() -> None:
     """It had drawn before, and its own file was not written: there is no such state. Another one's list counts."""
     assert decided("n1", n2=member("n2"), n3=AWAY).cluster == "c1"
 
@@ -113,13 +113,13 @@ def test_a_wiped_node_is_told_how_to_join(asked: dict[str, Any]) -> None:
     assert "Nothing was changed" in str(refusal.value)
 
 
-def test_a_stranger_is_told_how_to_join() -> None:
+def test_unlisted_node_is_told_how_to_join() -> None:
     stranger = Applicant(Identity("n4", "dddddddd"), seeker().hello, Credentials(), seeker().rejoin)
     with pytest.raises(PeerRefused, match="there is no node n4 among its members"):
         decide(stranger, ("n1", "n4"), {"n1": member("n1")}, lambda: "x")
 
 
-def test_peers_of_two_clusters_are_a_mistake() -> None:
+def test_peers_from_two_clusters_are_refused() -> None:
     with pytest.raises(ConfigurationError, match="different clusters: c1, c2"):
         decided("n3", n1=member("n1"), n2=member("n2", cluster="c2"))
 
@@ -170,7 +170,7 @@ async def all_of(*works: Any) -> list[Any]:
         return await asyncio.gather(*works)
 
 
-async def test_three_nodes_found_one_cluster(founders: list[Founder]) -> None:
+async def test_three_nodes_form_one_cluster(founders: list[Founder]) -> None:
     identities = await all_of(*(founder.found(founders) for founder in founders))
     assert len({identity.cluster for identity in identities}) == 1
     assert len({identity.members for identity in identities}) == 1
@@ -178,7 +178,7 @@ async def test_three_nodes_found_one_cluster(founders: list[Founder]) -> None:
     assert [founder.written for founder in founders] == [[identity] for identity in identities]
 
 
-async def test_two_of_three_never_found_one(founders: list[Founder]) -> None:
+async def test_two_of_three_nodes_never_form_a_cluster(founders: list[Founder]) -> None:
     first, second, third = founders
     works = [asyncio.ensure_future(founder.found(founders)) for founder in (first, second)]
     asked = 0
@@ -206,7 +206,7 @@ def crash(identity: Identity) -> None:
     raise Crash
 
 
-async def test_a_crash_before_it_is_written_leaves_no_cluster(founders: list[Founder]) -> None:
+async def test_crash_before_saving_the_identity_leaves_no_cluster(founders: list[Founder]) -> None:
     first, *others = founders
     first.store = crash
     works = [asyncio.ensure_future(founder.found(founders)) for founder in others]
@@ -219,7 +219,7 @@ async def test_a_crash_before_it_is_written_leaves_no_cluster(founders: list[Fou
     assert len({founder.written[0].cluster for founder in founders}) == 1
 
 
-async def test_a_crash_after_it_is_written_is_told_by_whoever_has_it(founders: list[Founder]) -> None:
+async def test_identity_saved_before_a_crash_is_learned_from_any_peer(founders: list[Founder]) -> None:
     """The second has taken it over, the first is gone, the third asks: one list is enough."""
     first, second, third = founders
     works = [asyncio.ensure_future(founder.found(founders)) for founder in (first, second)]
@@ -235,7 +235,7 @@ async def test_a_crash_after_it_is_written_is_told_by_whoever_has_it(founders: l
     assert identity.cluster == second.written[0].cluster
 
 
-async def test_an_even_number_is_warned_about(founders: list[Founder], caplog: pytest.LogCaptureFixture) -> None:
+async def test_even_number_of_voters_logs_a_warning(founders: list[Founder], caplog: pytest.LogCaptureFixture) -> None:
     await all_of(*(founder.found(founders[:2]) for founder in founders[:2]))
     assert "2 voters and tolerates the loss of 0, no more than a cluster of 1" in caplog.text
 
@@ -303,7 +303,7 @@ async def test_a_node_joins_as_a_learner_and_begins_without_members() -> None:
     assert members.changes == [Change(ADD, "n9.99999999", member_info("n9", "10.0.0.9:7080"))]
 
 
-async def test_it_follows_the_hint_to_the_leader_and_may_ask_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_join_follows_the_leader_hint_and_can_be_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bootstrap, "JOIN_AGAIN_S", 0.02)
     members = FakeMembers(make_membership(["a.00000001"]))
     leader = await receiving(members)
@@ -322,13 +322,13 @@ async def test_it_follows_the_hint_to_the_leader_and_may_ask_again(monkeypatch: 
         await node.peers.stop()
 
 
-async def test_a_wiped_member_takes_its_own_place() -> None:
+async def test_wiped_member_replaces_its_old_incarnation() -> None:
     members = FakeMembers(make_membership(["a.00000001", "n9.00000000"]))
     await joined(members, await receiving(members))
     assert [change[:2] for change in members.changes] == [(REMOVE, "n9.00000000"), (ADD, "n9.99999999")]
 
 
-async def test_the_place_of_a_running_node_is_not_taken() -> None:
+async def test_running_member_cannot_be_replaced() -> None:
     members = FakeMembers(make_membership(["a.00000001"]))
     node = await receiving(members)
     with pytest.raises(PeerRefused, match="and it is running"):
@@ -336,7 +336,7 @@ async def test_the_place_of_a_running_node_is_not_taken() -> None:
     assert not members.changes
 
 
-async def test_it_waits_until_the_one_whose_place_it_takes_is_gone(
+async def test_join_waits_until_the_replaced_member_is_down(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(bootstrap, "JOIN_AGAIN_S", 0.01)
@@ -347,13 +347,13 @@ async def test_it_waits_until_the_one_whose_place_it_takes_is_gone(
     assert [change.kind for change in members.changes] == [REMOVE, ADD]
 
 
-async def test_a_removed_id_does_not_come_back() -> None:
+async def test_removed_id_cannot_rejoin() -> None:
     members = FakeMembers(make_membership(["a.00000001"], retired=["n9.99999999"]))
     with pytest.raises(NodeRemoved, match="never used again"):
         await joined(members, await receiving(members))
 
 
-async def test_a_learner_has_to_have_the_same_store() -> None:
+async def test_learner_must_have_the_same_store_options() -> None:
     members = FakeMembers(make_membership(["a.00000001"]))
     node = await receiving(members)
     node.peers._hello = PeerHello(node.node, "c0ffee", LINK, node.address, 1, (32, 1000))
@@ -364,7 +364,7 @@ async def test_a_learner_has_to_have_the_same_store() -> None:
 # --- What lies in the folder
 
 
-def test_a_folder_remembers_who_its_node_is(tmp_path: Path) -> None:
+def test_folder_persists_the_node_identity(tmp_path: Path) -> None:
     folder = DataFolder(str(tmp_path), "n1")
     assert folder.identity == Identity("n1")
     identity = folder.identity.with_incarnation()
@@ -385,7 +385,7 @@ def test_two_incarnations_are_never_the_same() -> None:
 
 
 @pytest.mark.parametrize("left", ["journal", "snapshots"])
-def test_promises_without_a_name_are_nobodys(tmp_path: Path, left: str) -> None:
+def test_raft_state_without_an_identity_file_is_refused(tmp_path: Path, left: str) -> None:
     (tmp_path / left).mkdir()
     with pytest.raises(ForeignStore, match=f"has {left} but no node.json.*--join"):
         DataFolder(str(tmp_path), "n1")
@@ -408,7 +408,7 @@ def test_a_damaged_identity_is_not_used(tmp_path: Path, change: dict[str, Any]) 
     assert file.read_text() == text
 
 
-def test_a_folder_of_a_lone_node_stays_one(tmp_path: Path) -> None:
+def test_standalone_folder_stays_standalone(tmp_path: Path) -> None:
     folder = DataFolder(str(tmp_path), "n1")
     alone = NodeConfig("n1", "127.0.0.1", 7080, str(tmp_path))
     founding = NodeConfig("n1", "127.0.0.1", 7080, str(tmp_path), peers=(("n2", "127.0.0.1:7081"),))

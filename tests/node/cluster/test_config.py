@@ -39,7 +39,7 @@ def test_a_node_may_join_by_several_members() -> None:
     assert config.seeks_cluster
 
 
-def test_times_and_bounds_reach_the_runtime() -> None:
+def test_timeouts_and_limits_reach_the_runtime() -> None:
     config = configured("--election-timeout-ms", "2000", "--lease-drift-max", "0.1", "--snapshot-entries", "5000")
     settings = config.runtime_settings()
     assert (settings.election_timeout_ms, settings.tick_ms, settings.snapshot_entries) == (2000, 200, 5000)
@@ -47,7 +47,7 @@ def test_times_and_bounds_reach_the_runtime() -> None:
     assert configured().runtime_settings().raft.lease_drift_max is None
 
 
-def test_the_same_words_in_a_file_and_in_the_settings(tmp_path: Path) -> None:
+def test_file_and_settings_accept_the_same_options(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('peer = ["n2=10.0.0.2:7080"]\nelection_timeout_ms = 900\nlease_drift_max = 0.2\n')
     config = configured("--config", str(file))
@@ -81,7 +81,7 @@ def test_the_same_words_in_a_file_and_in_the_settings(tmp_path: Path) -> None:
         (["--tls-peer-ca", "ca.pem"], "TLS needs both"),
     ],
 )
-def test_what_makes_no_sense_is_refused(flags: list[str], words: str) -> None:
+def test_invalid_options_are_refused(flags: list[str], words: str) -> None:
     with pytest.raises(ConfigurationError, match=words.replace("[", r"\[")):
         configured(*flags)
 

@@ -18,7 +18,7 @@ def report(cluster: Cluster, gone: str) -> None:
             node.runtime.peer_lost(gone, is_gone=True)
 
 
-def test_a_leader_that_is_gone_is_replaced_before_its_time_is_over(cluster: Cluster) -> None:
+def test_dead_leader_is_replaced_before_the_election_timeout(cluster: Cluster) -> None:
     leader = cluster.leader()
     leader.write(incr())
     leader.end()
@@ -30,7 +30,7 @@ def test_a_leader_that_is_gone_is_replaced_before_its_time_is_over(cluster: Clus
     assert successor.write(incr()) == [2]
 
 
-def test_followers_take_turns_and_need_one_election(cluster: Cluster) -> None:
+def test_staggered_followers_need_only_one_election(cluster: Cluster) -> None:
     leader = cluster.leader()
     leader.write(incr())
     cluster.run(ELECTION_MS)
@@ -41,7 +41,7 @@ def test_followers_take_turns_and_need_one_election(cluster: Cluster) -> None:
     assert [(node.id, node.runtime.raft.term) for node in cluster if node.is_up and node.leads] == [(first, term + 1)]
 
 
-def test_a_leader_that_was_thought_to_be_gone_leads_on(cluster: Cluster) -> None:
+def test_leader_wrongly_reported_dead_keeps_leading(cluster: Cluster) -> None:
     leader = cluster.leader()
     term = leader.runtime.raft.term
     for _ in range(5):
@@ -51,7 +51,7 @@ def test_a_leader_that_was_thought_to_be_gone_leads_on(cluster: Cluster) -> None
         assert leader.runtime.raft.term == term
 
 
-def test_a_leader_with_a_lease_is_waited_for(make_cluster: Make) -> None:
+def test_followers_wait_for_a_dead_leaders_lease(make_cluster: Make) -> None:
     cluster = make_cluster(raft_lease_drift_max=0.1)
     leader = cluster.start()
     leader.write(incr())
@@ -63,7 +63,7 @@ def test_a_leader_with_a_lease_is_waited_for(make_cluster: Make) -> None:
 
 
 @pytest.mark.parametrize("who", ["nobody.1", "follower"])
-def test_others_that_are_gone_change_nothing(cluster: Cluster, who: str) -> None:
+def test_losing_a_non_leader_starts_no_election(cluster: Cluster, who: str) -> None:
     leader = cluster.leader()
     one, other = cluster.followers()
     term = leader.runtime.raft.term

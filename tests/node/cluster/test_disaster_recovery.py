@@ -120,7 +120,7 @@ def recover(path: Path, to: Path) -> tuple[Findings, Identity]:
     ("last", "commit", "applied", "compacted"),
     [(25, 25, 25, 0), (25, 20, 17, 0), (25, 20, 0, 0), (25, 22, 20, 15), (9, 9, 9, 0)],
 )
-def test_everything_that_the_log_has_is_in_the_new_cluster(
+def test_recovered_cluster_has_every_logged_entry(
     tmp_path: Path, last: int, commit: int, applied: int, compacted: int
 ) -> None:
     old = make_node(tmp_path / "old", last=last, commit=commit, applied=applied, compacted=compacted)
@@ -141,7 +141,7 @@ def test_everything_that_the_log_has_is_in_the_new_cluster(
         started.close()
 
 
-def test_the_new_member_is_nobody_who_ever_was(tmp_path: Path) -> None:
+def test_recovered_cluster_and_member_get_new_ids(tmp_path: Path) -> None:
     old = make_node(tmp_path / "old", last=20, commit=20, applied=20)
     ids = set()
     for name in ("a", "b"):
@@ -152,7 +152,7 @@ def test_the_new_member_is_nobody_who_ever_was(tmp_path: Path) -> None:
     assert len(ids) == 4 and not ids & {"c1", *VOTERS}
 
 
-def test_the_old_folder_stays_what_it_was(tmp_path: Path) -> None:
+def test_old_folder_is_unchanged(tmp_path: Path) -> None:
     old = make_node(tmp_path / "old", last=25, commit=20, applied=17)
     recover(old, tmp_path / "new")
     with Recovery(str(old)) as recovery:
@@ -160,7 +160,7 @@ def test_the_old_folder_stays_what_it_was(tmp_path: Path) -> None:
         assert recovery.findings.identity == Identity("n1", "00000001", "c1", MEMBERS, True)
 
 
-def test_a_store_that_a_power_cut_has_spoilt_is_made_again_first(tmp_path: Path) -> None:
+def test_store_damaged_by_a_power_cut_is_rebuilt_first(tmp_path: Path) -> None:
     old = make_node(tmp_path / "old", last=25, commit=25, applied=25, compacted=15)
     state = old / "store-1" / "keyspace.json"
     state.write_text(state.read_text().replace('"clean": true', '"clean": false').replace(boot_id(), "another boot"))
@@ -171,7 +171,7 @@ def test_a_store_that_a_power_cut_has_spoilt_is_made_again_first(tmp_path: Path)
     started.close()
 
 
-def test_what_cannot_be_recovered_from(tmp_path: Path) -> None:
+def test_unrecoverable_folders_are_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match="There is no folder"):
         Recovery(str(tmp_path / "nowhere"))
     with pytest.raises(ConfigurationError, match="not the data folder"):
@@ -190,7 +190,7 @@ def test_what_cannot_be_recovered_from(tmp_path: Path) -> None:
     DataFolder(str(old), "n1").release()  # it was let go of
 
 
-def test_nothing_is_written_over(tmp_path: Path) -> None:
+def test_existing_target_is_not_overwritten(tmp_path: Path) -> None:
     old = make_node(tmp_path / "old", last=5, commit=5, applied=5)
     (tmp_path / "new").mkdir()
     (tmp_path / "new" / "somebody's").write_text("work")
@@ -200,7 +200,7 @@ def test_nothing_is_written_over(tmp_path: Path) -> None:
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["somebody's"]
 
 
-def test_a_recovery_that_was_broken_off_leaves_a_folder_that_no_node_takes(
+def test_interrupted_recovery_leaves_a_folder_that_nodes_refuse(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = make_node(tmp_path / "old", last=25, commit=20, applied=17)
@@ -223,7 +223,7 @@ def test_a_recovery_that_was_broken_off_leaves_a_folder_that_no_node_takes(
     recover(old, tmp_path / "again")
 
 
-def test_large_logs_are_taken_over_in_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_logs_are_copied_in_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_keyspace.node.cluster.disaster_recovery.CHUNK_BYTES", 200)
     old = make_node(tmp_path / "old", last=60, commit=60, applied=5)
     recover(old, tmp_path / "new")

@@ -23,7 +23,7 @@ def watching(monkeypatch: pytest.MonkeyPatch) -> tuple[Any, DiskWatch, list[floa
     return writer, DiskWatch("n1", cast("Any", writer)), now_s
 
 
-def test_a_write_that_does_not_end_is_told_once_and_that_it_has_ended_too(
+def test_stalled_write_and_its_recovery_are_each_logged_once(
     monkeypatch: pytest.MonkeyPatch, told: pytest.LogCaptureFixture
 ) -> None:
     writer, watch, now_s = watching(monkeypatch)
@@ -44,7 +44,7 @@ def test_a_write_that_does_not_end_is_told_once_and_that_it_has_ended_too(
     assert len(told.messages) == 2
 
 
-def test_writes_that_end_are_not_news(monkeypatch: pytest.MonkeyPatch, told: pytest.LogCaptureFixture) -> None:
+def test_completed_writes_are_not_logged(monkeypatch: pytest.MonkeyPatch, told: pytest.LogCaptureFixture) -> None:
     writer, watch, now_s = watching(monkeypatch)
     for write in range(5):
         for _ in range(STALL_CHECKS):

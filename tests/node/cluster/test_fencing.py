@@ -30,7 +30,7 @@ def begin(folder: Path, address: str = "10.0.0.1:7080", **options: Any) -> Fence
     return Fence.begin(HostDisk(str(folder)), address, **options)
 
 
-def test_a_restarted_member_knows_its_starts(tmp_path: Path) -> None:
+def test_restarted_member_recognizes_its_earlier_starts(tmp_path: Path) -> None:
     first, second = begin(tmp_path), begin(tmp_path)
     assert first.start != second.start
     second.require_newest(first.start, "n1", "n2")
@@ -38,7 +38,7 @@ def test_a_restarted_member_knows_its_starts(tmp_path: Path) -> None:
     second.require_newest("", "n1", "n2")  # the other one has never met it
 
 
-def test_an_older_copy_finds_out(tmp_path: Path) -> None:
+def test_older_copy_detects_that_it_is_stale(tmp_path: Path) -> None:
     (tmp_path / "member").mkdir()
     (tmp_path / "copy").mkdir()
     begin(tmp_path / "member")
@@ -52,12 +52,12 @@ def test_an_older_copy_finds_out(tmp_path: Path) -> None:
         begin(tmp_path / "copy").require_newest(later.start, "n1", "n2")
 
 
-def test_a_folder_of_an_earlier_release_is_never_called_a_copy(tmp_path: Path) -> None:
+def test_folder_of_an_earlier_release_is_never_flagged_as_a_copy(tmp_path: Path) -> None:
     assert read_start_history(HostDisk(str(tmp_path))) is None
     Fence().require_newest("7.abcdef01", "n1", "n2")
 
 
-def test_starts_beyond_those_that_are_kept_are_not_doubted() -> None:
+def test_starts_older_than_the_kept_history_are_accepted() -> None:
     place = StartHistory("a:1")
     for number in range(STARTS_KEPT + 10):
         place = place.started("a:1", "", f"{number:08x}")
@@ -77,13 +77,13 @@ def test_a_full_disk_does_not_keep_a_node_from_starting(tmp_path: Path, monkeypa
 
 
 @pytest.mark.parametrize("content", ["", "[]", "{}", "nonsense", '{"address": 5}'])
-def test_a_damaged_record_is_written_anew(content: str, tmp_path: Path) -> None:
+def test_damaged_start_history_is_rewritten(content: str, tmp_path: Path) -> None:
     (tmp_path / "place.json").write_text(content)
     assert read_start_history(HostDisk(str(tmp_path))) is None
     assert begin(tmp_path).start.startswith("1.")
 
 
-def test_a_second_place_is_reported_while_it_lasts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_duplicate_member_is_reported_while_it_lasts(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [1000.0]
     monkeypatch.setattr(fencing, "monotonic", lambda: now[0])
     doubles = DuplicateMembers()
@@ -105,7 +105,7 @@ def entered(node: Node, place: StartHistory, moved_from: str | None = None) -> N
     return node
 
 
-async def test_a_leader_takes_no_second_link_of_a_connected_member(started: Any) -> None:
+async def test_leader_refuses_a_second_link_from_a_connected_member(started: Any) -> None:
     a, b = Node("a"), entered(Node("b"), StartHistory("b:1", "one", ("1.aa",)))
     await started(a, b)
     await until_linked(a, b)
@@ -116,7 +116,7 @@ async def test_a_leader_takes_no_second_link_of_a_connected_member(started: Any)
     assert a.node not in twin.peers._dialled
 
 
-async def test_an_older_copy_is_told_and_nobody_remembers_it(started: Any) -> None:
+async def test_stale_copy_is_notified_and_its_start_is_not_recorded(started: Any) -> None:
     a = Node("a")
     a.peers.fence.met("b.00000002", "2.real")
     copy, told = entered(Node("b"), StartHistory("b:1", "", ("1.aa", "2.copy"))), []
@@ -128,9 +128,7 @@ async def test_an_older_copy_is_told_and_nobody_remembers_it(started: Any) -> No
     assert a.peers.connected() == []
 
 
-async def test_who_joins_anew_under_a_name_is_not_taken_for_a_copy_of_the_member_before(
-    started: Any, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_rejoined_node_is_not_mistaken_for_a_stale_copy(started: Any, caplog: pytest.LogCaptureFixture) -> None:
     """Somebody who has not heard of the change yet still calls the member that lost its data."""
     a = Node("a")
     a.peers.fence.met("b.00000002", "3.before")
@@ -153,7 +151,7 @@ async def test_members_remember_each_others_starts_durably(started: Any, tmp_pat
     await until(lambda: Fence(HostDisk(str(tmp_path))).last_start(b.node) == "1.aa")
 
 
-async def test_a_member_that_was_moved_tells_where_it_is(started: Any) -> None:
+async def test_moved_member_announces_its_new_address(started: Any) -> None:
     a, b = Node("a"), Node("b")
     old = "127.0.0.1:1"
     info = {a.node: member_info("a", a.address), b.node: member_info("b", old)}

@@ -13,7 +13,7 @@ from django_keyspace.protocol.large_frames import LONG_BYTES, long_frame
 from tests.node.replicas import ELECTION_MS, Cluster, put
 
 
-def test_a_long_frame_has_the_bytes_of_any_other() -> None:
+def test_large_frame_encodes_like_a_small_one() -> None:
     frame = ("raft", 5, "n1", "n2", 3, 4, 5, ((7, 3, 1, os.urandom(3 * LONG_BYTES)),), 9)
     long, whole = long_frame(frame), Encoder(2**31).encode(frame)
     assert long is not None and len(long) == len(whole) and long[:] == whole
@@ -21,7 +21,7 @@ def test_a_long_frame_has_the_bytes_of_any_other() -> None:
     assert long[3:9] == whole[3:9]
 
 
-def test_other_frames_are_packed_as_they_were() -> None:
+def test_other_frames_keep_their_encoding() -> None:
     assert long_frame(("raft", 5, "n1", ((7, 3, 1, b"x"),), 9)) is None
     assert long_frame(("raft", 6, "n1", 9)) is None
 
@@ -37,7 +37,7 @@ def test_a_large_write_is_synced_in_parts_and_keeps_the_lead(cluster: Cluster, m
     assert leader.leads and leader.runtime.raft.term == term
 
 
-def test_a_large_write_is_packed_beside_the_loop_and_in_order(cluster: Cluster) -> None:
+def test_large_write_is_encoded_off_the_loop_in_order(cluster: Cluster) -> None:
     leader = cluster.leader()
     leader.write(put(b"other", b"1"))
     leader.thread_us["packer"] = 4 * ELECTION_MS * 1000
@@ -52,7 +52,7 @@ def test_a_large_write_is_packed_beside_the_loop_and_in_order(cluster: Cluster) 
     assert leader.leads and leader.runtime.raft.term == term
 
 
-def test_a_large_write_that_is_packed_when_leadership_ends_is_not_done(cluster: Cluster) -> None:
+def test_step_down_rejects_a_large_write_that_is_being_encoded(cluster: Cluster) -> None:
     leader = cluster.leader()
     leader.thread_us["packer"] = 4 * ELECTION_MS * 1000
     large = leader.propose(put(b"k", bytes(LONG_BYTES)), size_bytes=LONG_BYTES)

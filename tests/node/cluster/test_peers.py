@@ -35,7 +35,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- What gets through
 
 
-async def test_frames_arrive_in_order_and_say_who_sent_them(started: Any) -> None:
+async def test_frames_arrive_in_order_with_their_sender(started: Any) -> None:
     a, b, c = Node("a"), Node("b"), Node("c")
     await started(a, b, c)
     await until_linked(a, b)
@@ -77,7 +77,7 @@ async def test_a_heartbeat_overtakes_large_appends_and_snapshots(started: Any) -
     assert chunk in got
 
 
-async def test_little_waits_in_the_system_of_a_slow_receiver(started: Any) -> None:
+async def test_socket_receive_buffers_are_small(started: Any) -> None:
     """What the system would keep by itself, up to 32 MB, no heartbeat could overtake."""
     a, b = Node("a"), Node("b")
     await started(a, b)
@@ -95,9 +95,7 @@ def test_frames_are_told_apart_by_kind() -> None:
     assert kind_of(("ack", 1)) == links.URGENT
 
 
-async def test_what_waits_is_bounded_and_heartbeats_still_find_room(
-    started: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_send_queue_is_bounded_but_admits_heartbeats(started: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     a, b = Node("a"), Node("b")
     await started(a, b)
     await until_linked(a, b)
@@ -118,7 +116,7 @@ async def test_what_waits_is_bounded_and_heartbeats_still_find_room(
 # --- Coming and going
 
 
-async def test_a_link_that_broke_is_there_again(started: Any) -> None:
+async def test_broken_link_reconnects(started: Any) -> None:
     a, b = Node("a"), Node("b")
     await started(a, b)
     await until_linked(a, b)
@@ -135,7 +133,7 @@ async def test_a_link_that_broke_is_there_again(started: Any) -> None:
     await until(lambda: b.node in a.runtime.gone)
 
 
-async def test_the_age_of_a_process_is_that_of_its_newest_link(started: Any) -> None:
+async def test_connected_time_counts_from_the_newest_link(started: Any) -> None:
     a, b = Node("a"), Node("b")
     assert a.peers.connected_ms(b.node) == 0
     await started(a, b)
@@ -160,7 +158,7 @@ async def test_a_silent_link_is_closed(started: Any, monkeypatch: pytest.MonkeyP
     await until(lambda: silent.refusal is not None or b.node in a.runtime.lost)
 
 
-async def test_links_without_traffic_stay(started: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_links_stay_open(started: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "ALIVE_S", 0.02)
     a, b = Node("a"), Node("b")
     await started(a, b)
@@ -171,7 +169,7 @@ async def test_links_without_traffic_stay(started: Any, monkeypatch: pytest.Monk
     assert a.peers._dialled[b.node] is before
 
 
-async def test_a_node_without_addresses_answers_on_the_link_that_was_opened_to_it(started: Any) -> None:
+async def test_node_without_addresses_replies_on_the_inbound_link(started: Any) -> None:
     a, learner = Node("a"), Node("n9")
     membership = members_of(a)
     membership = make_membership(
@@ -217,7 +215,7 @@ async def test_new_members_are_dialled_and_former_ones_are_not(started: Any) -> 
         ({"purpose": "party"}, "connections of the kind"),
     ],
 )
-async def test_strangers_are_told_why_not(
+async def test_rejected_peers_are_told_the_reason(
     started: Any, stranger: dict[str, Any], words: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     secret = b"the secret that both of them know"
@@ -234,7 +232,7 @@ async def test_strangers_are_told_why_not(
     await other.end()
 
 
-async def test_who_answers_must_be_the_member_that_was_called(started: Any, caplog: pytest.LogCaptureFixture) -> None:
+async def test_dialled_peer_must_be_the_expected_member(started: Any, caplog: pytest.LogCaptureFixture) -> None:
     a, foreign, wiped = Node("a"), Node("b", cluster="another"), Node("c", node="c.ffffffff")
     info = {"b.00000002": member_info("b", foreign.address), "c.00000003": member_info("c", wiped.address)}
     await started(foreign, wiped, membership=Membership())
@@ -245,7 +243,7 @@ async def test_who_answers_must_be_the_member_that_was_called(started: Any, capl
     assert not a.peers.connected()
 
 
-async def test_a_node_that_the_cluster_knows_better_is_taken(started: Any) -> None:
+async def test_newer_incarnation_of_a_member_is_accepted(started: Any) -> None:
     """This node was down while another one lost its data and joined again: the newer incarnation may be the leader."""
     a, again = Node("a"), Node("b", node="b.ffffffff")
     await started(a, membership=make_membership([a.node, IDS["b"]], info={a.node: member_info("a", a.address)}))
@@ -253,7 +251,7 @@ async def test_a_node_that_the_cluster_knows_better_is_taken(started: Any) -> No
     await until(lambda: again.node in a.peers._accepted)
 
 
-async def test_nonsense_closes_the_link(started: Any, caplog: pytest.LogCaptureFixture) -> None:
+async def test_invalid_frame_closes_the_link(started: Any, caplog: pytest.LogCaptureFixture) -> None:
     a, b = Node("a"), Node("b")
     await started(a, b)
     await until_linked(a, b)
@@ -276,7 +274,7 @@ async def test_nonsense_closes_the_link(started: Any, caplog: pytest.LogCaptureF
         Encoder(10_000).encode(("keyspace", PEER_VERSION, {"role": "peer", "node": 5})),
     ],
 )
-async def test_garbage_is_no_greeting(started: Any, garbage: bytes) -> None:
+async def test_invalid_hello_is_refused(started: Any, garbage: bytes) -> None:
     a, b = Node("a"), Node("b")
     await started(a, b)
     reader, writer = await asyncio.open_connection("127.0.0.1", int(a.address.rpartition(":")[2]))
@@ -287,7 +285,7 @@ async def test_garbage_is_no_greeting(started: Any, garbage: bytes) -> None:
     await until_linked(a, b)
 
 
-async def test_a_newer_version_of_links_agrees_on_the_older(started: Any) -> None:
+async def test_link_version_negotiates_down_to_the_older(started: Any) -> None:
     a, newer = Node("a"), Node("b", version=PEER_VERSION + 5)
     await started(a, newer)
     await until(lambda: newer.node in a.peers._accepted)
@@ -308,7 +306,7 @@ async def test_a_frame_above_the_limit_closes_the_link(started: Any, caplog: pyt
 # --- Questions of nodes without a cluster
 
 
-async def test_questions_are_answered_and_refused(started: Any) -> None:
+async def test_peer_requests_are_answered_or_refused(started: Any) -> None:
     def answer(peer: PeerHello, frame: tuple[Any, ...], take: Any) -> None:
         take({"node": peer.node, "frame": frame} if frame[0] == "good" else PeerRefused("No."))
 
@@ -334,9 +332,7 @@ def tls_of(certificates: Certificates, name: str, *, ca: str | None = None, auth
     return found
 
 
-async def test_nodes_show_each_other_their_certificates(
-    started: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_peers_use_mutual_tls(started: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     certificates = Certificates(tmp_path)
     a, b = Node("a", tls=tls_of(certificates, "a")), Node("b", tls=tls_of(certificates, "b"))
     await started(a, b)
@@ -346,7 +342,7 @@ async def test_nodes_show_each_other_their_certificates(
     assert caplog.text == ""
 
 
-async def test_a_certificate_of_strangers_or_none_is_not_enough(
+async def test_untrusted_or_missing_certificate_is_refused(
     started: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)

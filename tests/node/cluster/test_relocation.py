@@ -29,7 +29,7 @@ def decided(*states: State, address: str = "new3:1") -> Any:
     return decide("n3.c", address, members(), states)
 
 
-def test_a_copy_waits_for_a_word() -> None:
+def test_copy_is_refused_while_the_cluster_knows_the_old_address() -> None:
     with pytest.raises(
         KnownElsewhere, match="Node n1 of the same cluster runs at old1:1, and knows this member at old3:1"
     ) as caught:
@@ -37,12 +37,12 @@ def test_a_copy_waits_for_a_word() -> None:
     assert exit_code(caught.value) == 2
 
 
-def test_a_member_that_the_cluster_has_moved_goes_on() -> None:
+def test_member_starts_once_the_cluster_has_recorded_its_move() -> None:
     moved = members().after(Change(MOVE, "n3.c", member_info("n3", "new3:1")))
     assert decided(state("n1.a", now=moved), state("n2.b")) is None
 
 
-def test_a_whole_cluster_finds_itself_by_the_ids() -> None:
+def test_moved_cluster_finds_its_members_by_id() -> None:
     assert decided(state("n1.a", "new1:1", is_moved=True)) == {"n1.a": ("old1:1", "new1:1")}
 
 
@@ -52,12 +52,12 @@ def test_two_copies_do_not_take_over_a_cluster_that_has_a_member_left() -> None:
 
 
 @pytest.mark.parametrize("states", [[], [State("n9.x", "new9:1", "c1", is_moved=True)]])
-def test_a_minority_waits_and_says_for_whom(states: list[State]) -> None:
+def test_minority_waits_and_names_the_missing_members(states: list[State]) -> None:
     with pytest.raises(NotYet, match=r"n1 \(old1:1\), n2 \(old2:1\).*--peer NAME=HOST:PORT"):
         decided(*states)
 
 
-def test_a_removed_member_ends() -> None:
+def test_removed_member_exits() -> None:
     gone = members().after(Change("remove", "n3.c"))
     with pytest.raises(NodeRemoved) as caught:
         decided(state("n1.a", now=gone))

@@ -49,14 +49,14 @@ def test_addresses(text: str, address: EtcdAddress) -> None:
         ("etcd://root:hunter2@10.0.0.1/shop", "user and password"),
     ],
 )
-def test_what_is_no_address(text: str, why: str) -> None:
+def test_invalid_addresses(text: str, why: str) -> None:
     with pytest.raises(ConfigurationError, match=why) as caught:
         parse_etcd_address(text)
     assert "Example: etcd://" in str(caught.value)
     assert "hunter2" not in str(caught.value)
 
 
-def test_options_that_do_not_go_together(tmp_path: Path) -> None:
+def test_conflicting_options(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     _, other_key = certificates.issue("other", "127.0.0.1")
     rubbish = tmp_path / "rubbish.pem"

@@ -49,7 +49,7 @@ async def read(client: Etcd, begin: bytes, end: bytes = b"") -> list[tuple[bytes
     return [(one.key, one.value) for one in done.found[0]]
 
 
-async def test_a_transaction_does_all_or_the_other_thing(client: Etcd, p: bytes) -> None:
+async def test_transaction_runs_its_success_or_failure_branch(client: Etcd, p: bytes) -> None:
     key, other = p + b"k", p + b"l"
     made = await ask(
         client.transact, [Compare(key, create_revision=0)], [Put(key, b"1"), Read(p, end_of(p)), Put(other, b"")], []
@@ -93,7 +93,7 @@ async def test_ranges(client: Etcd, p: bytes) -> None:
     assert nothing.revision == gone.revision, "what changes nothing is no revision"
 
 
-async def test_a_watch_tells_everything_once_and_in_order(kind: Kind, client: Etcd, p: bytes) -> None:
+async def test_watch_delivers_each_event_once_and_in_order(kind: Kind, client: Etcd, p: bytes) -> None:
     first = await put(client, p + b"0")
     heard, later, one_key = Heard(), Heard(), Heard()
     client.watch(p, end_of(p), first, heard)
@@ -119,7 +119,7 @@ async def test_a_watch_tells_everything_once_and_in_order(kind: Kind, client: Et
     other.close()
 
 
-async def test_a_watch_from_now_on_and_its_end(client: Etcd, p: bytes) -> None:
+async def test_watch_from_the_current_revision_until_cancelled_or_closed(client: Etcd, p: bytes) -> None:
     heard, cancelled = Heard(), Heard()
     client.watch(p, end_of(p), 0, heard)
     watch = client.watch(p, end_of(p), 0, cancelled)
@@ -138,7 +138,7 @@ async def test_a_watch_from_now_on_and_its_end(client: Etcd, p: bytes) -> None:
 
 
 @pytest.mark.exhaustive
-async def test_a_lease_ends_with_its_keys(client: Etcd, p: bytes) -> None:
+async def test_expired_lease_deletes_its_keys(client: Etcd, p: bytes) -> None:
     heard = Heard()
     client.watch(p, end_of(p), 0, heard)
     began_s = time.monotonic()
@@ -176,7 +176,7 @@ async def test_compaction(client: Etcd, p: bytes) -> None:
     assert isinstance(ahead, EtcdError) and not isinstance(ahead, EtcdCompacted)
 
 
-async def test_what_is_too_large_is_refused(client: Etcd, p: bytes) -> None:
+async def test_oversized_request_is_refused(client: Etcd, p: bytes) -> None:
     assert await put(client, p + b"k", bytes(1_400_000))
     for operations, why in (
         ([Put(p + b"l", bytes(1_600_000))], "too large"),
@@ -191,7 +191,7 @@ async def test_what_is_too_large_is_refused(client: Etcd, p: bytes) -> None:
     assert [key for key, _ in await read(client, p, end_of(p))] == [p + b"k"]
 
 
-async def test_a_used_up_quota_and_the_way_back(small: Kind) -> None:
+async def test_quota_exhaustion_and_recovery(small: Kind) -> None:
     client = small.connect()
     number = 0
     while not isinstance(
@@ -212,7 +212,7 @@ async def test_a_used_up_quota_and_the_way_back(small: Kind) -> None:
     client.close()
 
 
-async def test_what_is_asked_of_a_closed_client(client: Etcd, p: bytes) -> None:
+async def test_calls_on_a_closed_client_fail(client: Etcd, p: bytes) -> None:
     await put(client, p + b"k")
     under_way, watch = Heard(), Heard()
     client.transact([], [Put(p + b"k", b"w")], [], under_way)

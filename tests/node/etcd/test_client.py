@@ -79,7 +79,7 @@ async def add(client: Etcd, count: int) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 @pytest.mark.exhaustive
-async def test_members_that_end_or_hang(three: RealEtcd, client_of: Connect, fault: str) -> None:
+async def test_etcd_members_that_die_or_hang(three: RealEtcd, client_of: Connect, fault: str) -> None:
     """Each member in turn fails, the leader among them: writes and watches go on, and nothing is lost or told twice."""
     client = client_of(three.address())
     first = await ask(client.transact, [], [Put(b"n", b"-1")], [])
@@ -119,9 +119,7 @@ async def test_without_a_majority(three: RealEtcd, client_of: Connect) -> None:
     three.wait_until_healthy()
 
 
-async def test_an_address_where_nobody_is(
-    one_server: RealEtcd, client_of: Connect, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_unreachable_address(one_server: RealEtcd, client_of: Connect, caplog: pytest.LogCaptureFixture) -> None:
     (port,) = free_ports(1)
     nowhere = client_of(f"etcd://127.0.0.1:{port}/x", timeout_ms=300)
     with caplog.at_level(logging.INFO):
@@ -182,7 +180,7 @@ async def test_tls(tmp_path: Path, client_of: Connect) -> None:
         servers.stop()
 
 
-async def test_tls_with_an_etcd_without(one_server: RealEtcd, client_of: Connect, tmp_path: Path) -> None:
+async def test_tls_client_with_a_plaintext_etcd(one_server: RealEtcd, client_of: Connect, tmp_path: Path) -> None:
     address = one_server.address().replace("etcd:", "etcds:")
     client = client_of(address, ca=Certificates(tmp_path).ca, timeout_ms=1_000)
     while "Connection reset" in str(error := await put(client, b"k")):
@@ -236,7 +234,7 @@ async def _watch_error(client: Etcd, key: bytes) -> EtcdError:
     return await heard.error()
 
 
-async def test_what_is_no_etcd(client_of: Connect) -> None:
+async def test_server_that_is_not_etcd(client_of: Connect) -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         await writer.drain()

@@ -28,7 +28,7 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
     fleet.close()
 
 
-def test_a_restarted_leader_does_not_name_itself_before_it_leads(fleet: Fleet) -> None:
+def test_restarted_leader_is_not_reported_as_leader_before_it_leads(fleet: Fleet) -> None:
     node = fleet.leader()
     node.end()
     node.start()
@@ -96,7 +96,7 @@ def status_of(cluster: RunningCluster) -> tuple[str, str]:
 @needs_etcd
 @pytest.mark.node
 @pytest.mark.exhaustive
-def test_nodes_are_not_ready_while_etcd_is_away(cluster: RunningCluster, etcd: RealEtcd) -> None:
+def test_nodes_are_not_ready_while_etcd_is_down(cluster: RunningCluster, etcd: RealEtcd) -> None:
     for go, come in ((etcd.kill, etcd.start), (etcd.pause, etcd.resume)):
         go(0)
         for node in cluster.nodes.values():
@@ -132,7 +132,7 @@ def answer(name: str, role: str = "follower", **facts: object) -> dict[str, obje
     return status(name, role, log="etcd", members=[member(f"n{number}", "node") for number in (1, 2, 3)], **facts)
 
 
-def test_a_node_that_alone_is_cut_off_is_worth_a_warning() -> None:
+def test_one_node_cut_off_from_etcd_is_a_warning() -> None:
     health, sentence = health_of_nodes(answers_of(answer("n1", "leader"), answer("n2", etcd_trouble="Cut off.")))
     assert health is Health.WARNING and sentence.endswith("n2: Cut off.")
 
@@ -142,7 +142,7 @@ def test_a_refused_compaction_is_shown_without_failing_the_check() -> None:
     assert health is Health.OK and sentence.endswith("n1: Not compacted.")
 
 
-def test_there_is_always_a_reason_for_no_leader() -> None:
+def test_missing_leader_always_has_a_reason() -> None:
     assert why_no_leader(answers_of(answer("n1", no_leader="Away."), answer("n2", no_leader="Away."))) == [
         "n1, n2: Away."
     ]

@@ -19,7 +19,7 @@ Make = Callable[..., Fleet]
 # --- Writes -----------------------------------------------------------------------------------------------------------
 
 
-def test_what_the_leader_writes_all_nodes_have(fleet: Fleet) -> None:
+def test_leader_writes_reach_all_nodes(fleet: Fleet) -> None:
     leader = fleet.leader()
     assert leader.write(put(b"a", b"1"), incr(), incr()) == [True, 1, 2]
     fleet.settle()
@@ -27,7 +27,7 @@ def test_what_the_leader_writes_all_nodes_have(fleet: Fleet) -> None:
     assert all(node.get(b"n") == b"2" for node in fleet), "every node answers safe reads"
 
 
-def test_who_does_not_lead_says_who_does(fleet: Fleet) -> None:
+def test_follower_redirects_to_the_leader(fleet: Fleet) -> None:
     leader, (other, _) = fleet.leader(), fleet.followers()
     with pytest.raises(NotLeader) as refused:
         other.propose(incr())
@@ -36,7 +36,7 @@ def test_who_does_not_lead_says_who_does(fleet: Fleet) -> None:
     assert [row["name"] for row in other.runtime.members()["nodes"]] == ["n1", "n2", "n3"]
 
 
-def test_a_large_value_goes_through_in_pieces(fleet: Fleet) -> None:
+def test_large_value_is_written_in_chunks(fleet: Fleet) -> None:
     large = bytes(range(256)) * 12_000
     leader = fleet.leader()
     results = [leader.propose(call, size_bytes=size) for call, size in ((put(b"l", large), len(large)), (incr(), 9))]
@@ -50,7 +50,7 @@ def test_a_large_value_goes_through_in_pieces(fleet: Fleet) -> None:
     assert late.here(b"l") == large
 
 
-def test_an_entry_that_is_too_large_is_refused_by_name(fleet: Fleet) -> None:
+def test_oversized_entry_is_refused_with_a_clear_error(fleet: Fleet) -> None:
     leader = fleet.leader()
     leader.runtime._appender._entry_bytes_max = 1_000
     (error,) = leader.write(put(b"a", b"x" * 2_000))
@@ -69,7 +69,7 @@ def test_the_log_clock_is_not_written_with_each_entry(fleet: Fleet) -> None:
     assert {node.get(b"n") for node in fleet} == {b"50"}
 
 
-def test_a_write_whose_answer_is_lost_is_done_once(fleet: Fleet) -> None:
+def test_write_with_a_lost_reply_is_applied_once(fleet: Fleet) -> None:
     client = Client(fleet)
     fleet.etcd.faults.lost_answer = 0.5
     for number in range(1, 30):
@@ -109,7 +109,7 @@ def test_a_leader_that_was_stopped_acknowledges_nothing_afterwards(fleet: Fleet)
     assert leader.here(b"n") == b"2"
 
 
-def test_a_lease_that_is_lost_ends_the_lead(fleet: Fleet) -> None:
+def test_lost_lease_ends_leadership(fleet: Fleet) -> None:
     leader = fleet.leader()
     term = leader.runtime.term
     fleet.etcd.lose_lease(leader.runtime.leadership._lease)
@@ -118,7 +118,7 @@ def test_a_lease_that_is_lost_ends_the_lead(fleet: Fleet) -> None:
     fleet.settle()
 
 
-def test_nobody_leads_while_etcd_is_silent(fleet: Fleet) -> None:
+def test_no_leader_while_etcd_is_unresponsive(fleet: Fleet) -> None:
     leader = fleet.leader()
     leader.write(incr())
     fleet.etcd.silence()
@@ -133,7 +133,7 @@ def test_nobody_leads_while_etcd_is_silent(fleet: Fleet) -> None:
     fleet.settle()
 
 
-def test_a_node_that_starts_shows_nothing_until_it_has_read_the_log(fleet: Fleet) -> None:
+def test_starting_node_serves_no_reads_until_it_has_read_the_log(fleet: Fleet) -> None:
     """Its store may be behind what it showed before."""
     fleet.leader().write(incr())
     fleet.settle()
@@ -159,7 +159,7 @@ def test_leadership_is_handed_over(fleet: Fleet) -> None:
 # --- Reads and time ---------------------------------------------------------------------------------------------------
 
 
-def test_a_safe_read_sees_what_was_acknowledged_on_every_node(fleet: Fleet) -> None:
+def test_safe_read_sees_acknowledged_writes_on_every_node(fleet: Fleet) -> None:
     leader = fleet.leader()
     fleet.etcd.faults.late_watch, fleet.etcd.faults.late_ms = 1.0, 300
     for number in range(1, 6):
@@ -169,7 +169,7 @@ def test_a_safe_read_sees_what_was_acknowledged_on_every_node(fleet: Fleet) -> N
             assert node.get(b"n", "lease") == b"%d" % number
 
 
-def test_what_one_safe_read_saw_expire_does_not_come_back(fleet: Fleet) -> None:
+def test_record_seen_expired_by_a_safe_read_stays_expired(fleet: Fleet) -> None:
     leader = fleet.leader()
     leader.write(("set", 0, b"a", val(b"1"), ("in", 500), "always"))
     fleet.settle()
@@ -183,7 +183,7 @@ def test_what_one_safe_read_saw_expire_does_not_come_back(fleet: Fleet) -> None:
     assert gone
 
 
-def test_a_session_read_waits_for_what_the_session_has_seen(fleet: Fleet) -> None:
+def test_session_read_waits_for_the_sessions_index(fleet: Fleet) -> None:
     leader, other = fleet.leader(), fleet.followers()[0]
     leader.write(incr())
     view = other.view("session", min_index=leader.runtime.applied_index)
@@ -228,7 +228,7 @@ def test_a_node_stops_when_etcd_has_lost_its_log(fleet: Fleet) -> None:
 # --- Catching up ------------------------------------------------------------------------------------------------------
 
 
-def test_a_node_that_was_away_for_long_copies_another_ones_store(make: Make) -> None:
+def test_long_absent_node_copies_a_peers_store(make: Make) -> None:
     fleet = make(snapshot_entries=20, tail_entries=5)
     leader = fleet.start()
     away = fleet.followers()[0]
@@ -245,7 +245,7 @@ def test_a_node_that_was_away_for_long_copies_another_ones_store(make: Make) -> 
     assert newest is not None and newest.last_index > 20
 
 
-def test_the_log_keeps_what_only_one_node_has_in_a_snapshot(make: Make) -> None:
+def test_log_keeps_entries_covered_by_only_one_nodes_snapshot(make: Make) -> None:
     fleet = make(count=1, snapshot_entries=20, tail_entries=5)
     leader = fleet.start()
     for _ in range(80):
@@ -255,7 +255,7 @@ def test_the_log_keeps_what_only_one_node_has_in_a_snapshot(make: Make) -> None:
     assert fleet.etcd.model.transact([], [Read(fleet.keys.entry(1))], []).found[0]
 
 
-def test_etcd_forgets_its_history_after_much_was_written(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_etcd_history_is_compacted_after_many_writes(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """Others may use the same etcd, and miss it."""
     monkeypatch.setattr(pruning, "COMPACT_BYTES", 50_000)
     fleet = make(count=1)
@@ -270,7 +270,7 @@ def test_etcd_forgets_its_history_after_much_was_written(make: Make, monkeypatch
     assert fleet.etcd.model.compacted
 
 
-def test_etcd_forgets_the_times_that_an_idle_leader_has_published(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_leaders_clock_updates_are_compacted(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pruning, "COMPACT_REVISIONS", 500)
     fleet = make(count=1)
     fleet.start()
@@ -280,7 +280,7 @@ def test_etcd_forgets_the_times_that_an_idle_leader_has_published(make: Make, mo
     assert 0 < fleet.etcd.model.compacted < fleet.etcd.model.revision - 500
 
 
-def test_a_power_cut_costs_nothing(fleet: Fleet) -> None:
+def test_power_cut_loses_no_writes(fleet: Fleet) -> None:
     for number in range(1, 4):
         leader = fleet.leader()
         assert leader.write(incr()) == [number]
@@ -295,7 +295,7 @@ def test_a_power_cut_costs_nothing(fleet: Fleet) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_whatever_fails_counters_are_exact_and_stores_equal(make: Make, seed: int) -> None:
+def test_counters_stay_exact_and_stores_equal_under_faults(make: Make, seed: int) -> None:
     fleet = make(seed=seed, snapshot_entries=30, tail_entries=10)
     fleet.start()
     chance = fleet.world.random("faults")
@@ -347,9 +347,7 @@ def test_whatever_fails_counters_are_exact_and_stores_equal(make: Make, seed: in
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_a_node_that_is_away_during_an_upgrade_can_read_the_log_later(
-    make: Make, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_node_down_during_an_upgrade_can_read_the_log_later(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each node records which entry versions it reads, and that counts for an hour after it has gone."""
     monkeypatch.setattr(entry_versions, "AWAY_MS", 120_000)
     fleet = make()

@@ -60,7 +60,7 @@ class Simulation:
         return found[0].value if found else None
 
 
-def test_unknown_outcomes_are_carried_out_or_not() -> None:
+def test_request_with_unknown_outcome_may_or_may_not_be_applied() -> None:
     simulation = Simulation()
     simulation.etcd.faults.lost_request = 1.0
     assert isinstance(simulation.put(b"k"), EtcdUnknown)
@@ -78,7 +78,7 @@ def test_unknown_outcomes_are_carried_out_or_not() -> None:
     assert simulation.read(b"k") is None
 
 
-def test_a_lost_lease_and_silence() -> None:
+def test_lost_lease_and_unresponsive_etcd() -> None:
     simulation = Simulation()
     client, etcd = simulation.client, simulation.etcd
     lease, other = simulation.ask(client.grant, 3), simulation.ask(client.grant, 3)
@@ -93,7 +93,7 @@ def test_a_lost_lease_and_silence() -> None:
     assert isinstance(simulation.ask(client.keep_alive, other), EtcdLeaseLost)
 
 
-def test_a_late_watch_loses_nothing_but_what_is_compacted() -> None:
+def test_delayed_watch_misses_only_compacted_events() -> None:
     simulation = Simulation()
     simulation.etcd.faults.late_watch = 1.0
     heard: list[Events | EtcdError] = []
@@ -110,7 +110,7 @@ def test_a_late_watch_loses_nothing_but_what_is_compacted() -> None:
     assert simulation.etcd.watches == []
 
 
-def test_one_seed_decides_everything() -> None:
+def test_same_seed_gives_the_same_run() -> None:
     def run(seed: int) -> list[object]:
         simulation = Simulation(seed)
         faults = simulation.etcd.faults
@@ -131,7 +131,7 @@ def test_one_seed_decides_everything() -> None:
     assert run(1) != run(2)
 
 
-def test_a_process_that_has_ended_hears_nothing() -> None:
+def test_dead_process_gets_no_callbacks() -> None:
     simulation = Simulation()
     heard: list[object] = []
     simulation.client.watch(b"a", b"z", 0, heard.append)

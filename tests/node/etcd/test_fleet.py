@@ -121,7 +121,7 @@ TROUBLE: tuple[Callable[[RunningCluster, RealEtcd, list[Writer]], None], ...] = 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.exhaustive
-def test_each_acknowledged_write_is_there_once(fleet: RunningCluster, etcd: RealEtcd) -> None:
+def test_each_acknowledged_write_is_applied_once(fleet: RunningCluster, etcd: RealEtcd) -> None:
     writers = [Writer(fleet.location, b"w%d" % number) for number in range(3)]
     try:
         for trouble in TROUBLE:

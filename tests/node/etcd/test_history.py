@@ -26,7 +26,7 @@ def start_afresh(*nodes: Node) -> None:
         node.start()
 
 
-def test_idle_nodes_that_are_ahead_stop(fleet: Fleet) -> None:
+def test_idle_nodes_stop_when_etcd_is_rolled_back(fleet: Fleet) -> None:
     saved = fleet.etcd.save()
     write(fleet, 3, b"lost")
     fleet.settle()
@@ -38,7 +38,7 @@ def test_idle_nodes_that_are_ahead_stop(fleet: Fleet) -> None:
 @pytest.mark.parametrize("absence", ["down", "frozen", "cut off"])
 @pytest.mark.parametrize("was_leader", [False, True])
 @pytest.mark.parametrize(("written", "first_kept"), [(3, 0), (8, 0), (8, 5), (8, 7)])
-def test_a_node_stops_although_the_new_history_is_as_long(
+def test_node_stops_on_a_diverged_history_of_equal_length(
     fleet: Fleet, absence: str, was_leader: bool, written: int, first_kept: int
 ) -> None:
     write(fleet, 1, b"common")
@@ -67,7 +67,7 @@ def test_a_node_stops_although_the_new_history_is_as_long(
 
 
 @pytest.mark.parametrize("size", [1, 1_100_000], ids=["whole", "in pieces"])
-def test_a_node_stops_when_an_older_history_returns(fleet: Fleet, size: int) -> None:
+def test_node_stops_when_an_older_history_is_restored(fleet: Fleet, size: int) -> None:
     empty = fleet.etcd.save()
     write(fleet, 2, b"a" * size)
     first = fleet.etcd.save()
@@ -107,7 +107,7 @@ def test_nodes_carry_on_if_no_entry_was_lost(fleet: Fleet) -> None:
     assert [node.runtime.not_ready() for node in fleet] == [None] * 3
 
 
-def test_an_entry_may_be_older_than_the_one_before_it(fleet: Fleet) -> None:
+def test_entry_timestamps_may_go_backwards(fleet: Fleet) -> None:
     leader, node = fleet.leader(), fleet.followers()[0]
     packed_early = pack_calls(leader.runtime.log_time_ms(), [incr()])
     fleet.run(10)

@@ -104,7 +104,7 @@ def begin(
     return wire.connection.begin("/x", headers, request, caller, is_last=is_last), caller
 
 
-async def test_a_call(wire: Wire) -> None:
+async def test_unary_call(wire: Wire) -> None:
     number, caller = begin(wire, b"hello", headers=[(b"token", b"t")])
     (asked,) = [event for event in wire.events if isinstance(event, RequestReceived)]
     assert {(b":path", b"/x"), (b":authority", b"here:1"), (b"token", b"t")} <= set(asked.headers)
@@ -121,7 +121,7 @@ async def test_a_call(wire: Wire) -> None:
 @given(
     st.lists(st.integers(0, 40_000), max_size=6), st.lists(st.integers(1, 60_000), max_size=8), st.integers(1, 16_384)
 )
-def test_messages_are_whole_however_they_come(sizes: list[int], reads: list[int], frame_bytes: int) -> None:
+def test_messages_are_reassembled_from_any_framing(sizes: list[int], reads: list[int], frame_bytes: int) -> None:
     async def run() -> None:
         wire = Wire()
         number, caller = begin(wire)
@@ -133,7 +133,7 @@ def test_messages_are_whole_however_they_come(sizes: list[int], reads: list[int]
     asyncio.run(run())
 
 
-async def test_a_large_request_waits_until_it_may_go_on(wire: Wire) -> None:
+async def test_large_request_respects_flow_control(wire: Wire) -> None:
     request = bytes(range(256)) * 400
     number, _ = begin(wire, request)
     assert len(wire.request(number)) == 65_535
@@ -145,7 +145,7 @@ async def test_a_large_request_waits_until_it_may_go_on(wire: Wire) -> None:
     assert wire.request(number) == message(request)
 
 
-async def test_the_other_side_may_always_go_on(wire: Wire) -> None:
+async def test_receive_window_is_replenished(wire: Wire) -> None:
     number, caller = begin(wire, is_last=False)
     data = message(bytes(3 * WINDOW_BYTES))
     wire.server.send_headers(number, [(b":status", b"200")])
@@ -190,7 +190,7 @@ async def test_answers_to_cancelled_calls_do_not_use_up_the_connection(wire: Wir
     assert WINDOW_BYTES // 2 < wire.server.outbound_flow_control_window <= WINDOW_BYTES + 65_535
 
 
-async def test_an_error_has_its_name_and_its_text(wire: Wire) -> None:
+async def test_error_has_its_status_name_and_message(wire: Wire) -> None:
     number, caller = begin(wire)
     failed = [(b":status", b"200"), (b"grpc-status", b"14"), (b"grpc-message", b"etcdserver: no%20leader")]
     wire.server.send_headers(number, failed, end_stream=True)
@@ -199,7 +199,7 @@ async def test_an_error_has_its_name_and_its_text(wire: Wire) -> None:
     assert failure is not None and (failure.code, failure.details) == ("UNAVAILABLE", "etcdserver: no leader")
 
 
-async def test_a_call_that_nobody_wants_any_more(wire: Wire) -> None:
+async def test_late_reply_to_a_cancelled_call_is_ignored(wire: Wire) -> None:
     number, caller = begin(wire)
     wire.answer(number, b"late")
     late = wire.server.data_to_send()
@@ -209,7 +209,7 @@ async def test_a_call_that_nobody_wants_any_more(wire: Wire) -> None:
     assert (caller.found, caller.ended, wire.is_over) == ([], [], False)
 
 
-async def test_a_server_that_ends_a_stream_is_not_kept_waiting(wire: Wire) -> None:
+async def test_stream_ended_by_the_server_is_reset(wire: Wire) -> None:
     number, caller = begin(wire, is_last=False)
     wire.answer(number)
     wire.give()
@@ -217,7 +217,7 @@ async def test_a_server_that_ends_a_stream_is_not_kept_waiting(wire: Wire) -> No
     assert isinstance(wire.events[-1], StreamReset) and wire.events[-1].stream_id == number
 
 
-async def test_a_request_that_is_refused_before_its_end(wire: Wire) -> None:
+async def test_request_refused_before_it_is_fully_sent(wire: Wire) -> None:
     number, caller = begin(wire, bytes(100_000))
     wire.server.increment_flow_control_window(10**6)
     wire.server.increment_flow_control_window(10**6, number)
@@ -230,7 +230,7 @@ async def test_a_request_that_is_refused_before_its_end(wire: Wire) -> None:
     assert not wire.is_over
 
 
-async def test_no_log_has_the_token(wire: Wire, caplog: pytest.LogCaptureFixture) -> None:
+async def test_token_is_never_logged(wire: Wire, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.DEBUG):
         number, _ = begin(wire, headers=[(b"token", b"hunter2")])
         wire.answer(number)
@@ -247,7 +247,7 @@ async def test_too_many_calls_are_refused_one_by_one(wire: Wire) -> None:
     assert caller.ended == []
 
 
-async def test_what_streams_in_is_gathered_until_somebody_waits(wire: Wire) -> None:
+async def test_stream_reading_pauses_until_a_caller_waits(wire: Wire) -> None:
     async def stream() -> None:
         while not wire.is_paused:
             news()
@@ -281,7 +281,7 @@ async def test_what_streams_in_is_gathered_until_somebody_waits(wire: Wire) -> N
 # --- The end ----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_member_that_goes_ends_all_calls(wire: Wire) -> None:
+async def test_lost_connection_fails_all_calls(wire: Wire) -> None:
     _, caller = begin(wire)
     wire.server.close_connection()
     wire.give()
@@ -289,7 +289,7 @@ async def test_a_member_that_goes_ends_all_calls(wire: Wire) -> None:
 
 
 @pytest.mark.parametrize("data", [b"\1\0\0\0\1x", b"\0\xff\xff\xff\xff"])
-async def test_messages_that_make_no_sense_end_it(wire: Wire, data: bytes) -> None:
+async def test_malformed_messages_end_the_call(wire: Wire, data: bytes) -> None:
     number, caller = begin(wire)
     wire.answer(number, ends=False)
     wire.server.send_data(number, data)
@@ -298,7 +298,7 @@ async def test_messages_that_make_no_sense_end_it(wire: Wire, data: bytes) -> No
 
 
 @given(st.binary(max_size=200))
-def test_rubbish_ends_it_or_means_nothing(data: bytes) -> None:
+def test_garbage_ends_the_call_exactly_once(data: bytes) -> None:
     async def run() -> None:
         wire = Wire()
         _, caller = begin(wire)

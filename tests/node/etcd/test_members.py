@@ -63,7 +63,9 @@ async def pair() -> AsyncIterator[tuple[Member, Member, Etcd]]:
 
 
 @pytest.mark.parametrize("code", [grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED])
-async def test_a_member_may_keep_its_status_to_itself(pair: tuple[Member, Member, Etcd], code: grpc.StatusCode) -> None:
+async def test_member_that_denies_status_requests_is_still_used(
+    pair: tuple[Member, Member, Etcd], code: grpc.StatusCode
+) -> None:
     one, _, client = pair
     one.answers["Maintenance/Status"] = code, "etcdserver: permission denied"
     assert isinstance(await ask(client.transact, [], [Put(b"k", b"v")], []), Done)
@@ -74,14 +76,14 @@ async def test_a_member_may_keep_its_status_to_itself(pair: tuple[Member, Member
 
 
 @pytest.mark.parametrize("words", ["etcdserver: no leader", "etcdserver: too many requests"])
-async def test_what_was_not_done_is_done_by_another_member(pair: tuple[Member, Member, Etcd], words: str) -> None:
+async def test_unapplied_request_is_retried_on_another_member(pair: tuple[Member, Member, Etcd], words: str) -> None:
     one, other, client = pair
     one.answers["KV/Txn"] = grpc.StatusCode.UNAVAILABLE, words
     assert isinstance(await ask(client.transact, [], [Put(b"k", b"v")], []), Done)
     assert (one.asked["KV/Txn"], other.asked["KV/Txn"]) == (1, 1)
 
 
-async def test_what_may_have_been_done_is_not_asked_again(pair: tuple[Member, Member, Etcd]) -> None:
+async def test_possibly_applied_request_is_not_retried(pair: tuple[Member, Member, Etcd]) -> None:
     one, other, client = pair
     one.answers["KV/Txn"] = grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out"
     unknown = await ask(client.transact, [], [Put(b"k", b"v")], [])
@@ -93,7 +95,7 @@ async def test_what_may_have_been_done_is_not_asked_again(pair: tuple[Member, Me
     assert (one.asked["KV/Txn"], other.asked["KV/Txn"]) == (2, 1)
 
 
-async def test_another_leader_ends_what_waits_for_the_former_one(pair: tuple[Member, Member, Etcd]) -> None:
+async def test_etcd_leader_change_abandons_pending_requests(pair: tuple[Member, Member, Etcd]) -> None:
     """Etcd itself would say only after seven seconds that the request was lost."""
     one, other, client = pair
     assert isinstance(await ask(client.transact, [], [Put(b"k", b"v")], []), Done)
@@ -103,7 +105,7 @@ async def test_another_leader_ends_what_waits_for_the_former_one(pair: tuple[Mem
         await asyncio.sleep(0.05)
 
 
-async def test_other_refusals_are_told_at_once(pair: tuple[Member, Member, Etcd]) -> None:
+async def test_other_errors_are_raised_at_once(pair: tuple[Member, Member, Etcd]) -> None:
     one, other, client = pair
     one.answers["KV/Txn"] = grpc.StatusCode.FAILED_PRECONDITION, "etcdserver: something\nnew"
     error = await ask(client.transact, [], [Put(b"k", b"v")], [])
@@ -114,7 +116,7 @@ async def test_other_refusals_are_told_at_once(pair: tuple[Member, Member, Etcd]
     assert other.asked["KV/Txn"] == 1
 
 
-async def test_a_member_is_not_asked_how_it_is_while_a_watch_hears_of_changes(one_server: RealEtcd) -> None:
+async def test_status_probe_is_skipped_while_a_watch_gets_events(one_server: RealEtcd) -> None:
     client = connect(one_server.address(), EtcdOptions(), asyncio.get_running_loop())
     heard = Heard()
     client.watch(b"busy", b"", 0, heard)

@@ -24,14 +24,14 @@ READERS: tuple[Callable[[bytes], Any], ...] = (
 
 
 @given(st.binary(max_size=60))
-def test_rubbish_is_an_error_of_the_call_or_means_nothing(data: bytes) -> None:
+def test_garbage_raises_only_call_failed(data: bytes) -> None:
     for read in READERS:
         with contextlib.suppress(CallFailed):
             read(data)
 
 
 @given(st.binary(max_size=40), st.binary(max_size=40), st.integers(0, 2**63 - 1), st.integers(0, 2**63 - 1))
-def test_every_key_and_revision_is_understood(key: bytes, value: bytes, created: int, changed: int) -> None:
+def test_any_key_and_revision_round_trips(key: bytes, value: bytes, created: int, changed: int) -> None:
     one = {"key": key, "create_revision": created, "mod_revision": changed, "value": value}
     answer = messages.encode("TxnResponse", responses=[{"range": {"kvs": [one]}}])
     assert messages.read_transaction(answer).found == [[KeyValue(key, value, created, changed)]]
@@ -48,7 +48,7 @@ def test_unknown_fields_are_skipped_and_absent_ones_are_zero() -> None:
         messages.read_status(b"\x10" + b"\xff" * 12)
 
 
-def test_a_transaction_in_bytes() -> None:
+def test_transaction_wire_encoding() -> None:
     data = messages.transaction(
         [Compare(b"k", value=b"")], [Put(b"k", b"", 300), Delete(b"a")], [Read(b"a", b"b", 1, True)]
     )

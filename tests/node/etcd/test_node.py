@@ -68,12 +68,12 @@ def test_flags(tmp_path: Path) -> None:
         ({"log": LOG, "shared_snapshots": "/nowhere"}, "Create it, or mount it"),
     ],
 )
-def test_flags_that_do_not_go_together(options: dict[str, Any], words: str) -> None:
+def test_conflicting_flags(options: dict[str, Any], words: str) -> None:
     with pytest.raises(ConfigurationError, match=words):
         config(**options)
 
 
-def test_a_check_names_the_command_for_a_missing_package(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_config_check_names_the_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "is valid" in check(config(log=LOG))[0]
     monkeypatch.setitem(sys.modules, "h2", None)
     with pytest.raises(ConfigurationError, match=r'python -m pip install "django-keyspace\[etcd\]"'):
@@ -82,7 +82,7 @@ def test_a_check_names_the_command_for_a_missing_package(monkeypatch: pytest.Mon
 
 @pytest.mark.node
 @pytest.mark.exhaustive
-def test_a_start_names_it_as_well(tmp_path: Path) -> None:
+def test_startup_names_the_missing_extra(tmp_path: Path) -> None:
     (tmp_path / "h2.py").write_text("raise ImportError('not here')\n")
     command = [sys.executable, "-m", "django_keyspace.node", "--id=n1", f"--data={tmp_path}/n1", f"--log={LOG}"]
     path = os.pathsep.join([str(tmp_path), *sys.path])
@@ -184,9 +184,7 @@ def test_a_folder_of_another_kind_is_refused(make: Make, tmp_path: Path) -> None
 @pytest.mark.slow
 @pytest.mark.node
 @pytest.mark.exhaustive
-def test_a_new_node_copies_the_store_when_the_log_begins_later(
-    make: Make, tmp_path: Path, one_server: RealEtcd
-) -> None:
+def test_new_node_copies_the_store_when_the_log_is_trimmed(make: Make, tmp_path: Path, one_server: RealEtcd) -> None:
     """Over TLS, with a secret and certificates."""
     (tmp_path / "certificates").mkdir()
     certificates = Certificates(tmp_path / "certificates")

@@ -62,7 +62,7 @@ def test_a_refused_write_fails_alone(fleet: Fleet, name: str, value: object, rem
     fleet.until(lambda: is_healthy(fleet))
 
 
-def test_a_refused_retry_is_not_reported_as_undone(fleet: Fleet) -> None:
+def test_refused_retry_is_not_reported_as_unapplied(fleet: Fleet) -> None:
     leader, etcd = fleet.leader(), fleet.etcd
     leader.write(incr())
     etcd.faults.applied_when_full, etcd.model.quota_bytes = 1.0, etcd.model.size_bytes + 5_000

@@ -56,7 +56,7 @@ def folder() -> SimDisk:
     return SimDisk(Random(1))
 
 
-def test_a_node_gets_the_newest_that_another_one_has_put_there(folder: SimDisk) -> None:
+def test_node_fetches_the_newest_shared_snapshot(folder: SimDisk) -> None:
     first = Host(folder, "n1")
     assert Host(folder, "n2").fetch() is None
     assert [first.put(10), first.put(20)] == [10, 20]
@@ -64,7 +64,7 @@ def test_a_node_gets_the_newest_that_another_one_has_put_there(folder: SimDisk) 
     assert Host(folder, "n2").fetch(20) is None, "it has as much already"
 
 
-def test_a_damaged_one_is_passed_over(folder: SimDisk) -> None:
+def test_damaged_snapshot_is_skipped(folder: SimDisk) -> None:
     first = Host(folder, "n1")
     first.put(10)
     first.put(20)
@@ -74,7 +74,7 @@ def test_a_damaged_one_is_passed_over(folder: SimDisk) -> None:
     assert Host(folder, "n2").fetch() is None
 
 
-def test_few_are_kept_whoever_writes_them(folder: SimDisk) -> None:
+def test_retention_covers_snapshots_of_all_nodes(folder: SimDisk) -> None:
     hosts = [Host(folder, "n1"), Host(folder, "n2")]
     for place in range(10, 100, 10):
         assert [host.put(place) for host in hosts] == [place, place]
@@ -84,7 +84,7 @@ def test_few_are_kept_whoever_writes_them(folder: SimDisk) -> None:
     assert folder.names(CLUSTER) == [name_of(80), name_of(90)]
 
 
-def test_what_a_node_has_begun_is_no_snapshot_and_goes_in_time(folder: SimDisk) -> None:
+def test_partial_snapshots_are_ignored_and_later_removed(folder: SimDisk) -> None:
     first = Host(folder, "n1")
     first.put(10)
     folder.create(f"{CLUSTER}/{name_of(15)}.n2.new")
@@ -95,7 +95,7 @@ def test_what_a_node_has_begun_is_no_snapshot_and_goes_in_time(folder: SimDisk) 
     assert folder.names(CLUSTER) == [name_of(10), name_of(20), f"{name_of(30)}.n2.new", "notes"], "one may be under way"
 
 
-def test_a_node_that_ends_leaves_nothing_half(folder: SimDisk) -> None:
+def test_stopping_node_leaves_no_partial_snapshot(folder: SimDisk) -> None:
     first = Host(folder, "n1")
     first.put(10)
     first.snapshots.build(Snapshot(20, 0, make_membership(()), 0, CLUSTER), [content(20)])
@@ -104,7 +104,7 @@ def test_a_node_that_ends_leaves_nothing_half(folder: SimDisk) -> None:
     assert folder.names(CLUSTER) == [name_of(10)]
 
 
-def test_a_full_folder_gets_room_for_the_next_one(folder: SimDisk) -> None:
+def test_full_folder_is_pruned_for_the_next_snapshot(folder: SimDisk) -> None:
     first = Host(folder, "n1")
     first.put(10)
     first.put(20)
@@ -146,7 +146,7 @@ def count_until_shortened(fleet: Fleet, node: Node) -> int:
     return counted
 
 
-def test_one_node_alone_shortens_the_log_and_another_goes_on_without_it(fleet: Fleet) -> None:
+def test_one_node_trims_the_log_and_another_continues_without_it(fleet: Fleet) -> None:
     first = start_alone(fleet, "n1")
     counted = count_until_shortened(fleet, first)
     first.end()
@@ -157,7 +157,7 @@ def test_one_node_alone_shortens_the_log_and_another_goes_on_without_it(fleet: F
     fleet.settle()
 
 
-def test_the_log_stays_whole_while_the_folder_cannot_be_written_to(fleet: Fleet) -> None:
+def test_log_is_not_trimmed_while_the_folder_is_unwritable(fleet: Fleet) -> None:
     assert fleet.shared is not None
     fleet.shared.faults = Faults(eio_write=1.0)
     first, second = fleet.start(), fleet.followers()[0]

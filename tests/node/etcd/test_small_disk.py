@@ -25,7 +25,7 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
     fleet.close()
 
 
-def test_a_cache_goes_on_and_evicts(fleet: Fleet) -> None:
+def test_cache_evicts_and_keeps_accepting_writes(fleet: Fleet) -> None:
     for number in range(80):
         assert fleet.leader().write(put(b"page%d" % number, bytes(PAGE_BYTES), kept=False)) == [True]
         fleet.run(200)
@@ -38,7 +38,7 @@ def test_a_cache_goes_on_and_evicts(fleet: Fleet) -> None:
     fleet.settle()
 
 
-def test_what_must_not_be_evicted_is_refused_before_the_disk_is_full(fleet: Fleet) -> None:
+def test_non_evictable_writes_are_refused_before_the_disk_is_full(fleet: Fleet) -> None:
     for number in range(40):
         (result,) = fleet.leader().write(put(b"kept%d" % number, bytes(PAGE_BYTES)))
         fleet.run(200)

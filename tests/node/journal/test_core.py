@@ -70,7 +70,7 @@ class Cluster:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_what_was_committed_survives_every_power_cut(seed: int) -> None:
+def test_committed_entries_survive_every_power_cut(seed: int) -> None:
     cluster = Cluster(seed)
     acknowledged: list[bytes] = []
     for turn in range(600):

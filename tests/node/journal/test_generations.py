@@ -51,7 +51,7 @@ def test_a_new_node_begins_with_an_empty_folder() -> None:
     assert disk.list("store-1") == []
 
 
-def test_rule_35_a_snapshot_takes_the_place_of_the_store() -> None:
+def test_rule_35_snapshot_replaces_the_store() -> None:
     disk = sim_disk()
     snapshots, shelf = SnapshotStore(disk), Shelf(disk)
     shelf.generations.begin()
@@ -68,7 +68,7 @@ def test_rule_35_a_snapshot_takes_the_place_of_the_store() -> None:
     assert disk.list() == ["generation.json", "snapshots", "store-3"]
 
 
-def test_a_store_is_trusted_in_its_boot_or_when_it_was_closed() -> None:
+def test_store_is_trusted_in_the_same_boot_or_after_a_clean_close() -> None:
     disk = sim_disk()
     snapshots, shelf = SnapshotStore(disk), Shelf(disk)
     shelf.generations.install(snapshots, build(snapshots, 10), "boot-1")
@@ -101,7 +101,7 @@ def test_a_damaged_snapshot_changes_nothing() -> None:
     assert shelf.retired == []
 
 
-def test_rule_43_without_room_nothing_changes_and_nothing_is_left_whichever_write_is_refused() -> None:
+def test_rule_43_full_disk_at_any_write_leaves_no_changes_or_files() -> None:
     """A leftover folder with the final name would make the next attempt fail."""
     after = refusals = 0
     while refusals == after:
@@ -127,7 +127,7 @@ def test_rule_43_without_room_nothing_changes_and_nothing_is_left_whichever_writ
 
 
 @pytest.mark.parametrize("after", range(9))
-def test_rule_42_a_sync_that_fails_during_an_installation_is_no_want_of_room(after: int) -> None:
+def test_rule_42_failed_sync_during_install_is_a_disk_failure(after: int) -> None:
     disk = sim_disk(after)
     snapshots, shelf = SnapshotStore(disk), Shelf(disk)
     shelf.generations.begin()
@@ -143,7 +143,7 @@ def test_rule_42_a_sync_that_fails_during_an_installation_is_no_want_of_room(aft
         shelf.generations.install(snapshots, received, "boot")
 
 
-def test_a_pointer_whose_name_finds_no_room_in_the_folder_may_count_or_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_space_when_syncing_the_pointer_is_a_disk_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = sim_disk()
     replace_file(disk, "generation.json", b"old")
 
@@ -158,7 +158,7 @@ def test_a_pointer_whose_name_finds_no_room_in_the_folder_may_count_or_not(monke
 @pytest.mark.parametrize(
     "pointer", [b"", b"7", b'{"format": 1}', b'{"format": 2, "generation": 3}', b'{"format": 1, "generation": "x"}']
 )
-def test_a_pointer_that_cannot_be_read_is_not_guessed(pointer: bytes) -> None:
+def test_unreadable_pointer_is_an_error(pointer: bytes) -> None:
     disk = sim_disk()
     Shelf(disk).generations.begin()
     replace_file(disk, "generation.json", pointer)
@@ -179,7 +179,7 @@ def node_with_a_store(disk: SimDisk) -> tuple[Any, SnapshotStore, Generations]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("received", [snapshot(50, 3), snapshot(12, 1)], ids=["beyond the log", "within the log"])
-def test_rule_35_power_may_go_out_anywhere_while_one_is_installed(received: Snapshot) -> None:
+def test_rule_35_install_survives_a_power_cut_at_any_step(received: Snapshot) -> None:
     """Received, made the store, and made the beginning of the log, in this order: at each step the node can go on."""
     operation, done = 0, False
     while not done:
@@ -265,7 +265,7 @@ def test_rule_48_a_copy_is_a_store_that_can_be_opened(real: Any) -> None:
     assert got(installed, b"and") == b"goes on"
 
 
-def test_a_store_that_was_installed_needs_no_more_room_to_be_opened(real: Any) -> None:
+def test_installed_store_opens_without_more_disk_space(real: Any) -> None:
     """LMDB writes to its table of readers through a mapping: without room behind it, the system kills the process."""
     disk, snapshots, open_in = real
     store = open_in("old")
@@ -283,7 +283,7 @@ def test_a_store_that_was_installed_needs_no_more_room_to_be_opened(real: Any) -
     assert installed._opened().lmdb.info()["max_readers"] == READERS_MAX
 
 
-def test_the_store_is_used_while_it_is_copied(real: Any) -> None:
+def test_store_stays_usable_during_a_copy(real: Any) -> None:
     """And the facts that are read with the copy are true of it, whatever is written meanwhile."""
     disk, snapshots, open_in = real
     store = open_in("old")
@@ -315,7 +315,7 @@ def test_the_store_is_used_while_it_is_copied(real: Any) -> None:
     assert meta_of(installed).revision == made.last_index
 
 
-def test_the_old_store_is_marked_for_those_who_read_it(real: Any) -> None:
+def test_replaced_store_is_marked_for_its_readers(real: Any) -> None:
     disk, snapshots, open_in = real
     generations = Generations(disk, lambda folder: open_in(folder).retire())
     generations.begin()
@@ -338,7 +338,7 @@ def test_the_old_store_is_marked_for_those_who_read_it(real: Any) -> None:
     assert got(installed, b"a") == b"1"
 
 
-def test_a_copy_gives_way_when_the_store_needs_its_quiet(real: Any) -> None:
+def test_resize_cancels_a_running_copy(real: Any) -> None:
     _, snapshots, open_in = real
     store = open_in("old")
     for number in range(500):
@@ -358,7 +358,7 @@ def test_a_copy_gives_way_when_the_store_needs_its_quiet(real: Any) -> None:
     assert snapshots.latest == snapshot(1)
 
 
-def test_a_copy_that_cannot_begin_says_why(real: Any) -> None:
+def test_copy_that_cannot_start_reports_the_cause(real: Any) -> None:
     _, _, open_in = real
     store = open_in("old")
     with pytest.raises(StorageError, match="could not be copied: integer division"):
@@ -372,7 +372,7 @@ def test_a_copy_that_cannot_begin_says_why(real: Any) -> None:
             pass
 
 
-def test_a_bootstrap_is_a_snapshot_of_nothing() -> None:
+def test_bootstrap_acts_as_an_empty_snapshot() -> None:
     disk = sim_disk()
     journal = open_journal(disk)
     assert journal.snapshot() == BOOTSTRAP

@@ -68,7 +68,7 @@ def failing(code: int) -> Any:
     ("code", "error"),
     [(errno.EIO, DiskFailed), (errno.ENOSPC, NoSpace), (errno.EDQUOT, NoSpace), (errno.EROFS, DiskFailed)],
 )
-def test_the_system_s_errors_become_ours(
+def test_os_errors_are_translated(
     disk: HostDisk, code: int, error: type[Exception], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = disk.create("x")
@@ -90,7 +90,7 @@ def test_the_system_s_errors_become_ours(
     assert disk.list() == ["x"], "what could not be made is not there"
 
 
-def test_short_writes_and_reads_are_carried_on(disk: HostDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_writes_and_reads_are_resumed(disk: HostDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     pwrite, pread = os.pwrite, os.pread
     monkeypatch.setattr(os, "pwrite", lambda descriptor, data, offset: pwrite(descriptor, data[:3], offset))
     monkeypatch.setattr(os, "pread", lambda descriptor, size, offset: pread(descriptor, min(size, 4), offset))
@@ -101,7 +101,7 @@ def test_short_writes_and_reads_are_carried_on(disk: HostDisk, monkeypatch: pyte
 
 
 @pytest.mark.parametrize("code", [errno.EINVAL, errno.EOPNOTSUPP, None])
-def test_where_room_cannot_be_set_aside_zeros_are_written(
+def test_preallocation_falls_back_to_writing_zeros(
     disk: HostDisk, code: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if code is None:
@@ -117,7 +117,7 @@ def test_where_room_cannot_be_set_aside_zeros_are_written(
     assert bool(synced) is (code is None), "macOS has a stronger sync than fsync"
 
 
-def test_the_host_s_clock_is_the_store_s() -> None:
+def test_host_clock_matches_the_store_clock() -> None:
     clock = HostClock()
     assert store_clock.boot_ms() <= clock.monotonic_ms() <= store_clock.boot_ms()
     assert abs(clock.wall_ms() - store_clock.wall_ms()) < 60_000
@@ -140,7 +140,7 @@ class Hands:
         self.monotonic += milliseconds
 
 
-def test_rule_30_the_log_clock_runs_with_the_steady_clock_and_is_drawn_to_the_wall_clock() -> None:
+def test_rule_30_log_clock_is_monotonic_and_slews_to_the_wall_clock() -> None:
     hands = Hands()
     clock = LogClock(hands)
     clock.lead()
@@ -157,7 +157,7 @@ def test_rule_30_the_log_clock_runs_with_the_steady_clock_and_is_drawn_to_the_wa
         assert abs(clock.now_ms() - wanted) <= 10
 
 
-def test_rule_30_a_clock_that_is_ahead_lets_nothing_expire_at_once() -> None:
+def test_rule_30_clock_that_is_ahead_causes_no_sudden_expiry() -> None:
     hands = Hands()
     clock = LogClock(hands)
     clock.lead()
@@ -167,7 +167,7 @@ def test_rule_30_a_clock_that_is_ahead_lets_nothing_expire_at_once() -> None:
     assert clock.now_ms() == 1_000_000 + 20_000 + 20_000 // CORRECTION
 
 
-def test_after_all_nodes_were_down_the_wall_clock_counts_forwards() -> None:
+def test_log_clock_catches_up_with_the_wall_clock_after_a_full_outage() -> None:
     hands = Hands()
     clock = LogClock(hands, 1_000_000 - 60_000)
     assert clock.now_ms() == 940_000
@@ -178,7 +178,7 @@ def test_after_all_nodes_were_down_the_wall_clock_counts_forwards() -> None:
     assert clock.now_ms() == 1_060_000
 
 
-def test_a_node_that_was_down_alone_takes_the_time_of_the_cluster() -> None:
+def test_restarted_node_adopts_the_cluster_time() -> None:
     hands = Hands()
     clock = LogClock(hands, 900_000)
     clock.hear_leader(950_000)
@@ -190,7 +190,7 @@ def test_a_node_that_was_down_alone_takes_the_time_of_the_cluster() -> None:
     assert new.now_ms() == 950_000
 
 
-def test_a_new_leader_goes_on_from_the_latest_that_is_known() -> None:
+def test_new_leader_continues_from_the_latest_known_time() -> None:
     hands = Hands()
     clock = LogClock(hands, 900_000)
     clock.observe(1_200_000)
@@ -215,7 +215,7 @@ def test_simulated_clocks_drift_and_jump() -> None:
     assert clock.counts == {"drift": 1, "wall_jump": 1}
 
 
-def test_a_simulated_disk_does_everything_that_it_can_and_the_same_each_time() -> None:
+def test_simulated_disk_injects_every_fault_deterministically() -> None:
     def story(seed: int) -> tuple[Any, ...]:
         faults = Faults(eio_read=0.05, eio_write=0.05, eio_sync=0.05, enospc=0.05, slow=0.1)
         disk = SimDisk(Random(seed), faults)
@@ -244,7 +244,7 @@ def test_a_simulated_disk_does_everything_that_it_can_and_the_same_each_time() -
     assert {kind for kind, count in story(1)[2].items() if count} | {"lost_name"} == set(KINDS)
 
 
-def test_rule_30_what_has_passed_is_not_forgotten_for_what_somebody_else_says() -> None:
+def test_rule_30_observing_an_earlier_time_does_not_rewind_the_clock() -> None:
     hands = Hands()
     clock = LogClock(hands, 1_200_000)
     hands.pass_ms(1_000)
@@ -253,7 +253,7 @@ def test_rule_30_what_has_passed_is_not_forgotten_for_what_somebody_else_says() 
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
-def test_what_root_makes_belongs_to_the_owner_of_the_folder(tmp_path: Path) -> None:
+def test_files_created_by_root_belong_to_the_folder_owner(tmp_path: Path) -> None:
     os.chown(tmp_path, 65534, 65534)
     disk = HostDisk(str(tmp_path))
     disk.make_folder("journal")

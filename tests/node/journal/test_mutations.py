@@ -115,7 +115,7 @@ CASES = [
 
 
 @pytest.mark.parametrize("switch_off", CASES)
-def test_a_missing_rule_is_noticed(switch_off: Callable[[Patch], None], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutation_is_detected(switch_off: Callable[[Patch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     switch_off(monkeypatch.setattr)
     for seed in range(SEEDS):
         try:
@@ -205,8 +205,8 @@ def write_the_pointer_in_place(patch: Patch) -> None:
     patch(generations_module, "replace_file", replace)
 
 
-BUILDING = test_snapshots.test_rule_35_power_may_go_out_anywhere_while_one_is_built
-INSTALLING = test_generations.test_rule_35_power_may_go_out_anywhere_while_one_is_installed
+BUILDING = test_snapshots.test_rule_35_build_survives_a_power_cut_at_any_step
+INSTALLING = test_generations.test_rule_35_install_survives_a_power_cut_at_any_step
 SNAPSHOT_CASES = [
     pytest.param(adopt_without_the_folder, BUILDING, (), id="rule_46_the_snapshots_folder_is_synced"),
     pytest.param(drop_the_old_ones_first, BUILDING, (), id="rule_38_two_snapshots_are_kept"),
@@ -233,7 +233,7 @@ SNAPSHOT_CASES = [
 
 
 @pytest.mark.parametrize(("switch_off", "test", "arguments"), SNAPSHOT_CASES)
-def test_a_missing_rule_of_snapshots_is_noticed(
+def test_snapshot_mutation_is_detected(
     switch_off: Callable[[Patch], None], test: Callable[..., None], arguments: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     switch_off(monkeypatch.setattr)

@@ -82,7 +82,7 @@ def test_rule_45_every_way_in_which_a_batch_can_tear(fill: bytes) -> None:
 
 
 @pytest.mark.slow
-def test_rule_45_a_changed_bit_anywhere_is_noticed_or_changes_nothing() -> None:
+def test_rule_45_any_flipped_bit_is_detected_or_harmless() -> None:
     """Also in the last batch, and in what a full file has behind its end."""
     disk = sim_disk()
     journal = open_journal(disk, segment_bytes=1536)
@@ -119,7 +119,7 @@ def test_rule_45_a_lost_sector_before_the_last_batch_is_damage() -> None:
             assert "though a later batch" in sentence
 
 
-def test_rule_45_what_was_written_before_a_clean_end_cannot_be_torn() -> None:
+def test_rule_45_torn_batch_after_a_clean_close_is_damage() -> None:
     """Without the record of the end, the loss of the last sectors would look like a torn tail."""
     disk = sim_disk()
     journal = open_journal(disk)
@@ -161,14 +161,14 @@ def test_rule_45_a_file_that_was_cut_short_is_damage(number: int, size: int) -> 
     assert f"{number:010d}" in refuses(disk)
 
 
-def test_rule_45_a_file_in_the_place_of_another_is_damage() -> None:
+def test_rule_45_misplaced_file_is_damage() -> None:
     disk = journal_of_three_files()
     content = contents(disk)["journal/0000000002.segment"]
     overwrite(disk, "journal/0000000003.segment", 0, content)
     assert "belongs to segment 2" in refuses(disk)
 
 
-def test_rule_45_the_end_of_an_earlier_file_cannot_be_torn() -> None:
+def test_rule_45_torn_end_of_an_earlier_file_is_damage() -> None:
     disk = journal_of_three_files()
     name = "journal/0000000002.segment"
     used = len(contents(disk)[name].rstrip(b"\0"))
@@ -177,7 +177,7 @@ def test_rule_45_the_end_of_an_earlier_file_cannot_be_torn() -> None:
     assert "is incomplete" in refuses(disk) or "though a later" in refuses(disk) or "continue" in refuses(disk)
 
 
-def test_rule_45_an_old_state_of_a_file_is_noticed() -> None:
+def test_rule_45_outdated_file_is_detected() -> None:
     """A write that the disk has acknowledged and forgotten: the next file does not follow what is there."""
     disk = sim_disk()
     journal = open_journal(disk, segment_bytes=1024)
@@ -191,7 +191,7 @@ def test_rule_45_an_old_state_of_a_file_is_noticed() -> None:
     assert "0000000002" in refuses(disk)
 
 
-def test_rule_10_a_node_that_lost_its_journal_does_not_begin_as_if_it_were_new() -> None:
+def test_rule_10_node_that_lost_its_journal_does_not_start_as_new() -> None:
     disk = sim_disk()
     open_journal(disk).close()
     for name in segment_names(disk):
@@ -237,7 +237,7 @@ def forge(journal: Journal, *written: tuple[int, bytes]) -> None:
         (1, SegmentHead(1, 3, 0, 0, 0, 1, "", b"").pack(), "does not continue"),
     ],
 )
-def test_rule_52_what_contradicts_itself_is_damage(kind: int, body: bytes, sentence: str) -> None:
+def test_rule_52_inconsistent_journal_is_damage(kind: int, body: bytes, sentence: str) -> None:
     disk = sim_disk()
     journal = open_journal(disk)
     append(journal, 1, 5, term=3, commit=0)
@@ -264,7 +264,7 @@ def test_rule_44_records_are_chained_and_batches_counted() -> None:
         assert sentence in refuses(disk)
 
 
-def test_rule_45_a_file_cannot_end_within_a_batch() -> None:
+def test_rule_45_file_ending_within_a_batch_is_damage() -> None:
     disk = sim_disk()
     journal = open_journal(disk)
     append(journal, 1, 3)
@@ -274,7 +274,7 @@ def test_rule_45_a_file_cannot_end_within_a_batch() -> None:
     assert "ends within a batch" in refuses(disk)
 
 
-def test_rule_52_committed_entries_must_be_there() -> None:
+def test_rule_52_missing_committed_entries_are_damage() -> None:
     disk = sim_disk()
     journal = open_journal(disk)
     append(journal, 1, 3)
@@ -288,7 +288,7 @@ def test_rule_52_committed_entries_must_be_there() -> None:
 
 
 @pytest.mark.parametrize("kind", ["eio_write", "eio_sync"])
-def test_rule_42_after_a_failed_write_or_sync_the_journal_takes_no_call(kind: str) -> None:
+def test_rule_42_journal_refuses_calls_after_a_failed_write_or_sync(kind: str) -> None:
     disk = sim_disk()
     journal = open_journal(disk)
     append(journal, 1, 3)
@@ -310,7 +310,7 @@ def test_rule_42_after_a_failed_write_or_sync_the_journal_takes_no_call(kind: st
     assert [e.index for e in log_of(reopen(disk))][:3] == [1, 2, 3]
 
 
-def test_rule_42_what_a_failed_sync_left_in_the_page_cache_is_written_again() -> None:
+def test_rule_42_unsynced_pages_are_rewritten_after_a_failed_sync() -> None:
     """The system says that the pages are clean, a new process reads them, and a power cut would take them away."""
     for seed in range(30):
         disk = sim_disk(seed)
@@ -325,7 +325,7 @@ def test_rule_42_what_a_failed_sync_left_in_the_page_cache_is_written_again() ->
         assert log_of(reopen(disk)) == seen
 
 
-def test_rule_42_a_start_that_cannot_make_it_durable_fails() -> None:
+def test_rule_42_failed_sync_at_startup_is_fatal() -> None:
     disk = sim_disk()
     append(open_journal(disk), 1, 3)
     disk.kill()
@@ -363,7 +363,7 @@ def test_rule_43_a_full_disk_refuses_entries_and_still_takes_votes() -> None:
     assert reopen(disk).last_index() == last + 21
 
 
-def test_rule_43_room_is_made_by_forgetting() -> None:
+def test_rule_43_compaction_frees_space() -> None:
     disk = sim_disk()
     journal = open_journal(disk)
     for first in range(1, 200, 10):
@@ -375,7 +375,7 @@ def test_rule_43_room_is_made_by_forgetting() -> None:
     append(journal, journal.last_index() + 1, 10, commit=journal.hard_state().commit, data=b"d" * 50)
 
 
-def test_rule_43_the_reserve_ends() -> None:
+def test_rule_43_reserve_for_votes_can_run_out() -> None:
     disk = sim_disk()
     journal = open_journal(disk)
     fill(journal, disk)
@@ -388,7 +388,7 @@ def test_rule_43_the_reserve_ends() -> None:
     assert journal.hard_state().term == term - 1
 
 
-def test_rule_43_a_refused_write_leaves_nothing_that_could_be_taken_for_a_batch() -> None:
+def test_rule_43_refused_write_leaves_no_partial_batch() -> None:
     for seed in range(30):
         disk = sim_disk(seed)
         journal = open_journal(disk)
@@ -405,7 +405,7 @@ def test_rule_43_a_refused_write_leaves_nothing_that_could_be_taken_for_a_batch(
         assert log_of(reopen(disk)) == expected
 
 
-def test_rule_44_an_entry_that_has_changed_since_is_not_handed_out() -> None:
+def test_rule_44_corrupted_entry_is_not_returned() -> None:
     disk = sim_disk()
     journal = open_journal(disk)
     append(journal, 1, 3, data=b"d" * 100)
@@ -420,7 +420,7 @@ def test_rule_44_an_entry_that_has_changed_since_is_not_handed_out() -> None:
     assert "journal" in refuses(disk)
 
 
-def test_rule_44_a_record_in_the_place_of_another_is_not_handed_out() -> None:
+def test_rule_44_misplaced_record_is_not_returned() -> None:
     disk = sim_disk()
     journal = open_journal(disk)
     append(journal, 1, 3, data=b"d" * 100)
@@ -451,7 +451,7 @@ def test_rule_46_a_new_file_is_durable_before_anything_is_written_to_it() -> Non
         assert reopen(disk).last_index() == 39
 
 
-def test_files_that_a_power_cut_has_brought_back_are_removed() -> None:
+def test_deleted_files_that_reappear_after_a_power_cut_are_removed() -> None:
     disk = journal_of_three_files()
     kept = contents(disk)
     journal = reopen(disk)

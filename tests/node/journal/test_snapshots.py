@@ -23,7 +23,7 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
     return sim_disk() if request.param == "simulated" else HostDisk(str(tmp_path))
 
 
-def test_rule_37_a_snapshot_holds_data_and_what_the_core_needs(disk: Any) -> None:
+def test_rule_37_snapshot_holds_data_and_raft_metadata(disk: Any) -> None:
     snapshots = SnapshotStore(disk)
     assert snapshots.latest is None
     made = build(snapshots, 10)
@@ -37,7 +37,7 @@ def test_rule_37_a_snapshot_holds_data_and_what_the_core_needs(disk: Any) -> Non
     assert read(snapshots, other) == b""
 
 
-def test_rule_38_the_last_two_are_kept_and_the_journal_since_the_older(disk: Any) -> None:
+def test_rule_38_last_two_snapshots_and_the_journal_since_are_kept(disk: Any) -> None:
     snapshots = SnapshotStore(disk)
     assert snapshots.compactable_index == 0
     build(snapshots, 10)
@@ -51,7 +51,7 @@ def test_rule_38_the_last_two_are_kept_and_the_journal_since_the_older(disk: Any
         assert len(disk.list("snapshots")) == 2
 
 
-def test_an_older_one_than_the_newest_is_dropped(disk: Any) -> None:
+def test_snapshot_older_than_the_newest_is_dropped(disk: Any) -> None:
     snapshots = SnapshotStore(disk)
     build(snapshots, 20)
     build(snapshots, 10)
@@ -59,7 +59,7 @@ def test_an_older_one_than_the_newest_is_dropped(disk: Any) -> None:
     assert len(disk.list("snapshots")) == 1
 
 
-def test_rule_44_no_changed_byte_is_believed() -> None:
+def test_rule_44_any_changed_byte_is_detected() -> None:
     disk = sim_disk()
     snapshots = SnapshotStore(disk)
     made = build(snapshots, 10, size=3_000)
@@ -90,7 +90,7 @@ def made_byte(made: Snapshot, at: int, _cache: dict[str, bytes] = {}) -> int:  #
 
 
 @pytest.mark.parametrize("head", [b"", b"x", msgpack.packb((1, 2, b"{", 0, "c1")), msgpack.packb((1, 2))])
-def test_a_head_that_says_nothing_is_not_used(head: bytes) -> None:
+def test_snapshot_with_an_invalid_header_is_refused(head: bytes) -> None:
     disk = sim_disk()
     snapshots = SnapshotStore(disk)
 
@@ -116,7 +116,7 @@ def test_a_chunk_of_impossible_size_is_not_read() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 10, 30, 200, 262_000, 524_500, 699_999])
-def test_one_that_was_cut_short_is_not_used(size: int) -> None:
+def test_truncated_snapshot_is_not_used(size: int) -> None:
     disk = sim_disk()
     snapshots = SnapshotStore(disk)
     older, newer = build(snapshots, 10), build(snapshots, 20)
@@ -127,7 +127,7 @@ def test_one_that_was_cut_short_is_not_used(size: int) -> None:
     assert f"{newer.file_name}.damaged" in disk.list("snapshots")
 
 
-def test_the_store_is_made_from_the_newest_sound_one_that_the_journal_continues() -> None:
+def test_store_is_rebuilt_from_the_newest_usable_snapshot() -> None:
     disk = sim_disk()
     snapshots = SnapshotStore(disk)
     assert snapshot_to_start_from(snapshots, 1, "join") is None
@@ -143,7 +143,7 @@ def test_the_store_is_made_from_the_newest_sound_one_that_the_journal_continues(
         snapshot_to_start_from(snapshots, 12, "join")
 
 
-def test_files_that_say_something_else_than_their_name_are_set_aside(disk: Any) -> None:
+def test_files_that_do_not_match_their_name_are_set_aside(disk: Any) -> None:
     snapshots = SnapshotStore(disk)
     made = build(snapshots, 10)
     disk.rename(snapshots.path(made.file_name), snapshots.path(snapshot(11).file_name))
@@ -152,7 +152,7 @@ def test_files_that_say_something_else_than_their_name_are_set_aside(disk: Any) 
 
 @pytest.mark.parametrize("kind", ["enospc", "eio_write", "eio_sync", "eio_read"])
 @pytest.mark.parametrize("after", [0, 1, 3])
-def test_one_that_fails_leaves_those_before(kind: str, after: int) -> None:
+def test_failed_build_keeps_earlier_snapshots(kind: str, after: int) -> None:
     disk = sim_disk()
     snapshots = SnapshotStore(disk)
     older = build(snapshots, 10)
@@ -168,7 +168,7 @@ def test_one_that_fails_leaves_those_before(kind: str, after: int) -> None:
     assert read(snapshots, older) == content(10)
 
 
-def test_rule_35_power_may_go_out_anywhere_while_one_is_built() -> None:
+def test_rule_35_build_survives_a_power_cut_at_any_step() -> None:
     done = False
     operation = 0
     while not done:

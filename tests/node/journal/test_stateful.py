@@ -79,7 +79,7 @@ def test_rule_16_and_45_over_many_seeds() -> None:
 
 
 @pytest.mark.parametrize("operation", range(40))
-def test_rule_1_power_may_go_out_anywhere(operation: int) -> None:
+def test_rule_1_power_cut_at_any_step(operation: int) -> None:
     """The same story with a cut in each of its operations on the disk."""
     for seed in range(5):
         ordeal = Ordeal(seed)

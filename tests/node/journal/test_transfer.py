@@ -51,7 +51,7 @@ class Pair:
                     sender.step(ack)
 
 
-def test_it_arrives_whole() -> None:
+def test_snapshot_arrives_intact() -> None:
     pair = Pair()
     pair.run(pair.sender)
     assert pair.sender.state == DONE
@@ -59,7 +59,7 @@ def test_it_arrives_whole() -> None:
     assert read(SnapshotStore(pair.disk), pair.snapshot) == content(20, 100_000)
 
 
-def test_a_later_snapshot_that_is_kept_stands_for_an_earlier_one() -> None:
+def test_existing_later_snapshot_satisfies_the_transfer() -> None:
     """It came for an earlier leader, and was not installed: the next one's is older, and would not be kept."""
     pair = Pair()
     later = build(pair.follower, 30, size=50_000)
@@ -67,7 +67,7 @@ def test_a_later_snapshot_that_is_kept_stands_for_an_earlier_one() -> None:
     assert (pair.sender.state, pair.follower.latest) == (DONE, later)
 
 
-def test_a_later_snapshot_that_is_damaged_does_not() -> None:
+def test_damaged_later_snapshot_does_not_satisfy_the_transfer() -> None:
     pair = Pair()
     later = build(pair.follower, 30, size=50_000)
     pair.disk.flip_bit(pair.follower.path(later.file_name), 40_000)
@@ -75,7 +75,7 @@ def test_a_later_snapshot_that_is_damaged_does_not() -> None:
     assert (pair.sender.state, pair.follower.latest) == (DONE, pair.snapshot)
 
 
-def test_no_more_than_the_window_is_under_way() -> None:
+def test_inflight_data_is_limited_by_the_window() -> None:
     pair = Pair()
     begin, *chunks = pair.sender.messages()
     assert isinstance(begin, SnapshotBegin)
@@ -90,7 +90,7 @@ def test_no_more_than_the_window_is_under_way() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_rule_50_over_a_link_that_loses_doubles_and_reorders(seed: int) -> None:
+def test_rule_50_transfer_survives_loss_duplication_and_reordering(seed: int) -> None:
     pair = Pair()
     random = Random(seed)
     there: list[SnapshotBegin | SnapshotChunk] = []
@@ -118,7 +118,7 @@ def test_rule_50_over_a_link_that_loses_doubles_and_reorders(seed: int) -> None:
     assert read(pair.follower, pair.snapshot) == content(20, 100_000)
 
 
-def test_rule_36_one_that_is_older_than_what_was_applied_is_refused() -> None:
+def test_rule_36_snapshot_older_than_the_applied_index_is_refused() -> None:
     pair = Pair()
     pair.run(pair.sender, applied_index=20)
     assert (pair.sender.state, pair.follower.latest) == (REFUSED, None)
@@ -128,7 +128,7 @@ def test_rule_36_one_that_is_older_than_what_was_applied_is_refused() -> None:
     assert again.state == DONE
 
 
-def test_rule_36_a_slow_peer_does_not_keep_the_leader_from_dropping_it() -> None:
+def test_rule_36_slow_peer_does_not_block_deleting_the_snapshot() -> None:
     pair = Pair()
     first = pair.sender.messages()
     for place in (30, 40):
@@ -141,7 +141,7 @@ def test_rule_36_a_slow_peer_does_not_keep_the_leader_from_dropping_it() -> None
     assert read(pair.follower, pair.snapshot) == content(20, 100_000)
 
 
-def test_rule_51_one_of_another_cluster_is_refused() -> None:
+def test_rule_51_snapshot_of_another_cluster_is_refused() -> None:
     pair = Pair()
     pair.receiver = SnapshotReceiver(pair.follower, "c2")
     pair.run(pair.sender)
@@ -149,7 +149,7 @@ def test_rule_51_one_of_another_cluster_is_refused() -> None:
     assert "'c1'" in pair.sender.reason
 
 
-def test_rule_3_a_transfer_that_was_on_its_way_for_long_does_not_disturb_a_newer_one() -> None:
+def test_rule_3_delayed_transfer_does_not_disturb_a_newer_one() -> None:
     pair = Pair()
     old = pair.new_sender(1).messages()
     newer = pair.new_sender(2)
@@ -162,7 +162,7 @@ def test_rule_3_a_transfer_that_was_on_its_way_for_long_does_not_disturb_a_newer
     assert pair.receiver.step(old[0], 0) is None
 
 
-def test_a_newer_transfer_takes_the_place_of_one_that_stopped() -> None:
+def test_newer_transfer_replaces_a_stalled_one() -> None:
     pair = Pair()
     for message in pair.sender.messages():
         pair.receiver.step(message, 0)
@@ -171,7 +171,7 @@ def test_a_newer_transfer_takes_the_place_of_one_that_stopped() -> None:
     assert newer.state == DONE
 
 
-def test_an_answer_that_was_lost_is_given_again() -> None:
+def test_lost_ack_is_resent() -> None:
     pair = Pair()
     pair.run(pair.sender)
     last = SnapshotChunk(1, 0, b"x", 0)
@@ -195,7 +195,7 @@ def test_rule_43_a_full_disk_refuses_and_is_left_clean() -> None:
     assert last.state == DONE
 
 
-def test_rule_42_a_failed_sync_is_for_the_process_to_end() -> None:
+def test_rule_42_failed_sync_is_fatal() -> None:
     pair = Pair()
     pair.disk.fail("eio_sync")
     with pytest.raises(DiskFailed):
@@ -203,7 +203,7 @@ def test_rule_42_a_failed_sync_is_for_the_process_to_end() -> None:
 
 
 @pytest.mark.parametrize("change", [{"last_index": 21}, {"term": 2}, {"size_bytes": 99_000}, {"size_bytes": 0}])
-def test_rule_44_one_that_is_not_what_was_announced_is_refused(change: dict[str, int]) -> None:
+def test_rule_44_snapshot_that_differs_from_its_announcement_is_refused(change: dict[str, int]) -> None:
     pair = Pair()
     begin = pair.sender.messages()[0]._replace(**change)
     ack = pair.receiver.step(begin, 0)
@@ -219,13 +219,13 @@ def test_rule_44_one_that_is_not_what_was_announced_is_refused(change: dict[str,
     assert pair.disk.used_bytes == 0
 
 
-def test_chunks_that_nobody_asked_for_are_ignored() -> None:
+def test_unsolicited_chunks_are_ignored() -> None:
     pair = Pair()
     assert pair.receiver.step(SnapshotChunk(7, 0, b"x", 0), 0) is None
     pair.receiver.cancel()
 
 
-def test_rule_27_attempts_without_progress_end() -> None:
+def test_rule_27_retries_without_progress_are_limited() -> None:
     pair = Pair()
     sender = pair.new_sender(1, retries_max=3)
     for _ in range(3):

@@ -62,7 +62,7 @@ def test_a_new_journal_begins_after_its_bootstrap(disk: Any) -> None:
     assert journal.snapshot() == BOOTSTRAP
 
 
-def test_entries_and_hard_state_come_back(disk: Any) -> None:
+def test_entries_and_hard_state_survive_reopening(disk: Any) -> None:
     journal = open_journal(disk)
     append(journal, 1, 3, term=1)
     append(journal, 4, 100, term=3, commit=2, data=b"y" * 100)
@@ -74,7 +74,7 @@ def test_entries_and_hard_state_come_back(disk: Any) -> None:
     assert [journal.term(index) for index in (0, 3, 4, 103)] == [0, 1, 3, 3]
 
 
-def test_an_entry_replaces_what_was_at_its_index_and_behind(disk: Any) -> None:
+def test_entry_replaces_the_log_from_its_index_on(disk: Any) -> None:
     journal = open_journal(disk)
     append(journal, 1, 10, term=1, commit=4)
     append(journal, 6, 2, term=2, commit=4)
@@ -104,7 +104,7 @@ def test_a_commit_index_waits_for_the_next_write(disk: Any) -> None:
     assert reopen(disk, journal).hard_state().commit == 5
 
 
-def test_close_keeps_the_commit_index_and_says_so(disk: Any) -> None:
+def test_close_saves_the_commit_index_and_marks_a_clean_shutdown(disk: Any) -> None:
     journal = open_journal(disk)
     append(journal, 1, 5)
     journal.append([Batch(HardState(1, "n2", 4))])
@@ -116,7 +116,7 @@ def test_close_keeps_the_commit_index_and_says_so(disk: Any) -> None:
     assert not reopen(disk, journal).closed_well
 
 
-def test_reading_is_bounded_in_bytes_and_gives_one_entry_at_least(disk: Any) -> None:
+def test_reads_are_bounded_in_bytes_but_return_at_least_one_entry(disk: Any) -> None:
     journal = open_journal(disk)
     append(journal, 1, 20, data=b"z" * 968)  # a thousand bytes each, as they count
     for opened in (journal, reopen(disk, journal)):  # from memory, and from the files
@@ -131,7 +131,7 @@ def test_reading_is_bounded_in_bytes_and_gives_one_entry_at_least(disk: Any) -> 
             opened.term(21)
 
 
-def test_memory_holds_only_so_much(disk: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_entry_cache_is_bounded(disk: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     journal = open_journal(disk)
     journal._log = StoredLog(journal._segments, journal._log.index, cache_bytes_max=5_000)
     append(journal, 1, 30, data=b"z" * 968)
@@ -141,7 +141,7 @@ def test_memory_holds_only_so_much(disk: Any, monkeypatch: pytest.MonkeyPatch) -
     assert sorted(journal._log._cache) == [26, 27, 28]
 
 
-def test_a_large_entry_stays_in_memory_beside_what_follows_it(disk: Any) -> None:
+def test_large_entry_stays_cached_with_the_next_few_entries(disk: Any) -> None:
     journal = open_journal(disk)
     journal._log = StoredLog(journal._segments, journal._log.index, cache_bytes_max=5_000)
     append(journal, 1, 3)
@@ -161,7 +161,7 @@ def test_zeros_in_a_large_entry_are_masked_wherever_they_are(disk: Any, at: int)
     assert log_of(reopen(disk, journal))[0].data == data
 
 
-def test_large_entries_are_written_in_short_steps_that_others_can_see(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_entries_are_written_in_parts_that_report_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     disk, written = sim_disk(), []
     journal = open_journal(disk)
     whole = SimFile.write_at
@@ -180,7 +180,7 @@ def test_large_entries_are_written_in_short_steps_that_others_can_see(monkeypatc
     assert {offset % SECTOR_BYTES for offset, _, _ in written[2:]} == {0}
 
 
-def test_a_large_entry_that_a_kill_cut_off_is_torn_and_no_damage(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_entry_cut_off_by_a_kill_is_torn_not_damaged(monkeypatch: pytest.MonkeyPatch) -> None:
     """The process ends before the last part is written, however short that is."""
     monkeypatch.setattr(journal_module, "PART_BYTES", 8 * SECTOR_BYTES)
     whole, left = SimFile.write_at, [0]
@@ -204,7 +204,7 @@ def test_a_large_entry_that_a_kill_cut_off_is_torn_and_no_damage(monkeypatch: py
         assert pairs(log_of(open_journal(disk, bootstrap=None))) == [(1, 1)]
 
 
-def test_files_follow_each_other_and_go_when_they_are_forgotten(disk: Any) -> None:
+def test_segments_roll_over_and_are_deleted_by_compaction(disk: Any) -> None:
     journal = open_journal(disk)
     for first in range(1, 401, 10):
         append(journal, first, 10, commit=first - 1, data=b"d" * 50)
@@ -221,7 +221,7 @@ def test_files_follow_each_other_and_go_when_they_are_forgotten(disk: Any) -> No
     assert reopen(disk, journal).last_index() == 403
 
 
-def test_everything_may_be_forgotten(disk: Any) -> None:
+def test_whole_log_can_be_compacted(disk: Any) -> None:
     journal = open_journal(disk)
     append(journal, 1, 10, commit=0)
     journal.append([Batch(HardState(1, "n2", 10))])
@@ -232,7 +232,7 @@ def test_everything_may_be_forgotten(disk: Any) -> None:
         assert opened.snapshot().index == 10
 
 
-def test_what_is_not_in_a_snapshot_is_kept(disk: Any) -> None:
+def test_compaction_beyond_the_snapshot_is_refused(disk: Any) -> None:
     journal = open_journal(disk)
     append(journal, 1, 10, commit=0)
     append(journal, 11, 1, commit=10)
@@ -243,7 +243,7 @@ def test_what_is_not_in_a_snapshot_is_kept(disk: Any) -> None:
         journal.note_snapshot(SnapshotMeta(12, 1, MEMBERS))
 
 
-def test_changes_of_the_membership_are_found_again(disk: Any) -> None:
+def test_membership_changes_are_recovered_on_reopening(disk: Any) -> None:
     journal = open_journal(disk)
     two = Membership(("n1", "n2"))
     change = [entry(i, 1, two.to_bytes(), CHANGE) for i in (3, 6, 9)]
@@ -258,7 +258,7 @@ def test_changes_of_the_membership_are_found_again(disk: Any) -> None:
 
 
 @pytest.mark.parametrize(("index", "term", "kept"), [(8, 1, [9, 10]), (8, 2, []), (20, 2, []), (10, 1, [])])
-def test_a_snapshot_from_elsewhere(disk: Any, index: int, term: int, kept: list[int]) -> None:
+def test_restore_from_a_received_snapshot(disk: Any, index: int, term: int, kept: list[int]) -> None:
     journal = open_journal(disk)
     append(journal, 1, 10, term=1, commit=5)
     meta = SnapshotMeta(index, term, Membership(("n9",)))
@@ -275,7 +275,7 @@ def test_a_snapshot_from_elsewhere(disk: Any, index: int, term: int, kept: list[
         assert [e.index for e in log_of(reopen(disk, opened))] == [index + 1, index + 2]
 
 
-def test_an_older_snapshot_than_what_is_committed_is_refused(disk: Any) -> None:
+def test_snapshot_older_than_the_commit_index_is_refused(disk: Any) -> None:
     journal = open_journal(disk)
     append(journal, 1, 10)
     append(journal, 11, 1, commit=8)
@@ -285,7 +285,7 @@ def test_an_older_snapshot_than_what_is_committed_is_refused(disk: Any) -> None:
 
 @pytest.mark.parametrize("size", [0, 1, 15, 16, 31, 32, 479, 480, 481, 512, 5_000, 100_000])
 @pytest.mark.parametrize("fill", [b"\0", b"a", b"\xa5", b"\0" * 31 + b"\xa5"])
-def test_every_size_and_filling_comes_back(disk: Any, size: int, fill: bytes) -> None:
+def test_entries_of_any_size_and_content_round_trip(disk: Any, size: int, fill: bytes) -> None:
     journal = open_journal(disk)
     data = (fill * (size + 1))[:size]
     append(journal, 1, 3, data=data)
@@ -305,7 +305,7 @@ def test_rule_12_a_committed_entry_is_never_replaced(disk: Any) -> None:
     assert log_of(journal) == before == log_of(reopen(disk, journal))
 
 
-def test_rule_1_term_and_vote_are_never_taken_back(disk: Any) -> None:
+def test_rule_1_term_and_vote_never_regress(disk: Any) -> None:
     journal = open_journal(disk)
     journal.append([Batch(HardState(5, "n2", 0))])
     journal = reopen(disk, journal)

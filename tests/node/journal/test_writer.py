@@ -63,7 +63,7 @@ class Gate:
         monkeypatch.setattr(SimFile, "sync", held)
 
 
-def test_what_comes_together_shares_a_sync(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_batches_share_a_sync(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     gate = Gate(monkeypatch)
     before = desk.journal.syncs
     desk.submit(1, batch(1, 1))
@@ -105,7 +105,7 @@ def test_groups_are_bounded(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None
     assert desk.journal.syncs - before == 4
 
 
-def test_other_work_is_done_in_its_turn(desk: Desk) -> None:
+def test_jobs_run_in_submission_order(desk: Desk) -> None:
     desk.submit("entries", batch(1, 10))
     desk.submit("commit", Batch(HardState(1, "n2", 9)))
     desk.call("snapshot", lambda: desk.journal.note_snapshot(SnapshotMeta(9, 1, MEMBERS)))
@@ -138,7 +138,7 @@ def test_rule_43_a_vote_among_refused_entries_finds_room(desk: Desk, monkeypatch
     assert not desk.given_up
 
 
-def test_rule_42_a_failed_sync_ends_it_for_everybody(desk: Desk) -> None:
+def test_rule_42_failed_sync_fails_all_later_jobs(desk: Desk) -> None:
     desk.disk.fail("eio_sync")
     desk.submit(1, batch(1, 1))
     desk.wait(1)
@@ -168,7 +168,9 @@ def test_rule_42_a_disk_that_fails_while_batches_are_tried_one_by_one(
 
 
 @pytest.mark.parametrize("how", ["batch", "work", "work that fails the disk"])
-def test_rule_52_what_must_not_be_written_ends_it(desk: Desk, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rule_52_invalid_batch_or_failed_job_stops_the_writer(
+    desk: Desk, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     if how == "batch":
         desk.submit(1, batch(7, 1))  # a gap
     elif how == "work":
@@ -181,7 +183,7 @@ def test_rule_52_what_must_not_be_written_ends_it(desk: Desk, how: str, monkeypa
     await_condition(lambda: len(desk.given_up) == 1, 30)
 
 
-def test_it_may_be_left_alone_with_an_error() -> None:
+def test_writer_works_without_a_failure_callback() -> None:
     disk = sim_disk()
     writer = JournalWriter(open_journal(disk))
     disk.fail("eio_sync")
@@ -191,7 +193,7 @@ def test_it_may_be_left_alone_with_an_error() -> None:
     assert isinstance(errors[0], DiskFailed)
 
 
-def test_stop_waits_for_what_was_handed_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stop_waits_for_submitted_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     desk = Desk()
     gate = Gate(monkeypatch)
     for index in range(1, 6):

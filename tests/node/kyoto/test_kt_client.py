@@ -67,7 +67,7 @@ def test_searches(tycoon: Any) -> None:
     assert sorted(tycoon.match_similar("user", 1)) == ["user1", "user2"]
 
 
-def test_figures_and_scripts(tycoon: Any) -> None:
+def test_statistics_and_scripts(tycoon: Any) -> None:
     tycoon.set("k", "v")
     assert int(tycoon.status()["count"]) == 1
     assert "db_0" in tycoon.report()

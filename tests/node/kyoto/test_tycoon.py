@@ -92,7 +92,7 @@ def test_records_by_the_binary_protocol(node: RunningNode) -> None:
     assert talk(node, keys_frame(b"\xb9", (0, b"a"), (1, b"b"), (1, b"x"))) == b"\xb9" + pack("!I", 2)
 
 
-def test_a_silent_write_is_seen_by_whoever_asks_later_on_another_connection(node: RunningNode) -> None:
+def test_noreply_write_is_visible_to_a_later_read_on_another_connection(node: RunningNode) -> None:
     with socket.create_connection(place(node), timeout=20) as writer:
         for number in range(50):
             writer.sendall(set_frame((0, b"k", b"first", NEVER), flags=1))
@@ -100,7 +100,7 @@ def test_a_silent_write_is_seen_by_whoever_asks_later_on_another_connection(node
             assert call(node, "get", "DB\t0\nkey\tk\n") == (200, {"value": f"v{number}"})
 
 
-def test_a_silent_write_is_seen_on_a_connection_that_is_read_first(node: RunningNode) -> None:
+def test_noreply_write_is_visible_whichever_socket_is_polled_first(node: RunningNode) -> None:
     """Both requests may wait when the node looks: the system tells of the sockets in any order."""
     with (
         socket.create_connection(place(node), timeout=20) as writer,
@@ -183,13 +183,13 @@ def test_a_cursor_belongs_to_its_connection(node: RunningNode) -> None:
         ("increment", "key\tk\nnum\t1e3\n", 400, "whole number"),
     ],
 )
-def test_bad_calls_are_told_why(node: RunningNode, name: str, body: str, status: int, words: str) -> None:
+def test_bad_calls_get_an_explanation(node: RunningNode, name: str, body: str, status: int, words: str) -> None:
     found, answer = call(node, name, body)
     assert found == status
     assert words in answer["ERROR"]
 
 
-def test_a_page_in_a_browser_cannot_call(node: RunningNode) -> None:
+def test_browser_requests_are_refused(node: RunningNode) -> None:
     """A form on any site can be sent to a port of its visitor's own machine."""
     form = {"Content-Type": "application/x-www-form-urlencoded"}
     assert call(node, "set", "key=k&value=v", form) == (200, {})
@@ -198,7 +198,7 @@ def test_a_page_in_a_browser_cannot_call(node: RunningNode) -> None:
     assert call(node, "get", "key=k", form) == (200, {"value": "v"})
 
 
-def test_http_that_is_cut_or_odd(node: RunningNode) -> None:
+def test_truncated_or_unusual_http(node: RunningNode) -> None:
     assert talk(node, b"hello\r\n\r\n").startswith(b"HTTP/1.1 400 ")
     assert talk(node, b"x" * 20_000).startswith(b"HTTP/1.1 413 ")
     assert talk(node, b"POST /rpc/void HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n").startswith(b"HTTP/1.1 411 ")
@@ -209,7 +209,7 @@ def test_http_that_is_cut_or_odd(node: RunningNode) -> None:
     assert talk(node, head + encoded).startswith(b"HTTP/1.1 400 ")
 
 
-def test_others_read_what_was_written_here(node: RunningNode) -> None:
+def test_data_is_shared_with_the_python_client(node: RunningNode) -> None:
     talk(node, set_frame((0, b"text", "hä".encode(), NEVER), (0, b"number", b"5", NEVER), (0, b"raw", b"\xff", NEVER)))
     with KyotoTycoon(node.location) as client:
         assert (client.get("text"), client.get("number"), client.incr("number")) == ("hä", "5", 6)
@@ -224,7 +224,7 @@ def test_others_read_what_was_written_here(node: RunningNode) -> None:
     )
 
 
-def test_djangos_cache_reads_and_is_read(node: RunningNode) -> None:
+def test_data_is_shared_with_djangos_cache(node: RunningNode) -> None:
     options = {
         "BACKEND": "django_keyspace.backend.KeyspaceCache",
         "LOCATION": node.location,
@@ -292,7 +292,7 @@ def test_a_node_with_certificates_speaks_tls(tmp_path: Path) -> None:
         connection.close()
 
 
-def test_the_address_is_also_a_word_of_the_file_and_of_the_settings(tmp_path: Path) -> None:
+def test_address_can_be_set_in_the_file_and_the_settings(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('id = "n1"\ndata = "data"\nkyoto = "127.0.0.1:1978"\n', encoding="utf-8")
     config = config_from({"config": str(file)}, {"TYRANT": "localhost:1979"}, {})

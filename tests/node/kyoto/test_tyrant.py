@@ -141,7 +141,7 @@ def test_bad_input(client: Client, serving: RunningNode) -> None:
         other.close()
 
 
-def test_others_read_what_was_written_here(client: Client, serving: RunningNode) -> None:
+def test_data_is_shared_with_other_clients(client: Client, serving: RunningNode) -> None:
     assert client.misc(b"putlist", b"text", "hä".encode(), b"number", b"5") == []
     with TokyoTyrant(serving.location) as other:
         assert (other.get("text"), other.incr("number")) == ("hä", 6)

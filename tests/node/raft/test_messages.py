@@ -85,7 +85,7 @@ def as_lists(value: Any) -> Any:
 @pytest.mark.slow
 @STEADY
 @given(message=MESSAGES)
-def test_rule_51_messages_arrive_as_they_were_sent(message: Message) -> None:
+def test_rule_51_messages_round_trip(message: Message) -> None:
     wire = to_wire(message)
     assert is_plain(wire)
     for received in (from_wire(wire), from_wire(as_lists(wire))):
@@ -138,7 +138,7 @@ def test_rule_51_garbage_is_refused(value: Any) -> None:
         5,
     ],
 )
-def test_rule_51_entries_follow_each_other(entries: Any) -> None:
+def test_rule_51_entries_must_be_consecutive(entries: Any) -> None:
     with pytest.raises(BadMessage):
         from_wire((4, "n1", "n2", 3, 1, 1, entries, 0))
     assert from_wire((4, "n1", "n2", 3, 1, 1, ((2, 1, 1, b""), (3, 3, 0, b"")), 0))
@@ -159,7 +159,7 @@ def test_rule_51_entries_follow_each_other(entries: Any) -> None:
         b'[["n1"],[],[],5]',
     ],
 )
-def test_rule_51_a_membership_is_checked_where_it_arrives(data: bytes) -> None:
+def test_rule_51_membership_is_validated_on_arrival(data: bytes) -> None:
     with pytest.raises(BadMessage):
         membership_from_bytes(data)
     with pytest.raises(BadMessage):
@@ -169,6 +169,6 @@ def test_rule_51_a_membership_is_checked_where_it_arrives(data: bytes) -> None:
 @pytest.mark.slow
 @STEADY
 @given(membership=memberships())
-def test_a_membership_survives_its_entry(membership: Membership) -> None:
+def test_membership_round_trips_through_an_entry(membership: Membership) -> None:
     assert membership_from_bytes(membership.to_bytes()) == membership
     assert membership.to_bytes() == membership_from_bytes(membership.to_bytes()).to_bytes()

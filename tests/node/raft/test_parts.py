@@ -43,7 +43,7 @@ STEADY = settings(max_examples=50, deadline=None, derandomize=True, suppress_hea
 
 @STEADY
 @given(values=st.lists(st.integers(0, 9), max_size=7))
-def test_what_a_majority_reached(values: list[int]) -> None:
+def test_highest_value_reached_by_a_majority(values: list[int]) -> None:
     reached = reached_by_majority(values)
     if not values:
         assert reached == 0
@@ -52,7 +52,7 @@ def test_what_a_majority_reached(values: list[int]) -> None:
     assert sum(value > reached for value in values) < majority(len(values))
 
 
-def test_any_two_majorities_meet_also_one_change_apart() -> None:
+def test_majorities_overlap_even_one_change_apart() -> None:
     for size in range(1, 6):
         members = range(size + 1)
         for one in itertools.combinations(members[:size], majority(size)):
@@ -92,12 +92,12 @@ def test_votes_are_counted(voters: str, votes: dict[str, bool], expected: Outcom
         Change("rename", "n1"),
     ],
 )
-def test_senseless_changes_are_refused(change: Change) -> None:
+def test_invalid_changes_are_refused(change: Change) -> None:
     with pytest.raises(ChangeRefused, match="Nothing was changed"):
         make_membership(["n1", "n2"], ["n3"]).after(change)
 
 
-def test_changes_one_after_the_other() -> None:
+def test_successive_membership_changes() -> None:
     membership = make_membership(["n2", "n1"]).after(Change(ADD, "n3", "at home"))
     assert (membership.voters, membership.learners, dict(membership.info)) == (("n1", "n2"), ("n3",), {"n3": "at home"})
     membership = membership.after(Change(PROMOTE, "n3")).after(Change(REMOVE, "n1")).after(Change(REMOVE, "n3"))
@@ -186,7 +186,7 @@ def test_log_is_like_a_list(seed: int) -> None:
     assert log.entries(len(model) + 1, 100, 10) == ()
 
 
-def test_log_refuses_what_cannot_be() -> None:
+def test_log_refuses_invalid_operations() -> None:
     storage = MemoryStorage(make_membership(["n1"]))
     storage.log = [Entry(index, 1, 1, b"") for index in (1, 2, 3)]
     log = Log(storage, 1, 0)
@@ -264,7 +264,7 @@ def test_a_lost_append_shows_at_the_next_heartbeat() -> None:
     assert [[entry.data for entry in message.entries] for message in sent] == [[b"a"]]
 
 
-def test_late_and_doubled_answers_are_harmless() -> None:
+def test_late_and_duplicate_responses_are_harmless() -> None:
     bench = Bench()
     bench.lead_settled()
     for number in range(3):
@@ -279,7 +279,7 @@ def test_late_and_doubled_answers_are_harmless() -> None:
     bench.raft.step(HeartbeatResponse("n1", "n9", 1, 1, 0))
 
 
-def test_a_slow_disk_does_not_gather_answers() -> None:
+def test_held_responses_do_not_pile_up_behind_a_slow_disk() -> None:
     """A leader asks again and again; what waits for the disk is one answer of each kind."""
     bench = Bench(term=1)
     bench.append((0, 0), [1])
@@ -303,7 +303,7 @@ def test_a_slow_disk_does_not_gather_answers() -> None:
     assert [message.accepted for message in bench.of(AppendResponse, messages)] == [False]
 
 
-def test_only_what_had_to_be_written_is_reported() -> None:
+def test_persisted_is_refused_for_a_ready_that_needs_no_sync() -> None:
     bench = Bench(term=1)
     bench.append((0, 0), [1])
     ready = bench.raft.ready()
@@ -318,7 +318,7 @@ def test_only_what_had_to_be_written_is_reported() -> None:
         bench.raft.persisted(later.number)
 
 
-def test_advance_is_for_drivers_that_do_one_after_the_other() -> None:
+def test_advance_supports_sequential_drivers() -> None:
     bench = Bench(voters=["n1"])
     for _ in range(3):
         bench.tick()
@@ -376,7 +376,7 @@ def test_refused_elections() -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_a_core_that_has_nothing_to_do_is_not_asked_in_vain(seed: int) -> None:
+def test_settled_core_has_no_ready(seed: int) -> None:
     """Without an input there is nothing new: a core that is made to look all the same finds nothing."""
     luck = random.Random(seed)
     bench = Bench(seed=seed, apply_bytes_max=luck.choice((60, 10**6)), inflight_messages_max=luck.choice((1, 64)))
@@ -420,7 +420,7 @@ def test_a_leader_waits_for_its_own_disk_once_a_peer_has_answered() -> None:
     assert not bench.raft.awaits_disk
 
 
-def test_who_leads_alone_waits_for_its_own_disk() -> None:
+def test_single_voter_waits_for_its_own_disk() -> None:
     bench = Bench(voters=["n1"])
     bench.tick(30)
     bench.work()

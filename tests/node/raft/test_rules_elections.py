@@ -38,7 +38,7 @@ from .bench import Bench
 from .cluster import Cluster
 
 
-def test_rule_01_a_vote_leaves_when_it_is_durable() -> None:
+def test_rule_01_vote_is_sent_only_when_durable() -> None:
     bench = Bench()
     bench.raft.step(VoteRequest("n1", "n2", 1, 0, 0, False))
     assert bench.of(VoteResponse, bench.take()) == []
@@ -51,7 +51,7 @@ def test_rule_01_a_vote_leaves_when_it_is_durable() -> None:
     assert [message.granted for message in bench.of(VoteResponse)] == [False]
 
 
-def test_rule_01_a_candidate_asks_when_its_vote_is_durable() -> None:
+def test_rule_01_candidate_requests_votes_once_its_own_is_durable() -> None:
     bench = Bench(voters=["n1", "n2"], pre_vote=False)
     bench.tick(20)
     assert bench.role is Role.CANDIDATE
@@ -125,7 +125,7 @@ def check_rule_02_old_messages_change_nothing(leads: bool = True) -> None:
         assert bench.raft.status() == before, message
 
 
-def test_rule_02_a_higher_term_ends_everything() -> None:
+def test_rule_02_higher_term_makes_the_leader_step_down() -> None:
     for message in [AppendResponse("n1", "n2", 9, False, 0, 0, 0), HeartbeatResponse("n1", "n2", 9, 1, 0)]:
         bench = Bench()
         bench.lead()
@@ -135,7 +135,7 @@ def test_rule_02_a_higher_term_ends_everything() -> None:
         assert bench.storage.hard.term == 9
 
 
-def test_rule_03_answers_to_earlier_questions_do_not_count() -> None:
+def test_rule_03_pre_votes_of_an_earlier_attempt_do_not_count() -> None:
     bench = Bench()
     bench.tick(20)
     first = bench.of(PreVoteRequest)[0].attempt
@@ -166,11 +166,11 @@ def test_rule_03_votes_of_an_earlier_term_do_not_count() -> None:
     ("last_index", "last_term", "granted"),
     [(3, 2, True), (2, 2, False), (4, 2, True), (1, 3, True), (9, 1, False), (3, 1, False)],
 )
-def test_rule_04_votes_go_to_logs_that_have_everything(last_index: int, last_term: int, granted: bool) -> None:
-    check_rule_04_votes_go_to_logs_that_have_everything(last_index, last_term, granted)
+def test_rule_04_votes_go_only_to_up_to_date_logs(last_index: int, last_term: int, granted: bool) -> None:
+    check_rule_04_votes_go_only_to_up_to_date_logs(last_index, last_term, granted)
 
 
-def check_rule_04_votes_go_to_logs_that_have_everything(
+def check_rule_04_votes_go_only_to_up_to_date_logs(
     last_index: int = 9, last_term: int = 1, granted: bool = False
 ) -> None:
     bench = Bench(terms=[1, 1, 2])
@@ -212,7 +212,7 @@ def test_rule_06_a_leader_that_hears_no_majority_steps_down() -> None:
     assert bench.role is Role.FOLLOWER
 
 
-def test_rule_06_a_leader_that_did_not_run_listens_before_it_steps_down() -> None:
+def test_rule_06_paused_leader_waits_for_responses_before_stepping_down() -> None:
     bench = Bench()
     bench.lead_settled()
     bench.beat("n2", "n3")
@@ -225,7 +225,7 @@ def test_rule_06_a_leader_that_did_not_run_listens_before_it_steps_down() -> Non
     assert bench.role is Role.FOLLOWER, "they have said nothing"
 
 
-def test_rule_06_who_hears_a_leader_ignores_candidates() -> None:
+def test_rule_06_node_with_a_live_leader_ignores_candidates() -> None:
     bench = Bench(terms=[1], term=1)
     bench.heartbeat()
     bench.tick(9)
@@ -280,7 +280,7 @@ def test_rule_08_timeouts_are_random_for_each_attempt() -> None:
     assert any(first != second for first, second, _ in drawn)
 
 
-def test_rule_08_an_election_outlasts_ten_heartbeats() -> None:
+def test_rule_08_election_timeout_is_at_least_ten_heartbeats() -> None:
     Config(election_ticks=20, heartbeat_ticks=2)
     with pytest.raises(InvalidConfig, match="10 heartbeats"):
         Config(election_ticks=19, heartbeat_ticks=2)
@@ -317,7 +317,7 @@ def test_rule_08_split_votes_are_tried_again_soon() -> None:
     assert all(10 <= ticks < 20 for ticks in waits_after_split_votes(pre_vote=False))
 
 
-def test_rule_08_no_clock_and_no_randomness_of_its_own() -> None:
+def test_rule_08_core_has_no_clock_or_global_randomness() -> None:
     """What is not imported cannot be asked: the only source of time is `tick`, the only luck is what is passed in."""
     for path in Path(package.__file__).parent.glob("*.py"):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):

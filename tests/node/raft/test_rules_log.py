@@ -25,7 +25,7 @@ from .bench import Bench
 from .cluster import Cluster
 
 
-def test_rule_11_a_late_append_that_matches_shortens_nothing() -> None:
+def test_rule_11_late_matching_append_does_not_truncate() -> None:
     bench = Bench()
     bench.append((0, 0), [1, 1, 1, 1])
     bench.work()
@@ -39,7 +39,7 @@ def test_rule_11_a_late_append_that_matches_shortens_nothing() -> None:
     assert bench.terms() == [1, 1, 2]
 
 
-def test_rule_11_appends_doubled_and_reordered() -> None:
+def test_rule_11_duplicated_and_reordered_appends() -> None:
     bench = Bench()
     for prev, terms in [((0, 0), [1]), ((1, 1), [1, 2]), ((0, 0), [1, 1]), ((3, 2), [2]), ((1, 1), [1]), ((3, 2), [2])]:
         bench.append(prev, terms, term=2)
@@ -47,7 +47,7 @@ def test_rule_11_appends_doubled_and_reordered() -> None:
     assert bench.terms() == [1, 1, 2, 2]
 
 
-def test_rule_12_what_is_committed_is_never_cut() -> None:
+def test_rule_12_committed_entries_are_never_truncated() -> None:
     bench = Bench(terms=[1, 1, 1], commit=2)
     with pytest.raises(BrokenInvariant, match="committed"):
         bench.append((0, 0), [1, 2], term=2)
@@ -56,7 +56,7 @@ def test_rule_12_what_is_committed_is_never_cut() -> None:
     assert bench.terms() == [1, 1, 1]
 
 
-def test_rule_13_only_what_is_proven_counts() -> None:
+def test_rule_13_follower_acknowledges_only_the_matched_prefix() -> None:
     """The follower has more, of another leader: what it acknowledges is what this message proves."""
     bench = Bench(terms=[1, 1, 1, 1], commit=1)
     bench.append((2, 1), [], term=2)
@@ -83,7 +83,7 @@ def test_rule_14_a_new_leader_begins_with_an_entry_of_its_own() -> None:
     assert bench.storage.log[-1] == Entry(2, 2, 0, b"")
 
 
-def test_rule_15_a_followers_commit_ends_where_the_message_does() -> None:
+def test_rule_15_follower_commits_only_entries_the_message_confirmed() -> None:
     bench = Bench(terms=[1, 1, 1, 1])
     bench.append((1, 1), [1], commit=4, term=2)
     assert bench.raft.status().commit == 2
@@ -114,7 +114,7 @@ def test_rule_16_heartbeats_do_not_wait_for_entries() -> None:
     assert [type(message) for message in bench.take()] == [AppendResponse]
 
 
-def test_rule_16_a_replaced_write_does_not_stand_for_its_successor() -> None:
+def test_rule_16_sync_of_a_replaced_entry_does_not_acknowledge_its_successor() -> None:
     """An entry is written, replaced and comes back: the first write's end must not acknowledge the third."""
     bench = Bench(term=1)
     bench.append((0, 0), [1], term=1)
@@ -154,7 +154,7 @@ def test_rule_17_proposals_are_bounded() -> None:
     assert bench.raft.status().commit == 5
 
 
-def test_rule_17_what_is_sent_is_bounded() -> None:
+def test_rule_17_inflight_appends_are_bounded() -> None:
     bench = Bench(append_entries_max=2, append_bytes_max=10 * ENTRY_OVERHEAD_BYTES, inflight_messages_max=3)
     bench.lead_settled()
     for number in range(20):
@@ -171,7 +171,7 @@ def test_rule_17_what_is_sent_is_bounded() -> None:
     assert [len(message.entries) for message in sent] == [1, 1]
 
 
-def test_rule_17_what_is_to_be_applied_is_bounded() -> None:
+def test_rule_17_entries_to_apply_are_bounded() -> None:
     bench = Bench(terms=[1] * 10, commit=10, apply_bytes_max=3 * (ENTRY_OVERHEAD_BYTES + 1))
     bench.work()
     assert [entry.index for entry in bench.committed] == [1, 2, 3]
@@ -214,7 +214,7 @@ def test_rule_18_a_follower_far_behind_is_found_in_few_rounds() -> None:
     cluster.check_logs()
 
 
-def test_rule_35_a_snapshot_that_the_log_has_keeps_what_is_behind_it() -> None:
+def test_rule_35_snapshot_contained_in_the_log_keeps_later_entries() -> None:
     bench = Bench(terms=[1, 1, 1, 1], commit=1)
     bench.raft.step(SnapshotRequest("n1", "n2", 2, SnapshotMeta(3, 1, make_membership(["n1", "n2", "n3"]))))
     assert bench.raft._state.snapshot_to_install is None
@@ -246,7 +246,7 @@ def leader_with_snapshot(**settings: int) -> Bench:
     return bench
 
 
-def test_rule_36_a_snapshot_that_does_not_move_is_given_up() -> None:
+def test_rule_36_stalled_snapshot_is_abandoned() -> None:
     bench = leader_with_snapshot(snapshot_ticks=4)
     for _ in range(20):
         bench.tick()
@@ -259,7 +259,7 @@ def test_rule_36_a_snapshot_that_does_not_move_is_given_up() -> None:
     assert len(bench.of(SnapshotRequest)) == 1
 
 
-def test_rule_36_a_snapshot_under_way_stops_nobody() -> None:
+def test_rule_36_snapshot_transfer_does_not_block_commits() -> None:
     bench = leader_with_snapshot()
     entry = bench.raft.propose(b"a")
     assert {message.to for message in bench.of(AppendRequest)} == {"n2"}
@@ -273,7 +273,7 @@ def test_rule_36_a_snapshot_under_way_stops_nobody() -> None:
     assert [message.snapshot.index for message in bench.of(SnapshotRequest)] == [entry.index]
 
 
-def test_rule_36_a_snapshot_that_failed_is_sent_anew() -> None:
+def test_rule_36_failed_snapshot_is_resent() -> None:
     bench = leader_with_snapshot()
     bench.raft.report_snapshot("n3", arrived=False)
     assert len(bench.of(SnapshotRequest)) == 1
@@ -284,7 +284,7 @@ def test_rule_36_a_snapshot_that_failed_is_sent_anew() -> None:
     assert bench.raft.status().peers["n3"].flow == "replicate"
 
 
-def test_rule_36_a_peer_that_lost_its_snapshot_is_found_out_without_new_entries() -> None:
+def test_rule_36_peer_that_lost_its_snapshot_is_detected_while_idle() -> None:
     """It said that it had it, and crashed before it was its log; nobody writes, so there is nothing to append."""
     bench = leader_with_snapshot()
     bench.work()
@@ -320,7 +320,7 @@ def test_rule_37_a_snapshot_has_the_membership_of_its_index() -> None:
     assert cluster["n1"].membership.learners == ("n4",)
 
 
-def test_rule_38_a_tail_that_is_kept_spares_a_snapshot() -> None:
+def test_rule_38_retained_log_tail_avoids_a_snapshot() -> None:
     for kept, snapshots in ((0, True), (4, False)):
         cluster = Cluster()
         cluster.elect("n1")

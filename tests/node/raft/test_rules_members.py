@@ -113,7 +113,7 @@ def test_rule_39_one_change_at_a_time() -> None:
     bench.raft.propose_change(Change(ADD, "n5"))
 
 
-def test_rule_39_a_change_holds_from_the_log_on_and_goes_with_it() -> None:
+def test_rule_39_change_applies_when_logged_and_reverts_on_truncation() -> None:
     bench = Bench(terms=[1])
     after = bench.raft.membership.after(Change(ADD, "n4"))
     bench.raft.step(AppendRequest("n1", "n2", 1, 1, 1, (Entry(2, 1, 2, after.to_bytes()),), 0))
@@ -180,7 +180,7 @@ def test_rule_40_a_removed_leader_leads_until_its_removal_is_committed() -> None
     assert bench.role is Role.FOLLOWER
 
 
-def test_rule_40_removed_nodes_disturb_nobody() -> None:
+def test_rule_40_removed_nodes_do_not_disrupt_the_cluster() -> None:
     cluster = Cluster(("n1", "n2", "n3", "n4"), pre_vote=False)
     cluster.elect("n1")
     cluster.cut.add(("n1", "n4"))  # It never learns that it was removed.
@@ -240,14 +240,14 @@ def test_rule_29_the_same_seed_gives_the_same_trace() -> None:
     assert printed == {f"{[trace(seed) for seed in (1, 2, 3)]}\n"}
 
 
-def test_rule_34_an_entry_of_an_unknown_kind_never_gets_in() -> None:
+def test_rule_34_entry_of_an_unknown_kind_is_refused() -> None:
     message = AppendRequest("n1", "n2", 1, 0, 0, (Entry(1, 1, 1, b"a"),), 0)
     assert from_wire(to_wire(message)) == message
     with pytest.raises(BadMessage, match="Upgrade"):
         from_wire(to_wire(message._replace(entries=(Entry(1, 1, 9, b"a"),))))
 
 
-def test_rule_42_nothing_is_done_after_a_failed_write() -> None:
+def test_rule_42_core_stops_after_a_failed_write() -> None:
     bench = Bench()
     bench.append((0, 0), [1])
     bench.take()
@@ -263,7 +263,7 @@ def test_rule_42_nothing_is_done_after_a_failed_write() -> None:
             call()
 
 
-def test_rule_43_a_node_without_room_leads_nobody_and_still_follows() -> None:
+def test_rule_43_node_with_a_full_disk_follows_but_does_not_lead() -> None:
     bench = Bench()
     bench.lead_settled()
     bench.raft.set_may_lead(False)
@@ -298,7 +298,7 @@ def test_rule_47_a_leader_whose_disk_is_stuck_steps_down() -> None:
     assert bench.role is Role.PRE_CANDIDATE
 
 
-def test_rule_47_a_leader_whose_disk_makes_progress_leads_on() -> None:
+def test_rule_47_leader_with_a_progressing_disk_keeps_leading() -> None:
     bench = Bench()
     bench.lead_settled()
     for data in (b"a large value", b"what waits behind it"):
@@ -318,7 +318,7 @@ def test_rule_47_a_leader_whose_disk_makes_progress_leads_on() -> None:
     assert bench.role is Role.FOLLOWER
 
 
-def test_rule_47_a_leader_that_did_not_run_asks_its_disk_before_it_steps_down() -> None:
+def test_rule_47_paused_leader_checks_its_disk_before_stepping_down() -> None:
     bench = Bench()
     bench.lead_settled()
     bench.raft.propose(b"a value")
@@ -328,7 +328,7 @@ def test_rule_47_a_leader_that_did_not_run_asks_its_disk_before_it_steps_down() 
     assert bench.role is Role.LEADER, "the disk may have finished meanwhile"
 
 
-def test_rule_51_messages_for_others_are_not_used() -> None:
+def test_rule_51_misaddressed_messages_are_not_used() -> None:
     bench = Bench()
     for message in (VoteRequest("n9", "n2", 5, 9, 1, False), VoteRequest("n1", "n1", 5, 9, 1, False)):
         with pytest.raises(BadMessage):
@@ -374,7 +374,7 @@ def test_rule_53_leadership_is_handed_over() -> None:
     assert bench.of(TimeoutNow) == [TimeoutNow("n2", "n1", 1)]
 
 
-def test_rule_53_whoever_is_to_take_over_is_asked_again_until_that_is_given_up() -> None:
+def test_rule_53_timeout_now_is_repeated_until_the_transfer_is_abandoned() -> None:
     bench = Bench()
     bench.lead_settled()
     bench.raft.transfer("n2")
@@ -403,7 +403,7 @@ def test_rule_53_a_node_that_has_just_started_takes_over_as_soon_as_it_may() -> 
     assert cluster.leader() == "n2", "within the same attempt"
 
 
-def test_rule_53_who_has_to_be_avoided_comes_last() -> None:
+def test_rule_53_avoided_nodes_are_the_last_choice_of_successor() -> None:
     bench = Bench()
     bench.lead_settled(["n3"])
     bench.beat("n2")

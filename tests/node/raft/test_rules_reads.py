@@ -21,7 +21,7 @@ from .bench import Bench
 from .cluster import Cluster
 
 
-def test_rule_19_a_read_waits_for_a_majority_after_it_came() -> None:
+def test_rule_19_read_waits_for_a_majority_after_it_arrives() -> None:
     bench = Bench(voters=["n1", "n2", "n3", "n4", "n5"])
     bench.lead_settled(["n2", "n3", "n4", "n5"])
     read = bench.raft.read_index()
@@ -51,7 +51,7 @@ def test_a_read_asks_only_the_voters_that_answered_first() -> None:
     assert bench.reads == {read: 1}
 
 
-def test_a_read_asks_everybody_while_too_few_have_answered() -> None:
+def test_read_asks_all_voters_while_too_few_have_answered() -> None:
     bench = Bench(learners=["n4"])
     bench.lead_settled(["n2", "n3", "n4"])
     bench.tick()
@@ -60,7 +60,7 @@ def test_a_read_asks_everybody_while_too_few_have_answered() -> None:
     assert asked_for_a_read(bench)[1] == ["n2", "n3", "n4"]
 
 
-def test_a_voter_that_fails_holds_a_read_up_for_one_heartbeat() -> None:
+def test_failed_voter_delays_a_read_by_one_heartbeat() -> None:
     bench = Bench()
     bench.lead_settled()
     bench.tick()
@@ -93,7 +93,7 @@ def test_rule_19_a_new_leader_first_commits_an_entry_of_its_term() -> None:
     assert bench.reads == {read: 4}
 
 
-def test_rule_19_a_read_ends_with_leadership() -> None:
+def test_rule_19_pending_read_is_refused_on_step_down() -> None:
     bench = Bench()
     bench.lead_settled()
     first = bench.raft.read_index()
@@ -151,7 +151,7 @@ def test_rule_20_an_answer_from_before_a_pause_confirms_nothing_new() -> None:
     assert late in cluster.nodes["n1"].refused
 
 
-def test_rule_20_ids_are_never_used_again() -> None:
+def test_rule_20_read_ids_and_rounds_are_never_reused() -> None:
     bench = Bench()
     bench.lead_settled()
     ids = [bench.raft.read_index() for _ in range(3)]
@@ -186,7 +186,7 @@ def leases(bench: Bench) -> bool:
     return has_lease
 
 
-def test_rule_21_leases_are_off_unless_asked_for() -> None:
+def test_rule_21_leases_are_off_by_default() -> None:
     bench = Bench()
     bench.lead_settled()
     bench.tick()
@@ -299,7 +299,7 @@ def test_rule_21_a_lone_voter_waits_for_a_leader_with_a_lease() -> None:
     assert bench.role is not Role.FOLLOWER
 
 
-def test_rule_22_everybody_knows_how_old_the_news_is() -> None:
+def test_rule_22_nodes_report_staleness() -> None:
     """What a dirty read says of itself: node, applied index, and how long ago the leader was heard."""
     bench = Bench(terms=[1], commit=1)
     assert bench.raft.status().leader_contact_ticks is None
@@ -323,7 +323,7 @@ def test_rule_23_nothing_is_read_before_the_known_commits_are_applied() -> None:
     assert bench.raft.replayed
 
 
-def test_rule_49_a_leader_that_slept_is_none_until_proven() -> None:
+def test_rule_49_leader_steps_down_after_a_long_pause() -> None:
     """The driver delivers the missed ticks first; then neither a lease nor leadership is left."""
     bench = leased()
     bench.raft.read_index()

@@ -100,7 +100,7 @@ def outcome(run: Any, client: Any, program: list[list[str]]) -> list[Any]:
 
 
 @pytest.mark.parametrize("run", [alone, pipelined, in_transaction, in_script])
-def test_the_port(real: Any, ours: Any, run: Any) -> None:  # noqa: F811
+def test_redis_port_matches_real_redis(real: Any, ours: Any, run: Any) -> None:  # noqa: F811
     for seed in range(SEEDS // 5):
         for client in (real, ours):
             client.send(["RESET"], ["FLUSHALL"], ["HELLO", "23"[seed % 2]])
@@ -127,7 +127,7 @@ def in_pipeline_transaction(client: RawReplies, program: list[list[str]]) -> Any
 
 
 @pytest.mark.parametrize("run", [alone, pipelined, in_pipeline_transaction, in_script])
-def test_the_client_in_the_process(redis_url: str, make_cache: Any, run: Any) -> None:  # noqa: F811
+def test_in_process_client_matches_real_redis(redis_url: str, make_cache: Any, run: Any) -> None:  # noqa: F811
     with redis.Redis.from_url(redis_url, protocol=2) as server:
         theirs, client = RawReplies(server), RawReplies(make_cache().client.get_client())
         for seed in range(SEEDS // 10):

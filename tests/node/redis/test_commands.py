@@ -205,7 +205,7 @@ def test_a_client_above_the_limit_changes_nothing() -> None:
             assert first.get("a") is None
 
 
-def test_values_are_those_of_djangos_cache(redis_node: RunningNode, client: Any) -> None:
+def test_values_are_shared_with_djangos_cache(redis_node: RunningNode, client: Any) -> None:
     cache = KeyspaceCache(redis_node.location, {})
     client.mset({":1:text": "ä", ":1:number": 5, ":1:bytes": b"\xff"})
     assert cache.get_many(["text", "number", "bytes"]) == {"text": "ä", "number": 5, "bytes": b"\xff"}
@@ -230,7 +230,7 @@ def test_other_apis_do_not_see_the_internals_of_the_cache(redis_node: RunningNod
     cache.close()
 
 
-def test_what_is_not_there_is_refused(client: Any) -> None:
+def test_unknown_commands_and_bad_arguments_are_refused(client: Any) -> None:
     with pytest.raises(redis.ResponseError, match="unknown command 'XADD'"):
         client.xadd("stream", {"a": 1})
     with pytest.raises(redis.ResponseError, match="wrong number of arguments for 'get' command"):
@@ -241,7 +241,7 @@ def test_what_is_not_there_is_refused(client: Any) -> None:
         client.set("k" * 2_000, 1)
 
 
-def test_what_tools_ask(client: Any) -> None:
+def test_introspection_commands(client: Any) -> None:
     client.set("a", 1)
     assert client.info()["db0"]["keys"] == 1
     assert client.client_setname("me") and client.client_getname() in ("me", b"me")
@@ -252,7 +252,7 @@ def test_what_tools_ask(client: Any) -> None:
     assert "get" in client.command()
 
 
-def test_lines_that_people_type(redis_node: RunningNode) -> None:
+def test_inline_commands(redis_node: RunningNode) -> None:
     assert say(redis_node, b'set typed "a\\x41 b"\r\nget typed\nquit\r\n') == b"+OK\r\n$4\r\naA b\r\n+OK\r\n"
 
 
@@ -272,7 +272,7 @@ def test_broken_requests_end_the_connection_with_a_reason(redis_node: RunningNod
     assert found.startswith(b"+PONG\r\n-ERR Protocol error: ") and answer in found
 
 
-def test_a_browser_is_sent_away(redis_node: RunningNode) -> None:
+def test_browser_requests_are_refused(redis_node: RunningNode) -> None:
     found = say(redis_node, b"POST / HTTP/1.1\r\nHost: a\r\n\r\nSET by-browser 1\r\n")
     assert found.count(b"\r\n") == 1 and found.startswith(b"-ERR unknown command")
     assert say(redis_node, b"EXISTS by-browser\r\n") == b":0\r\n"

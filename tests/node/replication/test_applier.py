@@ -75,7 +75,7 @@ def test_small_entries_are_applied_at_once_and_together() -> None:
     assert bench.applier.is_idle and not bench.beside
 
 
-def test_what_nobody_waits_for_is_applied_a_little_later_and_together() -> None:
+def test_entries_without_waiters_are_deferred_and_batched() -> None:
     bench = Bench()
     bench.applier.put([entry(1)], at_once=False)
     bench.applier.put([entry(2), entry(3)], at_once=False)
@@ -93,7 +93,7 @@ def test_what_nobody_waits_for_is_applied_a_little_later_and_together() -> None:
     assert len(bench.applied_groups) == 3, "there is nothing left for the timer"
 
 
-def test_what_comes_faster_than_that_is_applied_when_it_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deferred_entries_are_applied_when_the_batch_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(applier_module, "GROUP_ENTRIES_MAX", 3)
     bench = Bench()
     for index in (1, 2, 3):
@@ -101,7 +101,7 @@ def test_what_comes_faster_than_that_is_applied_when_it_is_enough(monkeypatch: p
     assert bench.applied_groups == [[1, 2, 3]]
 
 
-def test_later_is_not_while_another_thread_applies() -> None:
+def test_deferred_entries_wait_for_the_apply_thread() -> None:
     bench = Bench()
     bench.applier.put([entry(1, 5_000)])
     bench.applier.put([entry(2)], at_once=False)
@@ -112,7 +112,7 @@ def test_later_is_not_while_another_thread_applies() -> None:
     assert bench.applied_groups == [[1], [2]]
 
 
-def test_what_is_large_is_applied_beside_the_loop_and_in_order() -> None:
+def test_large_entries_are_applied_off_the_loop_in_order() -> None:
     bench = Bench()
     bench.applier.put([entry(1), entry(2, 5_000), entry(3)])
     assert bench.applied_groups == [[1]] and bench.applier.is_busy and not bench.applier.is_idle
@@ -136,7 +136,7 @@ def test_groups_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert bench.applied_groups == [[1, 2], [3]]
 
 
-def test_what_was_dropped_is_not_told_and_the_thread_finishes() -> None:
+def test_dropped_entries_are_not_reported_and_the_thread_finishes() -> None:
     bench = Bench()
     bench.applier.put([entry(1, 5_000), entry(2)])
     bench.applier.drop()
@@ -148,7 +148,7 @@ def test_what_was_dropped_is_not_told_and_the_thread_finishes() -> None:
 
 
 @pytest.mark.parametrize("size_bytes", [50, 5_000])
-def test_rule_43_a_full_disk_holds_everything_up_and_skips_nothing(size_bytes: int) -> None:
+def test_rule_43_full_disk_pauses_applying_and_skips_nothing(size_bytes: int) -> None:
     bench = Bench()
     bench.trouble += [NoSpace("full"), NoSpace("still full")]
     bench.applier.put([entry(1, size_bytes), entry(2)])
@@ -167,7 +167,7 @@ def test_rule_43_a_full_disk_holds_everything_up_and_skips_nothing(size_bytes: i
     assert bench.full == [True, False] and bench.failures == [] and bench.applier.is_idle
 
 
-def test_rule_43_what_was_dropped_meanwhile_is_not_put_back() -> None:
+def test_rule_43_dropped_entries_are_not_retried() -> None:
     bench = Bench()
     bench.trouble.append(NoSpace("full"))
     bench.applier.put([entry(1, 5_000)])
@@ -188,7 +188,7 @@ def test_rule_33_an_unexpected_error_stops_the_node_and_skips_nothing(size_bytes
     assert bench.failures == [error] and bench.told == [] and bench.applied_groups == []
 
 
-def test_rule_34_an_unknown_version_stops_the_node_before_it() -> None:
+def test_rule_34_node_stops_before_an_entry_of_unknown_version() -> None:
     bench = Bench()
     bench.applier.put([Entry(1, 1, COMMANDS, b"\x63")])
     assert isinstance(bench.failures[0], BrokenInvariant) and bench.applied_groups == []
@@ -222,7 +222,7 @@ def test_rule_33_a_failing_command_is_a_logged_no_op_with_the_same_error_everywh
     assert leader.here(b"text") == b"no number"
 
 
-def test_rule_33_a_node_on_which_something_unexpected_happens_stops_and_finds_all_when_it_is_mended(
+def test_rule_33_node_stops_on_an_unexpected_error_and_catches_up_after_restart(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader, broken = cluster.leader(), cluster.followers()[0]
@@ -239,7 +239,7 @@ def test_rule_33_a_node_on_which_something_unexpected_happens_stops_and_finds_al
     assert broken.here(b"n") == b"3"
 
 
-def test_large_entries_are_applied_beside_and_the_stores_stay_equal(cluster: Cluster) -> None:
+def test_stores_stay_equal_when_large_entries_are_applied_off_the_loop(cluster: Cluster) -> None:
     leader = cluster.leader()
     answers = [leader.propose(incr()), leader.propose(put(b"big", bytes(200_000)), size_bytes=200_000)]
     cluster.run(1)

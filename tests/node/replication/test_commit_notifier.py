@@ -15,7 +15,7 @@ def heartbeats(node: Node) -> list[Any]:
     return [message for message in found if isinstance(message, Heartbeat) and message.round == 0]
 
 
-def test_an_entry_tells_what_was_committed_before_it(cluster: Cluster) -> None:
+def test_commit_index_is_piggybacked_on_the_next_entry(cluster: Cluster) -> None:
     leader = cluster.leader()
     cluster.settle()
     leader.sent.clear()
@@ -27,7 +27,7 @@ def test_an_entry_tells_what_was_committed_before_it(cluster: Cluster) -> None:
     assert told < 5
 
 
-def test_the_last_commit_is_told_soon_by_itself(cluster: Cluster) -> None:
+def test_last_commit_index_is_sent_after_a_short_delay(cluster: Cluster) -> None:
     leader = cluster.leader()
     cluster.settle()
     leader.write(incr())

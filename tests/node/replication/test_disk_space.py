@@ -37,7 +37,7 @@ def test_journal_and_snapshots_of_large_values_keep_to_a_multiple_of_max_bytes(m
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_on_a_small_disk_a_cache_goes_on_and_evicts(make_cluster: Make) -> None:
+def test_cache_on_a_small_disk_evicts_and_keeps_accepting_writes(make_cluster: Make) -> None:
     cluster = make_cluster()
     for node in cluster:
         node.disk.capacity_bytes = 2 * OPTIONS.max_bytes  # without the stores, which lie elsewhere
@@ -70,7 +70,7 @@ def test_records_that_must_not_be_evicted_are_refused_before_the_disk_is_full(ma
     assert cluster.leader().write(put(b"again", bytes(PAGE_BYTES))) == [True]
 
 
-def test_a_disk_that_others_have_filled_is_used_again_when_there_is_room(make_cluster: Make) -> None:
+def test_writes_resume_when_external_disk_usage_drops(make_cluster: Make) -> None:
     cluster = make_cluster()
     cluster.start()
     for _ in write_pages(cluster, 10):
@@ -92,7 +92,7 @@ def test_a_disk_that_others_have_filled_is_used_again_when_there_is_room(make_cl
     cluster.settle()
 
 
-def test_the_journal_leaves_the_next_snapshot_its_room(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_journal_reserves_space_for_the_next_snapshot(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     leader = cluster.leader()
     journal = leader.runtime.parts.journal
     leader.disk.capacity_bytes = leader.disk.used_bytes + 2_000_000

@@ -35,7 +35,7 @@ def write_until_full(cluster: Cluster, node: Node) -> None:
 
 
 @pytest.mark.parametrize("kind", ["eio_write", "eio_sync"])
-def test_rule_42_a_failed_disk_ends_the_process_and_the_next_one_finds_out(cluster: Cluster, kind: str) -> None:
+def test_rule_42_failed_disk_stops_the_node_and_a_restart_recovers(cluster: Cluster, kind: str) -> None:
     leader = cluster.leader()
     leader.write(incr())
     leader.disk.fail(kind)
@@ -63,7 +63,7 @@ def test_rule_42_a_journal_that_cannot_be_read_ends_the_process(cluster: Cluster
     assert cluster.leader(leader).write(incr()) == [6]
 
 
-def test_rule_42_nothing_that_depends_on_a_failed_write_leaves(cluster: Cluster) -> None:
+def test_rule_42_no_message_that_depends_on_a_failed_write_is_sent(cluster: Cluster) -> None:
     leader, follower = cluster.leader(), cluster.followers()[0]
     leader.write(incr())
     cluster.settle()
@@ -106,7 +106,7 @@ def test_rule_43_a_leader_whose_disk_is_full_refuses_writes_steps_down_and_recov
     assert runtime.pending_calls == 0 and sum(told) > 0
 
 
-def test_rule_43_what_was_under_way_is_unknown_and_what_waited_was_not_done(make_cluster: Make) -> None:
+def test_rule_43_full_disk_marks_inflight_unknown_and_rejects_queued(make_cluster: Make) -> None:
     cluster = make_cluster(entries_max=1, group_calls_max=1)
     leader = cluster.start()
     leader.disk.fail("enospc")
@@ -122,7 +122,7 @@ def test_rule_43_what_was_under_way_is_unknown_and_what_waited_was_not_done(make
     assert new.get(b"n") in (None, b"1")
 
 
-def test_rule_43_what_happens_while_the_core_begins_again_does_no_harm(cluster: Cluster) -> None:
+def test_rule_43_events_during_a_core_restart_are_harmless(cluster: Cluster) -> None:
     leader = cluster.leader()
     runtime = leader.runtime
     leader.disk.fail("enospc")
@@ -137,7 +137,7 @@ def test_rule_43_what_happens_while_the_core_begins_again_does_no_harm(cluster: 
     assert cluster.leader().write(incr())
 
 
-def test_rule_43_a_follower_whose_disk_is_full_holds_nobody_up(cluster: Cluster) -> None:
+def test_rule_43_follower_with_a_full_disk_does_not_block_writes(cluster: Cluster) -> None:
     leader, follower = cluster.leader(), cluster.followers()[0]
     leader.write(put(b"k", b"1"))
     cluster.settle()
@@ -180,7 +180,7 @@ def test_rule_43_a_vote_still_finds_room(cluster: Cluster) -> None:
     cluster.settle()
 
 
-def test_rule_43_if_nobody_else_takes_the_lead_a_full_disk_is_told(cluster: Cluster) -> None:
+def test_rule_43_full_disk_is_reported_when_no_other_node_leads(cluster: Cluster) -> None:
     leader = cluster.leader()
     fill(leader)
     write_until_full(cluster, leader)
@@ -190,7 +190,7 @@ def test_rule_43_if_nobody_else_takes_the_lead_a_full_disk_is_told(cluster: Clus
         leader.propose(incr())
 
 
-def test_rule_43_a_store_without_room_holds_its_node_up_and_goes_on(
+def test_rule_43_full_store_pauses_its_node_until_there_is_space(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = cluster.leader()
@@ -257,7 +257,7 @@ def test_rule_47_a_leader_whose_disk_hangs_steps_down(cluster: Cluster) -> None:
     cluster.settle()
 
 
-def test_a_store_that_cannot_be_read_tells_who_asks(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_read_error_reaches_the_caller(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     leader = cluster.leader()
 
     def broken(now_ms: int, name: str, *arguments: Any) -> Any:

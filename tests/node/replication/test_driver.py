@@ -43,7 +43,7 @@ def told_of(begin: Callable[[Callable[[Any], None]], None]) -> list[Any]:
 # --- One node, and three ----------------------------------------------------------------------------------------------
 
 
-def test_a_node_alone_leads_and_writes(make_cluster: Make) -> None:
+def test_single_node_leads_and_writes(make_cluster: Make) -> None:
     cluster = make_cluster(1)
     leader = cluster.start()
     assert leader.write(incr(), incr()) == [1, 2]
@@ -65,7 +65,7 @@ def test_the_same_seed_makes_the_same_log(make_cluster: Make) -> None:
     assert logs[0] == logs[1]
 
 
-def test_who_serves_is_told_how_many_were_answered_and_how_long_entries_took(cluster: Cluster) -> None:
+def test_server_is_notified_of_reply_counts_and_entry_latency(cluster: Cluster) -> None:
     leader = cluster.leader()
     answered: list[int] = []
     groups: list[tuple[int, float]] = []
@@ -80,7 +80,7 @@ def test_who_serves_is_told_how_many_were_answered_and_how_long_entries_took(clu
     assert answered == [3, 1]
 
 
-def test_a_node_says_what_it_is(cluster: Cluster) -> None:
+def test_status_and_members(cluster: Cluster) -> None:
     leader, follower = cluster.leader(), cluster.followers()[0]
     leader.write(incr())
     cluster.settle()
@@ -98,7 +98,7 @@ def test_a_node_says_what_it_is(cluster: Cluster) -> None:
     assert follower.runtime.applied_index == follower.machine.applied_index
 
 
-def test_a_member_of_which_nothing_is_known_has_no_address(make_cluster: Make) -> None:
+def test_member_without_valid_info_has_no_address(make_cluster: Make) -> None:
     cluster = make_cluster(1)
     leader = cluster.start()
     for name, info in (("odd", "not json"), ("bare", ""), ("other", '{"name": "other"}')):
@@ -110,7 +110,7 @@ def test_a_member_of_which_nothing_is_known_has_no_address(make_cluster: Make) -
 # --- Leadership -------------------------------------------------------------------------------------------------------
 
 
-def test_rule_53_leadership_is_handed_over_before_a_node_goes(cluster: Cluster) -> None:
+def test_rule_53_leadership_is_transferred_before_shutdown(cluster: Cluster) -> None:
     """Nothing that was accepted is lost, and nobody waits for an election."""
     leader = cluster.leader()
     results = leader.propose(incr())
@@ -129,7 +129,7 @@ def test_rule_53_leadership_is_handed_over_before_a_node_goes(cluster: Cluster) 
 
 
 @pytest.mark.parametrize("is_named", [True, False])
-def test_rule_53_a_leader_leads_on_until_somebody_can_take_over(cluster: Cluster, is_named: bool) -> None:
+def test_rule_53_leader_stays_until_a_successor_is_ready(cluster: Cluster, is_named: bool) -> None:
     """Nodes that have just started neither stand nor vote. Until one of them does, everything goes on."""
     leader = cluster.leader()
     first, second = cluster.followers()
@@ -147,7 +147,7 @@ def test_rule_53_a_leader_leads_on_until_somebody_can_take_over(cluster: Cluster
     assert cluster.leader() is (second if is_named else first), "the one that has run for longer"
 
 
-def test_rule_53_a_node_that_has_run_for_long_takes_over_at_once(cluster: Cluster) -> None:
+def test_rule_53_long_running_node_takes_over_at_once(cluster: Cluster) -> None:
     leader = cluster.leader()
     for node in cluster.followers():
         began = cluster.now_ms
@@ -196,7 +196,7 @@ def test_handing_over_is_refused_or_given_up_with_a_reason(cluster: Cluster) -> 
     assert leader.leads and meanwhile == [1] and leader.write(incr()) == [2]
 
 
-def test_rule_49_after_a_long_pause_a_leader_finds_out_before_it_says_anything(cluster: Cluster) -> None:
+def test_rule_49_deposed_leader_acknowledges_nothing_after_a_long_pause(cluster: Cluster) -> None:
     old = cluster.leader()
     old.write(incr())
     cluster.pause(old)
@@ -212,7 +212,7 @@ def test_rule_49_after_a_long_pause_a_leader_finds_out_before_it_says_anything(c
     assert old.here(b"n") == b"2"
 
 
-def test_a_slow_loop_gets_the_ticks_that_it_missed_and_not_more(cluster: Cluster) -> None:
+def test_slow_loop_gets_exactly_the_missed_ticks(cluster: Cluster) -> None:
     follower = cluster.followers()[0]
     raft = follower.runtime.raft
     ticks = raft._state.ticks
@@ -248,7 +248,7 @@ def test_changes_are_answered_when_they_are_committed(cluster: Cluster) -> None:
     assert follower.runtime.raft.membership.learners == ("n4.1",)
 
 
-def test_of_a_change_that_was_cut_off_nobody_knows(cluster: Cluster) -> None:
+def test_interrupted_membership_change_has_an_unknown_outcome(cluster: Cluster) -> None:
     leader = cluster.leader()
     cluster.cut(leader.name)
     told = told_of(lambda told: leader.runtime.change(Change(ADD, "n4.1"), told))
@@ -260,7 +260,7 @@ def test_of_a_change_that_was_cut_off_nobody_knows(cluster: Cluster) -> None:
     assert leader.runtime.raft.membership.learners == ()
 
 
-def test_a_leader_that_is_removed_leaves_and_the_others_go_on(cluster: Cluster) -> None:
+def test_removed_leader_leaves_and_the_others_continue(cluster: Cluster) -> None:
     leader = cluster.leader()
     told = told_of(lambda told: leader.runtime.change(Change(REMOVE, leader.id), told))
     cluster.until(lambda: bool(told))
@@ -276,7 +276,7 @@ def test_a_leader_that_is_removed_leaves_and_the_others_go_on(cluster: Cluster) 
 
 
 @pytest.mark.parametrize("frame", [(), ("raft",), ("raft", 99), ("gossip", 1), (7, 8), ("raft", 0, "x")])
-def test_rule_51_frames_that_make_no_sense_are_the_senders_fault(cluster: Cluster, frame: tuple[Any, ...]) -> None:
+def test_rule_51_invalid_frames_raise_bad_message(cluster: Cluster, frame: tuple[Any, ...]) -> None:
     leader, follower = cluster.leader(), cluster.followers()[0]
     with pytest.raises(BadMessage):
         follower.runtime.receive(leader.id, [frame])
@@ -284,7 +284,7 @@ def test_rule_51_frames_that_make_no_sense_are_the_senders_fault(cluster: Cluste
     cluster.settle()
 
 
-def test_rule_51_nobody_speaks_for_another(cluster: Cluster) -> None:
+def test_rule_51_frames_with_a_wrong_sender_are_refused(cluster: Cluster) -> None:
     leader, (one, other) = cluster.leader(), cluster.followers()
     leader.write(incr())
     beat = next(frame for to, frame in leader.sent if to == one.id)
@@ -294,7 +294,7 @@ def test_rule_51_nobody_speaks_for_another(cluster: Cluster) -> None:
         other.runtime.receive(leader.id, [beat])  # not for this one
 
 
-def test_what_came_before_a_bad_frame_counts(cluster: Cluster) -> None:
+def test_frames_before_a_bad_frame_are_processed(cluster: Cluster) -> None:
     leader, follower = cluster.leader(), cluster.followers()[0]
     term = leader.runtime.raft.term
     request = AppendRequest(follower.id, leader.id, term, 1, term, (), 1)
@@ -304,7 +304,7 @@ def test_what_came_before_a_bad_frame_counts(cluster: Cluster) -> None:
     assert follower.sent, "the first one was answered"
 
 
-def test_a_broken_link_is_found_out_at_once(make_cluster: Make) -> None:
+def test_broken_link_is_detected_at_once(make_cluster: Make) -> None:
     cluster = make_cluster(raft_inflight_messages_max=2, group_calls_max=1)
     leader, follower = cluster.start(), cluster.followers()[0]
     leader.write(incr())
@@ -334,9 +334,7 @@ def test_rule_52_a_broken_invariant_ends_the_node_with_its_state(
     cluster.settle()
 
 
-def test_something_unforeseen_ends_the_node_and_nothing_more_comes_of_it(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unexpected_error_stops_the_node_for_good(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     follower = cluster.followers()[0]
     runtime = follower.runtime
     monkeypatch.setattr(runtime.raft, "tick", lambda: 1 // 0)
@@ -352,7 +350,7 @@ def test_something_unforeseen_ends_the_node_and_nothing_more_comes_of_it(
 # --- The end ----------------------------------------------------------------------------------------------------------
 
 
-def test_who_waits_for_a_node_that_stops_is_told(make_cluster: Make) -> None:
+def test_pending_calls_fail_when_the_node_stops(make_cluster: Make) -> None:
     cluster = make_cluster(entries_max=1)
     leader = cluster.start()
     cluster.cut(leader.name)
@@ -377,7 +375,7 @@ def test_who_waits_for_a_node_that_stops_is_told(make_cluster: Make) -> None:
     assert leader.machine.applied_index == index, "nothing happens in it any more"
 
 
-def test_a_killed_node_tells_nobody(cluster: Cluster) -> None:
+def test_killed_node_sends_no_replies(cluster: Cluster) -> None:
     leader = cluster.leader()
     results, read = leader.propose(incr()), leader.ask()
     leader.end()
@@ -402,7 +400,7 @@ def test_rule_53_a_rolling_restart_loses_nothing(cluster: Cluster) -> None:
     assert cluster.leader().get(b"n") == b"3"
 
 
-def test_what_the_core_refuses_is_said_in_the_words_of_the_package(cluster: Cluster) -> None:
+def test_raft_refusals_are_translated_to_public_errors(cluster: Cluster) -> None:
     runtime = cluster.followers()[0].runtime
     directory = MemberDirectory(runtime, runtime.parts.clock, 1_000)
     kept = ChangeRefused("as it is")

@@ -23,7 +23,7 @@ def lose_the_answer(cluster: Cluster, leader: Node, *calls: Any) -> None:
     cluster.leader()
 
 
-def test_rule_24_a_write_that_is_sent_again_to_the_next_leader_gets_the_kept_answer(cluster: Cluster) -> None:
+def test_rule_24_retry_at_the_next_leader_gets_the_stored_result(cluster: Cluster) -> None:
     old = cluster.leader()
     session = session_of(old.runtime.log_time_ms())
     assert old.write(once(session, 1, incr())) == [1]
@@ -37,7 +37,7 @@ def test_rule_24_a_write_that_is_sent_again_to_the_next_leader_gets_the_kept_ans
     assert new.get(b"n") == b"12"
 
 
-def test_rule_24_a_resent_set_does_not_undo_somebody_elses_newer_write(cluster: Cluster) -> None:
+def test_rule_24_retried_set_does_not_undo_a_newer_write(cluster: Cluster) -> None:
     old = cluster.leader()
     session = session_of(old.runtime.log_time_ms())
     lose_the_answer(cluster, old, once(session, 1, put(b"k", b"mine")))
@@ -60,7 +60,7 @@ def test_rule_24_two_copies_of_a_write_in_one_entry_happen_once(cluster: Cluster
     assert answers == [[1], [1]] and leader.get(b"n") == b"1"
 
 
-def test_rule_24_a_node_that_got_a_snapshot_knows_what_was_done(cluster: Cluster) -> None:
+def test_rule_24_deduplication_survives_a_snapshot_install(cluster: Cluster) -> None:
     """The kept answers are in the store, so they are in its snapshots and outlive a restart of everybody."""
     leader = cluster.leader()
     session = session_of(leader.runtime.log_time_ms())
@@ -82,7 +82,7 @@ def test_rule_25_an_expired_session_is_refused_everywhere(cluster: Cluster) -> N
     assert leader.get(b"n") is None
 
 
-def test_a_sequence_that_is_over_is_refused(cluster: Cluster) -> None:
+def test_stale_sequence_number_is_refused(cluster: Cluster) -> None:
     leader = cluster.leader()
     session = session_of(leader.runtime.log_time_ms())
     assert leader.write(once(session, 1, incr()), once(session, 2, incr(), lowest=2)) == [1, 2]
@@ -90,7 +90,7 @@ def test_a_sequence_that_is_over_is_refused(cluster: Cluster) -> None:
     assert isinstance(refused, StaleSequence)
 
 
-def test_rule_26_what_became_of_a_write_is_unknown_and_says_so(cluster: Cluster) -> None:
+def test_rule_26_unknown_outcome_is_reported(cluster: Cluster) -> None:
     """Both outcomes exist: the one that reached a majority happened, the one that reached nobody did not."""
     leader = cluster.leader()
     cluster.cut(leader.name)
@@ -105,7 +105,7 @@ def test_rule_26_what_became_of_a_write_is_unknown_and_says_so(cluster: Cluster)
     cluster.settle()
 
 
-def test_rule_28_a_hint_names_another_node_or_nobody(cluster: Cluster) -> None:
+def test_rule_28_leader_hint_never_names_the_node_itself(cluster: Cluster) -> None:
     """Who follows hints never comes back to the node that gave them for that node's own name."""
     old = cluster.leader()
     cluster.cut(old.name)
@@ -118,7 +118,7 @@ def test_rule_28_a_hint_names_another_node_or_nobody(cluster: Cluster) -> None:
             assert (caught.value.leader is None) == (caught.value.address is None)
 
 
-def test_rule_31_what_a_script_wrote_is_logged_with_its_answer_and_the_script_is_not(cluster: Cluster) -> None:
+def test_rule_31_script_is_logged_as_its_writes_and_result(cluster: Cluster) -> None:
     """It ran on the leader. The others, and whoever asks again, have its writes and its answer, and nothing to run."""
     leader = cluster.leader()
     leader.write(put(b"k", b"1"))

@@ -72,7 +72,7 @@ def together(count: int) -> Bench:
     return bench
 
 
-def test_who_is_alone_never_waits() -> None:
+def test_single_client_never_waits() -> None:
     bench = Bench()
     for index in range(1, 4):
         bench.come()
@@ -82,7 +82,7 @@ def test_who_is_alone_never_waits() -> None:
     assert bench.timers == []
 
 
-def test_those_who_were_answered_together_come_together_again() -> None:
+def test_clients_answered_together_are_batched_again() -> None:
     bench = together(3)
     bench.come()
     assert not bench.is_due()
@@ -95,7 +95,7 @@ def test_those_who_were_answered_together_come_together_again() -> None:
     assert bench.pack(2) == 3
 
 
-def test_who_does_not_come_back_holds_the_others_up_once() -> None:
+def test_missing_client_delays_the_batch_only_once() -> None:
     bench = together(3)
     bench.come(2)
     assert not bench.is_due()
@@ -108,7 +108,7 @@ def test_who_does_not_come_back_holds_the_others_up_once() -> None:
     assert len(bench.timers) == 1
 
 
-def test_while_an_entry_is_under_way_its_end_is_waited_for() -> None:
+def test_batch_waits_briefly_for_the_inflight_entry() -> None:
     bench = Bench()
     bench.come()
     bench.pack(1)
@@ -123,7 +123,7 @@ def test_while_an_entry_is_under_way_its_end_is_waited_for() -> None:
     assert bench.is_due(), "not for long, however far away the others are"
 
 
-def test_much_waits_for_nothing() -> None:
+def test_large_batch_is_proposed_at_once() -> None:
     bench = together(3)
     bench.come(1, ENOUGH_BYTES - 1)
     assert not bench.is_due()
@@ -131,7 +131,7 @@ def test_much_waits_for_nothing() -> None:
     assert bench.is_due()
 
 
-def test_a_timer_that_rings_for_nobody_does_nothing() -> None:
+def test_timer_with_no_queued_writes_does_nothing() -> None:
     bench = together(2)
     bench.come()
     assert not bench.is_due()

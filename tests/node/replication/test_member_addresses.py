@@ -31,7 +31,7 @@ class Bench:
         return self.now_ms
 
 
-def test_rule_43_a_node_that_waits_for_room_says_so_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_rule_43_waiting_for_disk_space_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     bench = Bench()
     with caplog.at_level(logging.ERROR, "django_keyspace.node"):
         for _ in range(3):
@@ -40,7 +40,7 @@ def test_rule_43_a_node_that_waits_for_room_says_so_once(caplog: pytest.LogCaptu
     assert caplog.messages == ["There is no room for a file. Node n1.a is waiting for disk space."]
 
 
-def test_rule_43_who_has_no_room_names_who_leads_or_may_soon() -> None:
+def test_rule_43_full_node_redirects_to_the_current_or_next_leader() -> None:
     bench = Bench()
     bench.directory.set_full(True)
     assert isinstance(bench.directory.no_room(), NotLeader), "the others are electing one"

@@ -60,7 +60,7 @@ def test_the_report_of_a_member_applies_while_it_is_down(make_cluster: Make) -> 
     assert leader.machine.store.limit_bytes < OPTIONS.max_bytes
 
 
-def test_a_member_that_ran_full_comes_back_after_a_clear(make_cluster: Make) -> None:
+def test_full_member_recovers_after_a_clear(make_cluster: Make) -> None:
     cluster, leader = started(make_cluster)
     full = cluster["n3"]
     full.disk.capacity_bytes = full.disk.used_bytes + 3_000_000

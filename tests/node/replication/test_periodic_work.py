@@ -80,7 +80,7 @@ def test_rule_29_a_leader_whose_clock_is_far_ahead_does_not_let_everything_expir
     assert passed <= cluster.now_ms - began + 5_000
 
 
-def test_a_jump_of_the_leaders_clock_neither_ends_a_timeout_nor_prolongs_it(cluster: Cluster) -> None:
+def test_leader_clock_jump_neither_shortens_nor_extends_a_timeout(cluster: Cluster) -> None:
     leader = cluster.leader()
     for hour_ms in (HOUR_MS, -HOUR_MS, -HOUR_MS):
         leader.clock.jump(hour_ms)
@@ -91,7 +91,7 @@ def test_a_jump_of_the_leaders_clock_neither_ends_a_timeout_nor_prolongs_it(clus
         assert leader.get(b"k") is None
 
 
-def test_a_restarted_cluster_goes_on_from_its_own_time(make_cluster: Make) -> None:
+def test_restarted_cluster_continues_from_its_log_time(make_cluster: Make) -> None:
     cluster = make_cluster()
     leader = cluster.start()
     leader.write(incr())
@@ -108,7 +108,7 @@ def test_a_restarted_cluster_goes_on_from_its_own_time(make_cluster: Make) -> No
 # --- Expiry -----------------------------------------------------------------------------------------------------------
 
 
-def test_rule_30_reads_hide_what_is_over_and_only_a_logged_sweep_deletes(cluster: Cluster) -> None:
+def test_rule_30_reads_hide_expired_records_and_only_a_logged_sweep_deletes(cluster: Cluster) -> None:
     leader = cluster.leader()
     leader.write(put(b"k", expire=2_000), put(b"stays"))
     cluster.settle()
@@ -123,7 +123,7 @@ def test_rule_30_reads_hide_what_is_over_and_only_a_logged_sweep_deletes(cluster
     assert names(leader)["sweep"] >= 1, "it was logged"
 
 
-def test_many_records_that_expire_together_leave_soon(cluster: Cluster) -> None:
+def test_mass_expiry_is_swept_promptly(cluster: Cluster) -> None:
     leader = cluster.leader()
     for part in range(10):
         values = tuple((b"%d-%d" % (part, number), (1, 0, b"v")) for number in range(1_000))
@@ -148,9 +148,7 @@ def test_rule_30_without_a_leader_nothing_is_deleted(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_rule_30_what_one_safe_read_saw_expire_does_not_come_back_under_the_next_leader(
-    make_cluster: Make, seed: int
-) -> None:
+def test_rule_30_record_seen_expired_stays_expired_under_the_next_leader(make_cluster: Make, seed: int) -> None:
     """The next leader's wall clock is an hour behind. All that it knows of the time are the former leader's rounds."""
     cluster = make_cluster(seed=seed, upkeep_ms=10**6)
     old = cluster.start()
@@ -168,7 +166,7 @@ def test_rule_30_what_one_safe_read_saw_expire_does_not_come_back_under_the_next
     cluster.settle()
 
 
-def test_rule_30_what_one_safe_read_saw_expire_does_not_come_back_after_a_crash(make_cluster: Make) -> None:
+def test_rule_30_record_seen_expired_stays_expired_after_a_crash(make_cluster: Make) -> None:
     cluster = make_cluster(upkeep_ms=10**6)
     old = cluster.start()
     old.write(put(b"k", expire=3_000))
@@ -212,7 +210,7 @@ def test_evictions_are_logged_with_the_write_that_needs_room(cluster: Cluster) -
     assert leader.here(b"e119") is not None
 
 
-def test_a_new_leader_looks_after_things_even_if_the_old_ones_upkeep_was_lost(cluster: Cluster) -> None:
+def test_new_leader_resumes_upkeep_that_the_old_one_lost(cluster: Cluster) -> None:
     leader = cluster.leader()
     leader.write(put(b"k", expire=1_000))
     cluster.settle()

@@ -109,7 +109,7 @@ def test_batches_go_to_the_disk_with_the_latest_state() -> None:
     assert bench.told == [2]
 
 
-def test_what_ends_while_the_core_is_being_told_is_told_after_that() -> None:
+def test_completion_during_a_callback_is_reported_afterwards() -> None:
     """Before it takes what was written, the core may do other things, which may look what has been written."""
     bench = Bench()
     for number in (1, 2, 3):
@@ -123,7 +123,7 @@ def test_what_ends_while_the_core_is_being_told_is_told_after_that() -> None:
     assert bench.told == [1, 3]
 
 
-def test_what_comes_while_a_snapshot_is_installed_is_written_behind_it() -> None:
+def test_batches_during_a_snapshot_install_are_written_after_it() -> None:
     bench = Bench(10, 20)
     bench.take(1, snapshot=10)
     bench.take(2)
@@ -147,7 +147,7 @@ def test_rule_43_without_room_for_the_store_an_installation_is_given_up() -> Non
     assert bench.jobs == [] and bench.later == []
 
 
-def test_rule_43_a_journal_without_room_to_begin_behind_a_snapshot_is_tried_again() -> None:
+def test_rule_43_journal_restore_is_retried_when_the_disk_is_full() -> None:
     bench = Bench(10)
     bench.take(1, snapshot=10)
     bench.finish("install")
@@ -160,7 +160,7 @@ def test_rule_43_a_journal_without_room_to_begin_behind_a_snapshot_is_tried_agai
 
 
 @pytest.mark.parametrize("kinds", [("install",), ("install", "restore"), ("install", "restore", "batch")])
-def test_rule_42_what_fails_otherwise_ends_the_node(kinds: tuple[str, ...]) -> None:
+def test_rule_42_other_disk_errors_stop_the_node(kinds: tuple[str, ...]) -> None:
     bench, error = Bench(10), DiskFailed("broken")
     bench.take(1, snapshot=10)
     for kind in kinds[:-1]:
@@ -169,14 +169,14 @@ def test_rule_42_what_fails_otherwise_ends_the_node(kinds: tuple[str, ...]) -> N
     assert bench.told[-1] is error
 
 
-def test_rule_52_a_snapshot_that_is_not_there_cannot_be_installed() -> None:
+def test_rule_52_missing_snapshot_cannot_be_installed() -> None:
     bench = Bench(11)
     bench.take(1, snapshot=10)
     (error,) = bench.told
     assert isinstance(error, BrokenInvariant) and "entry 10" in str(error)
 
 
-def test_rule_43_without_room_the_core_is_told_once_and_what_was_under_way_means_nothing_more() -> None:
+def test_rule_43_full_disk_is_reported_once_and_inflight_batches_are_dropped() -> None:
     bench = Bench(10)
     bench.take(1)
     bench.take(2)
@@ -190,7 +190,7 @@ def test_rule_43_without_room_the_core_is_told_once_and_what_was_under_way_means
     assert bench.told[-1] is error, "a failed disk ends the node whoever wrote"
 
 
-def test_what_nobody_waits_for_is_told_when_somebody_looks() -> None:
+def test_unawaited_writes_are_reported_when_polled() -> None:
     bench = Bench()
     bench.take(1)
     bench.raft.awaits_disk = False
@@ -204,7 +204,7 @@ def test_what_nobody_waits_for_is_told_when_somebody_looks() -> None:
     assert bench.told == [2], "the last one stands for those before it"
 
 
-def test_what_nobody_waits_for_counts_when_something_else_comes() -> None:
+def test_unawaited_writes_are_noted_with_the_next_event() -> None:
     bench = Bench()
     noted: list[int] = []
     bench.raft.persisted = noted.append
@@ -226,7 +226,7 @@ def test_what_nobody_waits_for_counts_when_something_else_comes() -> None:
     assert noted == [2], "that core is gone"
 
 
-def test_what_ends_while_the_core_is_being_told_is_not_noted_before() -> None:
+def test_completion_during_a_callback_is_not_noted_early() -> None:
     bench = Bench()
     noted: list[int] = []
     bench.raft.persisted = noted.append
@@ -237,7 +237,7 @@ def test_what_ends_while_the_core_is_being_told_is_not_noted_before() -> None:
     assert bench.told == [1, 2] and noted == []
 
 
-def test_what_is_waited_for_only_after_it_was_written_is_told_then() -> None:
+def test_write_awaited_after_it_completed_is_reported_at_once() -> None:
     bench = Bench()
     bench.take(1)
     bench.raft.awaits_disk = False
@@ -251,7 +251,7 @@ def test_what_is_waited_for_only_after_it_was_written_is_told_then() -> None:
     assert bench.told == [1, 2]
 
 
-def test_rule_43_an_error_is_told_at_once_and_after_what_was_written_before_it() -> None:
+def test_rule_43_error_is_reported_at_once_after_earlier_completions() -> None:
     bench = Bench()
     bench.take(1)
     bench.raft.awaits_disk = False
@@ -263,7 +263,7 @@ def test_rule_43_an_error_is_told_at_once_and_after_what_was_written_before_it()
 
 
 @pytest.mark.parametrize("at", ["install", "restore", "retry"])
-def test_a_store_that_has_taken_its_place_gets_its_journal_also_when_the_core_is_gone(at: str) -> None:
+def test_journal_is_restored_after_an_install_even_if_the_core_is_abandoned(at: str) -> None:
     """Otherwise the next core would begin with a store that is ahead of its journal, and be changed beneath it."""
     bench = Bench(10)
     bench.take(1, snapshot=10)
@@ -283,7 +283,7 @@ def test_a_store_that_has_taken_its_place_gets_its_journal_also_when_the_core_is
     assert bench.told == told and bench.jobs == [], "what the old core wanted behind it is nobody's"
 
 
-def test_an_installation_that_was_abandoned_and_finds_no_room_is_over() -> None:
+def test_abandoned_install_is_not_retried_on_a_full_disk() -> None:
     bench = Bench(10)
     bench.take(1, snapshot=10)
     bench.persistence.abandon()

@@ -71,7 +71,7 @@ def test_more_than_the_limit_is_refused(limits: dict[str, int]) -> None:
         waiting(proposals, (1, 1))
 
 
-def test_results_go_to_those_who_asked_and_refusals_too() -> None:
+def test_results_and_errors_reach_their_callers() -> None:
     proposals = Proposals(RuntimeSettings())
     one, other = waiting(proposals, (2, 1), (1, 1))
     full = NoSpace("full")
@@ -83,7 +83,7 @@ def test_results_go_to_those_who_asked_and_refusals_too() -> None:
     assert (proposals.calls, proposals.bytes, proposals.entries) == (0, 0, 0)
 
 
-def test_an_entry_of_another_term_at_that_index_is_not_ours() -> None:
+def test_entry_replaced_by_another_term_fails_with_leadership_lost() -> None:
     proposals = Proposals(RuntimeSettings())
     (results,) = waiting(proposals, (1, 1))
     proposals.under_way(5, 2, Group(proposals.take()))
@@ -94,7 +94,7 @@ def test_an_entry_of_another_term_at_that_index_is_not_ours() -> None:
 # --- In a cluster -----------------------------------------------------------------------------------------------------
 
 
-def test_what_comes_in_one_turn_is_one_entry(cluster: Cluster) -> None:
+def test_writes_of_one_loop_iteration_form_one_entry(cluster: Cluster) -> None:
     leader = cluster.leader()
     results = [leader.propose(incr(b"a")), leader.propose(incr(b"a"), incr(b"b")), leader.propose(incr(b"a"))]
     cluster.until(lambda: results == [[1], [2, 1], [3]])
@@ -105,7 +105,7 @@ def test_what_comes_in_one_turn_is_one_entry(cluster: Cluster) -> None:
     cluster.settle()
 
 
-def test_so_many_entries_are_under_way_and_the_rest_gathers(make_cluster: Make) -> None:
+def test_inflight_entries_are_limited_and_the_rest_is_batched(make_cluster: Make) -> None:
     cluster = make_cluster(entries_max=2, group_calls_max=1)
     leader = cluster.start()
     answers = [leader.propose(incr()) for _ in range(2)]
@@ -140,7 +140,7 @@ def test_followers_refuse_with_the_leaders_address(cluster: Cluster) -> None:
             follower.runtime.propose_held([incr()], 1, lambda results: None)
 
 
-def test_without_a_leader_nobody_is_named(make_cluster: Make) -> None:
+def test_refusal_has_no_leader_hint_without_a_leader(make_cluster: Make) -> None:
     cluster = make_cluster()
     node = cluster["n1"]
     node.start(cluster.membership)
@@ -159,7 +159,7 @@ def test_too_many_writes_are_refused_until_some_are_answered(make_cluster: Make)
     assert leader.write(incr()) == [3]
 
 
-def test_too_much_without_a_majority_is_refused(make_cluster: Make) -> None:
+def test_backlog_without_a_majority_is_bounded(make_cluster: Make) -> None:
     cluster = make_cluster(group_calls_max=1, raft_uncommitted_entries_max=2)
     leader = cluster.start()
     cluster.cut(leader.name)
@@ -180,7 +180,7 @@ def test_an_entry_that_is_too_large_is_refused(make_cluster: Make) -> None:
     assert leader.runtime.pending_calls == 0
 
 
-def test_a_full_store_refuses_what_grows_and_lets_deletes_pass(cluster: Cluster) -> None:
+def test_full_store_refuses_growth_and_allows_deletes(cluster: Cluster) -> None:
     """The bound is the cluster's, not a disk's: the leader refuses before anything is logged."""
     leader = cluster.leader()
     number, refused = 0, None
@@ -209,7 +209,7 @@ def test_a_full_store_refuses_what_grows_and_lets_deletes_pass(cluster: Cluster)
     cluster.settle()
 
 
-def test_when_leadership_ends_nobody_knows_of_what_is_under_way_and_what_waits_was_not_done(make_cluster: Make) -> None:
+def test_step_down_marks_inflight_unknown_and_rejects_queued(make_cluster: Make) -> None:
     cluster = make_cluster(entries_max=1)
     leader = cluster.start()
     cluster.cut(leader.name)
@@ -239,7 +239,7 @@ def test_writes_wait_while_leadership_is_handed_over(cluster: Cluster) -> None:
     assert cluster.leader() is not leader
 
 
-def test_writes_that_waited_are_done_if_nobody_takes_over(cluster: Cluster) -> None:
+def test_queued_writes_proceed_if_the_transfer_fails(cluster: Cluster) -> None:
     leader = cluster.leader()
     target = cluster.followers()[0]
     cluster.cut(target.name)
@@ -262,7 +262,7 @@ def test_a_lost_write_may_have_happened(cluster: Cluster) -> None:
     assert cluster.leader().get(b"n") == b"1"
 
 
-def test_a_plan_that_fails_is_everybodys_answer(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planning_error_fails_every_queued_write(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The store cannot be read for a moment: nothing was done, everybody is told, and nothing stays counted."""
     leader = cluster.leader()
 
@@ -281,7 +281,7 @@ def test_a_plan_that_fails_is_everybodys_answer(cluster: Cluster, monkeypatch: p
     assert leader.write(incr()) == [1]
 
 
-def test_values_stay_apart(cluster: Cluster) -> None:
+def test_proposals_in_one_entry_keep_their_own_values(cluster: Cluster) -> None:
     """Two proposals of one turn do not share what they are."""
     leader = cluster.leader()
     answers = [

@@ -70,7 +70,7 @@ def test_reads_are_refused_one_by_one_or_all() -> None:
 # --- Safe -------------------------------------------------------------------------------------------------------------
 
 
-def test_rule_19_a_safe_read_waits_for_a_majority_that_answered_after_it_came(cluster: Cluster) -> None:
+def test_rule_19_safe_read_waits_for_a_majority_after_it_arrives(cluster: Cluster) -> None:
     leader = cluster.leader()
     leader.write(put(b"k", b"1"))
     cluster.run(3 * TICK_MS)
@@ -89,7 +89,7 @@ def test_rule_19_a_safe_read_waits_for_a_majority_that_answered_after_it_came(cl
     assert payload_of(found[0], b"k") == b"1" and found[0].age_ms == 0 and found[0].node == leader.name
 
 
-def test_rule_19_reads_of_one_turn_share_a_round_and_later_ones_do_not(cluster: Cluster) -> None:
+def test_rule_19_only_reads_of_one_loop_iteration_share_a_round(cluster: Cluster) -> None:
     leader = cluster.leader()
     leader.write(incr())
     cluster.run(TICK_MS // 2)
@@ -132,7 +132,7 @@ def test_rule_19_a_read_waits_until_its_index_is_applied(cluster: Cluster) -> No
     assert payload_of(found[0], b"k") == big
 
 
-def test_rule_23_nothing_is_read_before_what_was_known_to_be_committed_is_applied(cluster: Cluster) -> None:
+def test_rule_23_reads_wait_until_known_commits_are_applied(cluster: Cluster) -> None:
     leader = cluster.leader()
     follower = cluster.followers()[0]
     leader.write(put(b"k", b"1"))
@@ -153,7 +153,7 @@ def test_rule_23_nothing_is_read_before_what_was_known_to_be_committed_is_applie
     assert follower.get(b"k", "dirty") == b"1"
 
 
-def test_rule_20_a_read_during_a_pause_is_not_confirmed_by_what_was_under_way(cluster: Cluster) -> None:
+def test_rule_20_read_during_a_pause_is_not_confirmed_by_earlier_rounds(cluster: Cluster) -> None:
     """The leader stands still while another one is elected and writes; the answers to its last rounds wait in its sockets."""
     old = cluster.leader()
     old.write(put(b"k", b"old"))
@@ -198,7 +198,7 @@ def test_rule_21_without_leases_a_lease_read_waits_for_a_majority(cluster: Clust
     assert isinstance(found[0], NotLeader)
 
 
-def test_rule_21_with_leases_a_majority_need_not_be_asked_until_the_lease_is_over(make_cluster: Make) -> None:
+def test_rule_21_lease_reads_skip_the_majority_until_the_lease_expires(make_cluster: Make) -> None:
     cluster = make_cluster(raft_lease_drift_max=0.1)
     leader = cluster.start()
     leader.write(put(b"k", b"1"))
@@ -215,7 +215,7 @@ def test_rule_21_with_leases_a_majority_need_not_be_asked_until_the_lease_is_ove
     assert isinstance(late[0], NotLeader)
 
 
-def test_rule_30_a_lease_read_hides_by_a_time_that_a_majority_knows(make_cluster: Make) -> None:
+def test_rule_30_lease_read_expires_records_by_a_time_the_majority_knows(make_cluster: Make) -> None:
     """What it saw expire must not come back under the next leader, which begins from what a majority has heard."""
     cluster = make_cluster(raft_lease_drift_max=0.1)
     leader = cluster.start()
@@ -230,7 +230,7 @@ def test_rule_30_a_lease_read_hides_by_a_time_that_a_majority_knows(make_cluster
     assert found[0].now_ms == max(until_ms, leader.machine.log_ms, leader.runtime.raft.confirmed_log_time_ms)
 
 
-def test_rule_30_the_time_since_a_start_counts_for_who_leads_then(cluster: Cluster) -> None:
+def test_rule_30_log_time_includes_the_time_since_restart(cluster: Cluster) -> None:
     """Wall clocks that were set back say nothing, and what heartbeats had told is forgotten. What a read has seen expire shortly
     before the power went off must not come back."""
     leader = cluster.leader()
@@ -249,7 +249,7 @@ def test_rule_30_the_time_since_a_start_counts_for_who_leads_then(cluster: Clust
     assert leader.runtime.log_time_ms() >= logged_ms + passed_ms * 8 // 10
 
 
-def test_rule_49_after_a_pause_a_lease_counts_for_nothing(make_cluster: Make) -> None:
+def test_rule_49_lease_is_invalid_after_a_pause(make_cluster: Make) -> None:
     cluster = make_cluster(raft_lease_drift_max=0.1)
     old = cluster.start()
     old.write(put(b"k", b"old"))
@@ -267,7 +267,7 @@ def test_rule_49_after_a_pause_a_lease_counts_for_nothing(make_cluster: Make) ->
 # --- Session and dirty ------------------------------------------------------------------------------------------------
 
 
-def test_a_session_read_waits_until_this_node_has_what_the_session_saw(cluster: Cluster) -> None:
+def test_session_read_waits_for_the_sessions_index(cluster: Cluster) -> None:
     leader, follower = cluster.leader(), cluster.followers()[0]
     leader.write(put(b"k", b"1"))
     index = leader.runtime.applied_index
@@ -298,7 +298,7 @@ def test_a_session_read_goes_to_the_leader_if_this_node_does_not_catch_up(cluste
     assert len(found) == 1
 
 
-def test_reads_that_were_given_up_are_forgotten(cluster: Cluster) -> None:
+def test_abandoned_reads_are_discarded(cluster: Cluster) -> None:
     follower = cluster.followers()[0]
     for _ in range(200):
         follower.ask("session", 10**12)
@@ -307,7 +307,7 @@ def test_reads_that_were_given_up_are_forgotten(cluster: Cluster) -> None:
     assert len(follower.runtime.reads._waiting._unapplied) < 50
 
 
-def test_a_read_of_a_follower_sees_what_it_knows_to_be_committed(cluster: Cluster) -> None:
+def test_follower_read_sees_its_known_commits(cluster: Cluster) -> None:
     """While entries come in, a follower applies later what is committed; but not later than somebody looks."""
     leader, follower = cluster.leader(), cluster.followers()[0]
     applied = follower.runtime.applied_index
@@ -321,7 +321,7 @@ def test_a_read_of_a_follower_sees_what_it_knows_to_be_committed(cluster: Cluste
     assert view.index == commit
 
 
-def test_rule_22_a_dirty_read_says_where_it_comes_from_and_how_old_it_may_be(cluster: Cluster) -> None:
+def test_rule_22_dirty_read_reports_its_node_and_staleness(cluster: Cluster) -> None:
     leader, follower = cluster.leader(), cluster.followers()[0]
     leader.write(put(b"k", b"1"))
     cluster.settle()
@@ -339,7 +339,7 @@ def test_rule_22_a_dirty_read_says_where_it_comes_from_and_how_old_it_may_be(clu
     assert payload_of(fresh, b"k") == b"2"
 
 
-def test_rule_22_a_leader_without_a_majority_grows_old(cluster: Cluster) -> None:
+def test_rule_22_leader_without_a_majority_becomes_stale(cluster: Cluster) -> None:
     leader = cluster.leader()
     cluster.cut(leader.name)
     cluster.run(5 * TICK_MS)
@@ -347,7 +347,7 @@ def test_rule_22_a_leader_without_a_majority_grows_old(cluster: Cluster) -> None
     assert view.age_ms >= 3 * TICK_MS
 
 
-def test_rule_22_who_has_heard_no_leader_does_not_know_its_age(make_cluster: Make) -> None:
+def test_rule_22_staleness_is_unknown_before_leader_contact(make_cluster: Make) -> None:
     cluster = make_cluster()
     node = cluster["n1"]
     node.start(cluster.membership)
@@ -358,7 +358,7 @@ def test_rule_22_who_has_heard_no_leader_does_not_know_its_age(make_cluster: Mak
     assert node.runtime.status().heard_ms_ago is None
 
 
-def test_an_old_leaders_words_make_no_copy_younger(cluster: Cluster) -> None:
+def test_old_leaders_heartbeat_does_not_reduce_staleness(cluster: Cluster) -> None:
     """Its heartbeats are of a lower term: what it says of itself is not what counts."""
     old, (new, other) = cluster.leader(), cluster.followers()
     beats = [frame for to, frame in old.sent if to == other.id and isinstance(from_wire(frame[1:]), Heartbeat)]

@@ -73,7 +73,7 @@ def sent(node: Node, kind: str) -> list[Any]:
 # --- Making and compacting --------------------------------------------------------------------------------------------
 
 
-def test_rule_38_snapshots_are_made_noted_and_the_log_begins_later_but_for_a_tail(small: Cluster) -> None:
+def test_rule_38_snapshots_compact_the_log_but_keep_a_tail(small: Cluster) -> None:
     leader = small.leader()
     journal = leader.runtime.parts.journal
     write_many(leader, 25)
@@ -105,7 +105,7 @@ def test_nothing_is_made_or_compacted_while_a_snapshot_is_installed(small: Clust
     has_snapshots(small, leader, len(before) + 1)
 
 
-def test_a_snapshot_that_the_journal_has_no_room_to_note_is_noted_with_the_next(
+def test_snapshot_not_recorded_on_a_full_disk_is_recorded_with_the_next(
     small: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = small.leader()
@@ -124,9 +124,7 @@ def test_a_snapshot_that_the_journal_has_no_room_to_note_is_noted_with_the_next(
     small.until(lambda: journal.snapshot().index > 0)
 
 
-def test_a_snapshot_behind_the_beginning_of_the_log_is_not_noted(
-    small: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_snapshot_older_than_the_log_is_not_recorded(small: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A leader's snapshot has taken the place of the whole log while this one was being made."""
     leader = small.leader()
     write_many(leader, 5)
@@ -141,7 +139,7 @@ def test_a_snapshot_behind_the_beginning_of_the_log_is_not_noted(
     assert noted == []
 
 
-def test_transfers_that_are_over_are_over(small: Cluster) -> None:
+def test_events_for_finished_transfers_are_ignored(small: Cluster) -> None:
     leader = small.leader()
     keeper = leader.runtime._keeper
     keeper._end("nobody", arrived=True)
@@ -151,7 +149,7 @@ def test_transfers_that_are_over_are_over(small: Cluster) -> None:
     assert leader.is_up and sent(leader, BEGIN) == []
 
 
-def test_rule_38_the_tail_spares_a_brief_outage_a_snapshot(make_cluster: Make) -> None:
+def test_rule_38_log_tail_avoids_a_snapshot_after_a_brief_outage(make_cluster: Make) -> None:
     cluster = make_cluster(segment_bytes=8_192, **{**SMALL, "tail_entries": 200})
     leader = cluster.start()
     follower = cluster.followers()[0]
@@ -167,7 +165,7 @@ def test_rule_38_the_tail_spares_a_brief_outage_a_snapshot(make_cluster: Make) -
     assert not sent(leader, BEGIN)
 
 
-def test_a_snapshot_is_made_after_so_many_bytes(make_cluster: Make) -> None:
+def test_snapshot_is_triggered_by_log_bytes(make_cluster: Make) -> None:
     cluster = make_cluster(snapshot_bytes=50_000)
     leader = cluster.start()
     write_many(leader, 5, 9_000)
@@ -231,7 +229,7 @@ def test_rule_42_a_disk_that_fails_under_a_snapshot_ends_the_node(
 # --- Sending and installing -------------------------------------------------------------------------------------------
 
 
-def test_rule_37_a_follower_that_is_far_behind_gets_data_place_members_sessions_and_log_clock(small: Cluster) -> None:
+def test_rule_37_lagging_follower_gets_data_index_members_sessions_and_clock(small: Cluster) -> None:
     leader, follower = small.leader(), small.followers()[0]
     session = session_of(leader.runtime.log_time_ms())
     leader.write(once(session, 1, incr(b"once")))
@@ -264,7 +262,7 @@ def test_rule_35_while_a_snapshot_is_installed_nothing_is_read(small: Cluster) -
     assert follower.ask("dirty")[0].index == leader.runtime.applied_index
 
 
-def test_rule_36_a_transfer_whose_chunks_get_lost_ends_well(small: Cluster) -> None:
+def test_rule_36_transfer_completes_despite_lost_chunks(small: Cluster) -> None:
     leader, follower = small.leader(), small.followers()[0]
     leave_behind(small, follower)
     chance, lost = Random(1), [0]
@@ -280,7 +278,7 @@ def test_rule_36_a_transfer_whose_chunks_get_lost_ends_well(small: Cluster) -> N
     assert lost[0] > 0
 
 
-def test_rule_36_a_receiver_that_is_gone_stops_nobody_and_gets_it_later(small: Cluster) -> None:
+def test_rule_36_dead_receiver_blocks_nothing_and_catches_up_later(small: Cluster) -> None:
     leader, follower = small.leader(), small.followers()[0]
     leave_behind(small, follower)
     small.drops = lambda sender, to, frame: frame[0] == CHUNK
@@ -333,7 +331,7 @@ def test_a_new_member_joins_as_a_learner_by_a_snapshot_and_is_promoted(small: Cl
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_rule_35_power_may_go_out_at_any_step_of_installing(make_cluster: Make) -> None:
+def test_rule_35_install_survives_a_power_cut_at_any_step(make_cluster: Make) -> None:
     """On the disk of journal and snapshots, and in the folder of stores."""
     cluster = make_cluster(segment_bytes=8_192, **SMALL)
     leader = cluster.start()
@@ -357,7 +355,7 @@ def test_rule_35_power_may_go_out_at_any_step_of_installing(make_cluster: Make) 
 
 
 @pytest.mark.parametrize("after", range(0, 12, 2))
-def test_rule_43_a_disk_without_room_for_a_snapshot_waits_for_it(small: Cluster, after: int) -> None:
+def test_rule_43_snapshot_waits_for_disk_space(small: Cluster, after: int) -> None:
     leader, follower = small.leader(), small.followers()[0]
     leave_behind(small, follower)
     follower.disk.fail("enospc", after=after)
@@ -368,9 +366,7 @@ def test_rule_43_a_disk_without_room_for_a_snapshot_waits_for_it(small: Cluster,
 
 
 @pytest.mark.parametrize("creations", range(5))
-def test_rule_43_without_room_for_the_store_an_installation_is_given_up_until_there_is(
-    small: Cluster, creations: int
-) -> None:
+def test_rule_43_install_is_abandoned_until_the_store_has_space(small: Cluster, creations: int) -> None:
     """The data, the readers' table, the lock, the state, and last the pointer: whichever finds no room, the old store counts."""
     leader, follower = small.leader(), small.followers()[0]
     leader.write(put(b"old", b"kept"))
@@ -394,7 +390,7 @@ def test_rule_43_without_room_for_the_store_an_installation_is_given_up_until_th
 
 
 @pytest.mark.parametrize("restores_at_once", [True, False])
-def test_rule_43_a_batch_without_room_while_a_store_takes_its_place_ends_nothing(
+def test_rule_43_full_disk_during_an_install_does_not_stop_the_node(
     small: Cluster, monkeypatch: pytest.MonkeyPatch, restores_at_once: bool
 ) -> None:
     """What was refused was on its way to the disk before the snapshot. The core begins again from store and journal, both new."""
@@ -483,7 +479,7 @@ def test_rule_42_a_disk_that_fails_under_a_transfer_ends_the_node(
     small.settle()
 
 
-def test_what_cannot_be_sent_or_made_is_said_to_the_core(small: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_to_send_or_build_is_reported_to_the_core(small: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     leader, follower = small.leader(), small.followers()[0]
     keeper, term = leader.runtime._keeper, leader.runtime.raft.term
     told: list[Any] = []
@@ -524,7 +520,7 @@ def frames_of(cluster: Cluster, leader: Node, follower: Node) -> dict[str, Any]:
     return {BEGIN: sent(leader, BEGIN)[0], CHUNK: sent(leader, CHUNK)[0], ACK: sent(follower, ACK)[0]}
 
 
-def test_rule_51_frames_that_make_no_sense_are_refused(small: Cluster) -> None:
+def test_rule_51_invalid_frames_are_refused(small: Cluster) -> None:
     leader, follower = small.leader(), small.followers()[0]
     other = next(node for node in small if node not in (leader, follower))
     frames = frames_of(small, leader, follower)

@@ -25,11 +25,11 @@ def hear(freshness: Freshness, clock: Clock, commit: int, log_ms: int, *, passed
     freshness.heard(commit, LOG_MS + log_ms)
 
 
-def test_rule_22_nobody_knows_before_a_leader_was_heard() -> None:
+def test_rule_22_staleness_is_unknown_before_the_first_heartbeat() -> None:
     assert Freshness(Clock()).age_ms(100) is None
 
 
-def test_rule_22_a_copy_is_as_old_as_the_last_moment_at_which_it_had_everything() -> None:
+def test_rule_22_staleness_counts_from_when_the_replica_was_last_current() -> None:
     """The last heartbeat does not give the age: a copy that is far behind still receives heartbeats."""
     clock = Clock()
     freshness = Freshness(clock)
@@ -43,7 +43,7 @@ def test_rule_22_a_copy_is_as_old_as_the_last_moment_at_which_it_had_everything(
     assert freshness.age_ms(15) == 0
 
 
-def test_rule_22_a_heartbeat_that_comes_late_tells_of_an_earlier_moment() -> None:
+def test_rule_22_delayed_heartbeat_counts_from_when_it_was_sent() -> None:
     clock = Clock()
     freshness = Freshness(clock)
     for number in range(10):
@@ -53,7 +53,7 @@ def test_rule_22_a_heartbeat_that_comes_late_tells_of_an_earlier_moment() -> Non
     assert age_ms is not None and 4_500 <= age_ms <= 6_000
 
 
-def test_a_log_clock_that_jumps_ahead_or_is_slow_makes_no_copy_old() -> None:
+def test_log_clock_jumps_or_drift_do_not_increase_staleness() -> None:
     clock = Clock()
     freshness = Freshness(clock)
     log_ms = 0
@@ -63,7 +63,7 @@ def test_a_log_clock_that_jumps_ahead_or_is_slow_makes_no_copy_old() -> None:
         assert freshness.age_ms(1) == 0
 
 
-def test_what_is_remembered_is_bounded() -> None:
+def test_heartbeat_history_is_bounded() -> None:
     clock = Clock()
     freshness = Freshness(clock)
     for commit in range(10 * NOTES_MAX):

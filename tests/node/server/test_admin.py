@@ -74,7 +74,7 @@ async def ask(control: Control, *call: Any, cluster: Cluster | None = None) -> A
     return result
 
 
-async def test_a_node_that_runs_alone(tmp_path: Path) -> None:
+async def test_standalone_node(tmp_path: Path) -> None:
     control = control_of(None, tmp_path)
     status = await ask(control, "node_status")
     assert (status["node"], status["role"], status["cluster"], status["address"]) == (
@@ -130,7 +130,7 @@ async def test_a_member_is_promoted_and_removed(cluster: Cluster, tmp_path: Path
         await ask(control, "change_member", "remove", "n4")
 
 
-async def test_a_leader_that_removes_itself_hears_of_it_and_another_one_leads(cluster: Cluster, tmp_path: Path) -> None:
+async def test_leader_that_removes_itself_gets_a_reply_and_is_replaced(cluster: Cluster, tmp_path: Path) -> None:
     leader = cluster.leader()
     assert await ask(control_of(leader, tmp_path), "change_member", "remove", leader.name, cluster=cluster) is None
     successor = cluster.leader(leader)
@@ -148,7 +148,7 @@ async def test_a_change_that_would_lose_the_quorum_is_refused(cluster: Cluster, 
     assert cluster.leader() is leader
 
 
-async def test_only_the_leader_changes_something(cluster: Cluster, tmp_path: Path) -> None:
+async def test_only_the_leader_accepts_changes(cluster: Cluster, tmp_path: Path) -> None:
     leader, follower = cluster.leader(), cluster.followers()[0]
     for call in (
         ("change_member", "remove", "n1"),
@@ -171,7 +171,7 @@ async def test_leadership_is_handed_over(cluster: Cluster, tmp_path: Path) -> No
         await ask(control_of(follower, tmp_path), "transfer_leadership", "n9")
 
 
-async def test_why_a_node_knows_of_no_leader(cluster: Cluster, tmp_path: Path) -> None:
+async def test_reason_for_a_missing_leader(cluster: Cluster, tmp_path: Path) -> None:
     follower = cluster.followers()[0]
     cluster.cut(follower.name)
     cluster.until(lambda: follower.runtime.raft.leader is None)
@@ -183,14 +183,14 @@ async def test_why_a_node_knows_of_no_leader(cluster: Cluster, tmp_path: Path) -
     assert said["no_leader"].startswith("An election is under way")
 
 
-async def test_a_node_that_was_told_that_it_is_removed(cluster: Cluster, tmp_path: Path) -> None:
+async def test_removed_node_reports_its_removal(cluster: Cluster, tmp_path: Path) -> None:
     control = control_of(cluster.followers()[0], tmp_path)
     control.links.removed = "Node n2 was removed."
     said = await ask(control, "node_status")
     assert (said["role"], said["leader"], said["no_leader"]) == ("removed", None, "Node n2 was removed.")
 
 
-def test_why_in_other_cases() -> None:
+def test_other_reasons_for_a_missing_leader() -> None:
     def why(node: str, connected: list[str], *, is_full: bool = False, **parts: Any) -> str:
         membership = make_membership(parts.get("voters", ()), parts.get("learners", ()), parts.get("retired", ()))
         core = SimpleNamespace(node=node, membership=membership, vote="", term=3)

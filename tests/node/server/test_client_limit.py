@@ -29,7 +29,7 @@ def node_within(folder: Path, limits: str, connections_max: int = 500) -> Runnin
     return node
 
 
-def test_a_node_takes_the_limit_that_it_may_have(tmp_path: Path) -> None:
+def test_node_raises_its_open_file_limit(tmp_path: Path) -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY and hard < 500 + RESERVED:
         pytest.skip(f"no process may have more than {hard:,} files open here")
@@ -43,7 +43,7 @@ def test_a_node_takes_the_limit_that_it_may_have(tmp_path: Path) -> None:
         node.close()
 
 
-def test_clients_leave_a_node_the_files_that_it_needs(tmp_path: Path) -> None:
+def test_clients_cannot_use_up_the_nodes_file_descriptors(tmp_path: Path) -> None:
     node = node_within(tmp_path, f"ulimit -n {RESERVED + 40}")
     try:
         node.start()
@@ -58,7 +58,7 @@ def test_clients_leave_a_node_the_files_that_it_needs(tmp_path: Path) -> None:
         node.close()
 
 
-def test_a_node_without_a_file_to_spare_does_not_start(tmp_path: Path) -> None:
+def test_node_does_not_start_with_too_few_file_descriptors(tmp_path: Path) -> None:
     node = node_within(tmp_path, f"ulimit -n {RESERVED}")
     try:
         with pytest.raises(NodeDidNotStart, match=r"exit code 2.*besides its clients\. Raise the limit"):
@@ -79,7 +79,7 @@ def test_a_node_without_a_file_to_spare_does_not_start(tmp_path: Path) -> None:
         (resource.RLIM_INFINITY, resource.RLIM_INFINITY, 10_000, 10_000, resource.RLIM_INFINITY),
     ],
 )
-def test_how_many_are_allowed(
+def test_connection_limit_follows_the_file_limit(
     monkeypatch: pytest.MonkeyPatch, soft: int, hard: int, wanted: int, allowed: int, then: int
 ) -> None:
     limits = [(soft, hard)]
@@ -89,7 +89,7 @@ def test_how_many_are_allowed(
     assert limits == [(then, hard)]
 
 
-def test_a_system_that_allows_less_than_it_says(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_system_with_a_lower_file_limit_than_it_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     limits = [(256, resource.RLIM_INFINITY)]
 
     def change(_: int, new: tuple[int, int]) -> None:
@@ -136,7 +136,7 @@ assert kinds == {"done", "refused"}, kinds
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts descriptors in /proc")
 @pytest.mark.parametrize("durability", ["none", "interval", "commit"])
-def test_a_store_that_can_open_no_file_loses_nothing_and_is_not_called_damaged(tmp_path: Path, durability: str) -> None:
+def test_running_out_of_file_descriptors_does_not_damage_the_store(tmp_path: Path, durability: str) -> None:
     store = Store(str(tmp_path), StoreOptions(durability=durability))
     store.write("set", 0, b"kept", VALUE, None, "always")
     store.shutdown()

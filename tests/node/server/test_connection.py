@@ -61,7 +61,7 @@ async def test_a_read_with_a_level_waits_only_if_it_has_to(setting: Setting) -> 
     assert await waiting == (b"record", 7, 30, "n1")
 
 
-async def test_a_bug_in_an_operation_is_an_answer_and_a_log_entry(
+async def test_bug_in_an_operation_is_logged_and_returned_as_an_error(
     setting: Setting, caplog: pytest.LogCaptureFixture
 ) -> None:
     setting.store.result = RuntimeError("a bug")
@@ -80,14 +80,14 @@ async def test_a_bug_in_an_operation_is_an_answer_and_a_log_entry(
     assert await setting.engine.aexecute(*GET) == b"fine"
 
 
-async def test_errors_of_a_write_have_their_class(setting: Setting) -> None:
+async def test_write_errors_keep_their_class(setting: Setting) -> None:
     write = asyncio.ensure_future(setting.engine.aexecute(*DELETE))
     await setting.log.answer(StorageError("the disk"))
     with pytest.raises(StorageError, match="the disk"):
         await write
 
 
-async def test_writes_that_are_done_at_once_are_answered_as_others(setting: Setting) -> None:
+async def test_immediate_writes_are_answered_like_queued_ones(setting: Setting) -> None:
     setting.log.at_once_results = [True, StorageError("the disk"), RuntimeError("a bug")]
     assert await setting.engine.aexecute(*DELETE) is True
     with pytest.raises(StorageError, match="the disk"):
@@ -100,7 +100,7 @@ async def test_writes_that_are_done_at_once_are_answered_as_others(setting: Sett
     assert await write is False
 
 
-async def test_an_overloaded_node_is_asked_again(setting: Setting) -> None:
+async def test_client_retries_when_the_node_is_overloaded(setting: Setting) -> None:
     setting.log.refusals = [Overloaded("busy"), Overloaded("busy")]
     write = asyncio.ensure_future(setting.engine.aexecute(*DELETE))
     await setting.log.answer(True)
@@ -124,7 +124,7 @@ async def served(engine: RemoteEngine) -> Any:
             return await engine.aexecute(*GET)
 
 
-async def test_a_late_answer_goes_to_nobody(setting: Setting) -> None:
+async def test_late_reply_is_discarded(setting: Setting) -> None:
     engine = setting.new_engine(timeout_ms=100)
     await served(engine)
     with pytest.raises(UnknownOutcome):
@@ -177,7 +177,7 @@ async def test_a_write_whose_session_is_gone_after_it_was_sent_has_an_unknown_ou
         await write
 
 
-async def test_a_write_that_was_not_done_gets_another_session_without_a_word(setting: Setting) -> None:
+async def test_unapplied_write_is_retried_in_a_new_session(setting: Setting) -> None:
     for do in (setting.engine.aexecute, lambda *call: asyncio.to_thread(setting.engine.execute, *call)):
         write = asyncio.ensure_future(do(*DELETE))
         await until(lambda: setting.log.proposed)
@@ -190,7 +190,7 @@ async def test_a_write_that_was_not_done_gets_another_session_without_a_word(set
         assert await write is True
 
 
-async def test_a_copy_that_the_node_cannot_do_says_nothing_of_the_first_one(setting: Setting) -> None:
+async def test_failed_retry_has_an_unknown_outcome(setting: Setting) -> None:
     write = asyncio.ensure_future(setting.engine.aexecute(*DELETE))
     await until(lambda: setting.log.proposed)
     for served in list(setting.server.connections):
@@ -202,7 +202,7 @@ async def test_a_copy_that_the_node_cannot_do_says_nothing_of_the_first_one(sett
         await write
 
 
-async def test_more_clients_than_the_node_takes(setting: Setting) -> None:
+async def test_connection_limit_is_enforced(setting: Setting) -> None:
     engines = [setting.new_engine() for _ in range(3)]
     for engine in engines:
         assert await engine.aexecute(*GET) == b"record"
@@ -214,7 +214,7 @@ async def test_more_clients_than_the_node_takes(setting: Setting) -> None:
     assert await setting.engine.aexecute(*GET) == b"record"
 
 
-async def test_nobody_who_says_nothing_stays(setting: Setting, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_incomplete_handshake_times_out(setting: Setting, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_module, "HANDSHAKE_TIMEOUT_S", 0.05)
     host, _, port = setting.address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
@@ -225,7 +225,7 @@ async def test_nobody_who_says_nothing_stays(setting: Setting, monkeypatch: pyte
     await until(lambda: not setting.server.connections)
 
 
-async def test_stop_waits_for_writes_under_way_and_refuses_newcomers(setting: Setting) -> None:
+async def test_stop_waits_for_inflight_writes_and_refuses_new_clients(setting: Setting) -> None:
     write = asyncio.ensure_future(setting.engine.aexecute(*DELETE))
     await until(lambda: setting.log.proposed)
     stopping = asyncio.ensure_future(setting.server.stop())
@@ -238,7 +238,7 @@ async def test_stop_waits_for_writes_under_way_and_refuses_newcomers(setting: Se
         await setting.engine.aexecute(*GET)
 
 
-async def test_stop_cuts_what_does_not_end(setting: Setting, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stop_aborts_connections_that_do_not_finish(setting: Setting, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_keyspace.node.server.server.DRAIN_TIMEOUT_S", 0.05)
     engine = setting.new_engine(timeout_ms=1000)
     write = asyncio.ensure_future(engine.aexecute(*DELETE))
@@ -249,9 +249,7 @@ async def test_stop_cuts_what_does_not_end(setting: Setting, monkeypatch: pytest
     engine.close()
 
 
-async def test_one_connection_has_a_limited_number_of_writes_under_way(
-    setting: Setting, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_inflight_writes_per_connection_are_limited(setting: Setting, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base_connection, "IN_FLIGHT_MAX", 10)
     host, _, port = setting.address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))

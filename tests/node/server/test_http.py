@@ -90,7 +90,7 @@ def test_status_is_json(node: RunningNode) -> None:
 @pytest.mark.parametrize(
     ("path", "method", "status"), [("/", "GET", 404), ("/status", "POST", 405), ("/../etc/passwd", "GET", 404)]
 )
-def test_anything_else_is_refused(node: RunningNode, path: str, method: str, status: int) -> None:
+def test_other_requests_are_refused(node: RunningNode, path: str, method: str, status: int) -> None:
     assert fetch(node, path, method)[0] == status
 
 
@@ -101,7 +101,7 @@ def test_anything_else_is_refused(node: RunningNode, path: str, method: str, sta
         (b"GET / HTTP/1.1\r\nX: " + b"x" * (2 * REQUEST_BYTES_MAX) + b"\r\n\r\n", b" 431 "),
     ],
 )
-def test_what_is_not_http_is_refused(node: RunningNode, sent: bytes, status: bytes) -> None:
+def test_non_http_input_is_refused(node: RunningNode, sent: bytes, status: bytes) -> None:
     with socket.create_connection(http_address(node), 30) as connection:
         connection.sendall(sent)
         assert status in connection.recv(200)
@@ -128,7 +128,7 @@ def test_a_port_in_use_is_named(node: RunningNode, tmp_path: Path) -> None:
         ("node.example.org", None, "Bearer None", 401),
     ],
 )
-def test_figures_want_a_token_off_loopback(host: str, token: str | None, sent: str | None, status: int) -> None:
+def test_metrics_require_a_token_off_loopback(host: str, token: str | None, sent: str | None, status: int) -> None:
     headers: dict[str, Any] = {"Authorization": sent} if sent else {}
     for path in ("/metrics", "/status"):
         assert answer(path, token=token, host=host, **headers)[0] == status

@@ -36,7 +36,7 @@ class Connection:
         return self.is_aborted
 
 
-def test_answers_that_are_not_taken_have_a_common_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unread_replies_share_one_memory_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(output_memory, "BYTES_MAX", 100)
     now_s = 0.0
     limit = OutputBudget(lambda: now_s)
@@ -54,7 +54,7 @@ def test_answers_that_are_not_taken_have_a_common_limit(monkeypatch: pytest.Monk
     limit.require_room(10**9)
 
 
-def test_a_large_answer_has_the_bytes_of_any_other() -> None:
+def test_large_reply_encodes_like_a_small_one() -> None:
     value = os.urandom(2 * LONG_BYTES)
     for result in (value, (value, 3, 5, "n1")):
         parts = OutputBudget(lambda: 0.0).large_answer(7, "ok", result)
@@ -63,7 +63,7 @@ def test_a_large_answer_has_the_bytes_of_any_other() -> None:
     assert OutputBudget(lambda: 0.0).large_answer(7, "ok", (b"small", 3)) == []
 
 
-def test_the_oldest_stranger_makes_room_for_the_next() -> None:
+def test_oldest_unauthenticated_connection_is_dropped_for_a_new_one() -> None:
     unauthenticated = UnauthenticatedConnections()
     connections = [Connection() for _ in range(4)]
     for number, connection in enumerate(connections[:3], 1):
@@ -75,7 +75,7 @@ def test_the_oldest_stranger_makes_room_for_the_next() -> None:
     assert not full.add(connections[0], 4, 3), "all others are known"  # type: ignore[arg-type]
 
 
-def test_who_stops_in_a_tls_handshake_makes_room_as_well() -> None:
+def test_stalled_tls_handshake_is_dropped_for_a_new_connection() -> None:
     unauthenticated = UnauthenticatedConnections()
     silent = [Connection() for _ in range(4)]
     assert [unauthenticated.add_handshake(one, 0, 2) for one in silent] == [True] * 4  # type: ignore[arg-type]
@@ -85,7 +85,7 @@ def test_who_stops_in_a_tls_handshake_makes_room_as_well() -> None:
     assert not UnauthenticatedConnections().add_handshake(silent[0], 2, 2), "all others are known"  # type: ignore[arg-type]
 
 
-def test_clients_find_a_node_whose_connections_strangers_hold() -> None:
+def test_clients_connect_when_unauthenticated_connections_fill_the_limit() -> None:
     with running_node(connections_max=8) as node:
         host, _, port = node.address.rpartition(":")
         held = []

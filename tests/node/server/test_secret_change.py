@@ -24,7 +24,7 @@ def is_taken(node: RunningNode, secret: str) -> bool:
     return True
 
 
-def test_a_site_goes_on_while_the_secret_is_changed(tmp_path: Path) -> None:
+def test_site_keeps_working_during_secret_rotation(tmp_path: Path) -> None:
     file = tmp_path / "secret"
     file.touch(0o600)
     file.write_text(OLD)

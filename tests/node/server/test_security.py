@@ -60,13 +60,13 @@ def guarded() -> Iterator[RunningNode]:
         yield node
 
 
-def test_who_knows_the_secret_is_served(guarded: RunningNode) -> None:
+def test_client_with_the_secret_is_served(guarded: RunningNode) -> None:
     found = engine(guarded, security())
     assert both_ways(found, "set", 0, b"k", VALUE, None, "always") == [True, True]
     assert both_ways(found, "exists", 0, b"k") == [True, True]
 
 
-def test_the_unix_socket_wants_the_secret_too(guarded: RunningNode) -> None:
+def test_unix_socket_also_requires_the_secret(guarded: RunningNode) -> None:
     location = f"keyspace+unix://{guarded.data}/node.sock"
     assert both_ways(engine(guarded, security(), location), "exists", 0, b"no") == [False, False]
     for error in both_ways(engine(guarded, security(None), location), "exists", 0, b"no"):
@@ -75,14 +75,16 @@ def test_the_unix_socket_wants_the_secret_too(guarded: RunningNode) -> None:
 
 @pytest.mark.parametrize(("secret", "words"), [(OTHER, "differs from this client's"), (None, "this one has none")])
 @pytest.mark.parametrize("call", [("get", 0, b"k"), ("set", 0, b"stranger", VALUE, None, "always")])
-def test_who_does_not_know_it_is_told_so(guarded: RunningNode, secret: str | None, words: str, call: Any) -> None:
+def test_client_without_the_right_secret_gets_a_clear_error(
+    guarded: RunningNode, secret: str | None, words: str, call: Any
+) -> None:
     for error in both_ways(engine(guarded, security(secret)), *call):
         assert type(error) is AuthenticationFailed
         assert words in str(error)
     assert both_ways(engine(guarded, security()), "exists", 0, b"stranger") == [False, False]
 
 
-def test_a_node_without_the_secret_gets_nothing() -> None:
+def test_client_sends_nothing_to_a_node_without_the_secret() -> None:
     with running_node() as node:
         for error in both_ways(engine(node, security()), "set", 0, b"k", VALUE, None, "always"):
             assert type(error) is AuthenticationFailed
@@ -123,7 +125,7 @@ def test_a_wrong_nonce_is_refused(guarded: RunningNode, nonce: bytes | None) -> 
     assert last_words(client)[:2] == (0, "authentication-failed")
 
 
-def test_a_large_request_may_come_right_behind_the_proof(guarded: RunningNode) -> None:
+def test_large_request_may_directly_follow_the_proof(guarded: RunningNode) -> None:
     nonce = new_nonce()
     client, hello = greeted(guarded, nonce)
     fields = hello[2]
@@ -133,7 +135,7 @@ def test_a_large_request_may_come_right_behind_the_proof(guarded: RunningNode) -
     client.close()
 
 
-def test_neither_an_overheard_proof_nor_the_nodes_own_is_good_again(guarded: RunningNode) -> None:
+def test_replayed_or_reflected_proof_is_refused(guarded: RunningNode) -> None:
     nonce = new_nonce()
     first, hello = greeted(guarded, nonce)
     fields = hello[2]
@@ -150,7 +152,7 @@ def test_neither_an_overheard_proof_nor_the_nodes_own_is_good_again(guarded: Run
     assert last_words(third)[:2] == (0, "authentication-failed")
 
 
-def test_a_stranger_may_not_send_large_frames(guarded: RunningNode) -> None:
+def test_unauthenticated_client_may_not_send_large_frames(guarded: RunningNode) -> None:
     client, _ = greeted(guarded, new_nonce())
     client.socket.sendall((HELLO_BYTES_MAX + 1).to_bytes(4, "big"))
     assert last_words(client)[:2] == (0, "protocol")
@@ -192,7 +194,7 @@ def test_many_calls_on_one_tls_connection(encrypted: RunningNode, certificates: 
     found.close()
 
 
-def test_a_certificate_of_strangers_is_not_accepted(encrypted: RunningNode, certificates: Certificates) -> None:
+def test_untrusted_certificate_is_refused(encrypted: RunningNode, certificates: Certificates) -> None:
     found = engine(encrypted, security(tls={"ca": certificates.strangers_ca}))
     for error in both_ways(found, "set", 0, b"k", VALUE, None, "always"):
         assert type(error) is AuthenticationFailed
@@ -228,7 +230,7 @@ def test_a_client_without_tls_learns_that_the_node_uses_it(encrypted: RunningNod
 
 
 @pytest.mark.slow
-def test_clients_that_must_show_a_certificate(certificates: Certificates) -> None:
+def test_required_client_certificates(certificates: Certificates) -> None:
     cert, key = certificates.issue("client", "client")
     foreign_cert, foreign_key = certificates.issue("foreign", "client", certificates.strangers)
     with running_node(**certificates.node_options(), tls_ca=certificates.ca) as node:
@@ -271,7 +273,7 @@ def test_sighup_reads_the_certificate_again(certificates: Certificates, tmp_path
 
 
 @pytest.mark.slow
-def test_who_stops_in_the_middle_of_the_tls_handshake_holds_no_place(certificates: Certificates) -> None:
+def test_stalled_tls_handshake_does_not_keep_its_slot(certificates: Certificates) -> None:
     """More of them than a node takes: the oldest are disconnected, and a client is served."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     hello = ssl.create_default_context(cafile=certificates.ca).wrap_bio(incoming, outgoing, server_hostname="localhost")

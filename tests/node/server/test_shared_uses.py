@@ -42,7 +42,7 @@ async def told(node: Follower, uses: SharedUses) -> list[tuple[str, Any]]:
     return node.sent
 
 
-def test_a_follower_tells_after_it_was_read(store_folder: Path) -> None:
+def test_follower_reports_its_reads_to_the_leader(store_folder: Path) -> None:
     store = open_store(store_folder, small_options(max_bytes=MIB))
     for number in range(100):
         put(store, b"page%d" % number, b"x" * 2_000)

@@ -60,7 +60,7 @@ def _is_served(engine: RemoteEngine) -> bool:
 
 
 @pytest.mark.slow
-def test_a_full_house() -> None:
+def test_five_hundred_connections() -> None:
     full_house(500)
 
 
@@ -80,7 +80,7 @@ def many_files(wanted: int) -> Iterator[int]:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.exhaustive
-def test_a_crowd() -> None:
+def test_ten_thousand_connections() -> None:
     """Ten thousand, or as many as this machine lets one process have."""
     in_use = len(os.listdir("/dev/fd"))  # by earlier tests of this process
     with many_files(10_500 + in_use) as limit:
@@ -108,7 +108,7 @@ def await_end(stream: socket.socket) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["plain", "tls", "within tls"])
 @pytest.mark.exhaustive
-def test_a_handshake_byte_by_byte_is_ended_and_holds_up_nobody(
+def test_slow_handshake_times_out_and_blocks_no_other_client(
     encrypted: tuple[RunningNode, Certificates], shared_node: RunningNode, kind: str
 ) -> None:
     node, certificates = encrypted if kind != "plain" else (shared_node, None)
@@ -213,7 +213,7 @@ def test_a_connection_that_is_half_open(node: RunningNode) -> None:
 # --- Versions
 
 
-def test_a_client_of_a_version_that_is_no_more(shared_node: RunningNode) -> None:
+def test_client_with_an_obsolete_protocol_version(shared_node: RunningNode) -> None:
     client = RawClient(shared_node.address, hello=False)
     client.send(("keyspace", 0, {"role": "client", "release": "0"}))
     request_id, code, sentence = client.receive()
@@ -224,7 +224,7 @@ def test_a_client_of_a_version_that_is_no_more(shared_node: RunningNode) -> None
 
 
 @pytest.mark.slow
-def test_a_node_of_a_version_that_this_client_does_not_know() -> None:
+def test_node_with_an_unknown_protocol_version() -> None:
     fields = {"node": "n1", "cluster": None, "databases": 1, "value_bytes_max": 1, "frame_bytes_max": 1, "release": "9"}
     answer = Encoder(2**14).encode(("keyspace", PROTOCOL_VERSION + 1, fields))
     with socket.create_server(("127.0.0.1", 0)) as listening:

@@ -32,7 +32,7 @@ PUSH = collection_call(0, "rpush", [b"t", b"x"])
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 2**63), st.lists(st.tuples(st.text(max_size=9), VALUES), max_size=5).map(tuple))
-def test_operations_come_back_as_they_were(log_ms: int, calls: Any) -> None:
+def test_operations_round_trip(log_ms: int, calls: Any) -> None:
     entry = Entry(7, 3, COMMANDS, pack_calls(log_ms, calls))
     found = logged_calls(entry)
     assert repr(found) == repr(LoggedCalls(7, log_ms, calls))  # also nan, and True is not 1
@@ -64,13 +64,13 @@ def test_other_entries_hold_no_operations(kind: int) -> None:
 
 
 @pytest.mark.parametrize("value", [2**64, object(), {1, 2}])
-def test_what_cannot_be_written_down_is_refused(value: Any) -> None:
+def test_unserializable_operations_are_refused(value: Any) -> None:
     with pytest.raises(InvalidArgument, match=r"cannot be encoded for the log.*Nothing was changed"):
         pack_calls(1, [("set", value)])
 
 
 @pytest.mark.parametrize("data", [b"", b"\x00", bytes((ENTRY_VERSION + 1,)) + pack_calls(1, [])[1:]])
-def test_rule_34_an_entry_of_an_unknown_version_is_not_guessed(data: bytes) -> None:
+def test_rule_34_entry_of_an_unknown_version_is_refused(data: bytes) -> None:
     with pytest.raises(BrokenInvariant, match=r"Entry 9 has version .* Upgrade this node"):
         logged_calls(Entry(9, 1, COMMANDS, data))
 
@@ -81,7 +81,7 @@ def test_rule_34_an_entry_that_cannot_be_read_stops_the_node(body: bytes) -> Non
         logged_calls(Entry(9, 1, COMMANDS, bytes((ENTRY_VERSION,)) + body))
 
 
-def test_rule_34_a_node_that_does_not_know_an_entry_stops_before_it_and_goes_on_after_an_upgrade(
+def test_rule_34_node_stops_at_an_unknown_entry_and_resumes_after_an_upgrade(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The others are of a newer release, and have turned its version on."""
@@ -125,7 +125,7 @@ def test_rule_34_the_version_rises_when_all_members_read_it_and_an_operation_nee
     assert version_of_next() == 2
 
 
-def test_rule_34_a_version_that_is_in_the_log_stays_when_a_member_is_not_met_again(cluster: Cluster) -> None:
+def test_rule_34_logged_version_is_kept_while_a_member_is_unreachable(cluster: Cluster) -> None:
     leader = cluster.leader()
     leader.entry_versions |= {follower.id: 2 for follower in cluster.followers()}
     leader.write(PUSH)

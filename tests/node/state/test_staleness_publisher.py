@@ -101,7 +101,7 @@ def node(tmp_path: Path) -> Node:
     return Node(tmp_path)
 
 
-def test_it_is_told_at_once_and_then_again_and_again(node: Node) -> None:
+def test_publishes_at_start_and_then_periodically(node: Node) -> None:
     node.publisher.start()
     node.turns.thread()
     assert node.told == Freshness(READABLE, os.getpid(), 3, 17, 1_000_000, 12, 5_000, node.life)
@@ -112,7 +112,7 @@ def test_it_is_told_at_once_and_then_again_and_again(node: Node) -> None:
     assert len(node.turns.timers) == 1
 
 
-def test_the_file_is_its_users_alone_and_never_changes_its_size(node: Node) -> None:
+def test_file_is_private_and_has_a_fixed_size(node: Node) -> None:
     node.publisher.start()
     node.turns.thread()
     first = node.path.stat()
@@ -123,13 +123,13 @@ def test_the_file_is_its_users_alone_and_never_changes_its_size(node: Node) -> N
 
 
 @pytest.mark.parametrize(("tick_ms", "interval_ms"), [(1, 20), (40, 40), (6_000, 200)])
-def test_how_often(tmp_path: Path, tick_ms: int, interval_ms: int) -> None:
+def test_publishing_interval(tmp_path: Path, tick_ms: int, interval_ms: int) -> None:
     node = Node(tmp_path, tick_ms)
     node.publisher.start()
     assert node.turns.timers[0][0] == interval_ms
 
 
-def test_a_store_that_is_not_to_be_shown(node: Node) -> None:
+def test_unavailable_store_is_published_as_unreadable(node: Node) -> None:
     node.seen = None
     node.publisher.start()
     node.turns.thread()
@@ -140,7 +140,7 @@ def test_a_store_that_is_not_to_be_shown(node: Node) -> None:
     assert node.told is not None and (node.told.flags, node.told.age_ms) == (READABLE, UNKNOWN_AGE_MS)
 
 
-def test_a_disk_that_hangs_holds_up_nobody(node: Node) -> None:
+def test_hanging_disk_does_not_block_the_loop(node: Node) -> None:
     node.publisher.start()
     for _ in range(10):
         node.turns.tick()
@@ -153,7 +153,7 @@ def test_a_disk_that_hangs_holds_up_nobody(node: Node) -> None:
     assert node.told.boot_ms == 9_000
 
 
-def test_a_disk_that_fails_is_no_reason_to_end(node: Node, caplog: pytest.LogCaptureFixture) -> None:
+def test_disk_error_does_not_stop_the_node(node: Node, caplog: pytest.LogCaptureFixture) -> None:
     node.path.mkdir()
     node.publisher.start()
     node.turns.thread()
@@ -173,7 +173,7 @@ def modes(folder: Path) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("shares", [True, False])
-def test_a_group_may_read_once_all_is_there(tmp_path: Path, shares: bool) -> None:
+def test_configured_group_gets_read_access(tmp_path: Path, shares: bool) -> None:
     tmp_path.chmod(0o700)
     store = tmp_path / "store-3"
     store.mkdir(mode=0o700)
@@ -197,7 +197,7 @@ def test_a_group_may_read_once_all_is_there(tmp_path: Path, shares: bool) -> Non
         assert modes(tmp_path)["store-3"] == "700", "once for each generation"
 
 
-def test_groups_are_named() -> None:
+def test_group_names_are_resolved() -> None:
     grp = pytest.importorskip("grp")
     own = grp.getgrgid(os.getgid())
     assert (group_id(own.gr_name), group_id(None)) == (own.gr_gid, None)
@@ -205,7 +205,7 @@ def test_groups_are_named() -> None:
         group_id("no such group")
 
 
-def test_the_end_is_told_and_nothing_after_it(node: Node) -> None:
+def test_stop_is_the_last_thing_published(node: Node) -> None:
     node.publisher.start()
     node.publisher.stop()
     node.publisher.stop()
@@ -217,13 +217,13 @@ def test_the_end_is_told_and_nothing_after_it(node: Node) -> None:
     assert node.turns.timers == []
 
 
-def test_an_end_before_the_beginning(node: Node) -> None:
+def test_stop_before_start(node: Node) -> None:
     node.publisher.stop()
     node.turns.thread()
     assert node.told is not None and node.told.flags == ENDED
 
 
-def test_the_first_word_is_there_before_anything_else_happens(tmp_path: Path) -> None:
+def test_begin_publishes_synchronously(tmp_path: Path) -> None:
     first, second = Node(tmp_path), Node(tmp_path)
     assert first.publisher.begin() is False
     assert first.told is not None and first.told.life == first.life
@@ -233,7 +233,7 @@ def test_the_first_word_is_there_before_anything_else_happens(tmp_path: Path) ->
     assert second.turns.work == second.turns.timers == []
 
 
-def test_a_disk_without_room_takes_the_word_of_the_life_before(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_previous_runs_file_is_removed_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first, second = Node(tmp_path), Node(tmp_path)
     first.publisher.begin()
 
@@ -249,14 +249,14 @@ def test_a_disk_without_room_takes_the_word_of_the_life_before(tmp_path: Path, m
     assert second.told is not None and second.told.life == second.life
 
 
-def test_a_node_does_not_serve_beside_a_word_that_stays(tmp_path: Path) -> None:
+def test_begin_fails_if_the_old_file_cannot_be_removed(tmp_path: Path) -> None:
     node = Node(tmp_path)
     node.path.mkdir()
     with pytest.raises(StorageError, match="neither replaced nor removed"):
         node.publisher.begin()
 
 
-def test_a_lone_store_that_cannot_be_read_is_not_shown(tmp_path: Path) -> None:
+def test_unreadable_standalone_store_is_published_as_unreadable(tmp_path: Path) -> None:
     class Broken:
         def file_number(self) -> int:
             return 5
@@ -272,7 +272,7 @@ def test_a_lone_store_that_cannot_be_read_is_not_shown(tmp_path: Path) -> None:
     assert (publisher.answer()["alone"], publisher.answer()["generation"]) == (True, 5)
 
 
-def test_another_life_does_not_write_into_the_file_of_the_one_before(tmp_path: Path) -> None:
+def test_new_run_does_not_write_to_the_previous_runs_file(tmp_path: Path) -> None:
     record = Freshness(READABLE, 1, 2, 3, 4, 5, 6, b"")
     first, second = FreshnessFile(tmp_path), FreshnessFile(tmp_path)
     assert first.life != second.life
@@ -289,7 +289,7 @@ def test_another_life_does_not_write_into_the_file_of_the_one_before(tmp_path: P
     second.close()
 
 
-def test_what_is_answered(node: Node, tmp_path: Path) -> None:
+def test_reply_describes_the_node_and_its_store(node: Node, tmp_path: Path) -> None:
     answer = node.publisher.answer()
     assert answer | {"life": b""} == {
         "folder": str(tmp_path),

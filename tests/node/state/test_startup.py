@@ -144,7 +144,7 @@ def test_rule_10_a_node_that_has_run_does_not_start_without_its_journal(host: Ho
         host.start()
 
 
-def test_what_was_opened_is_closed_when_the_start_fails(host: Host) -> None:
+def test_failed_start_closes_what_it_opened(host: Host) -> None:
     host.start()
     host.write(5, commit=4)
     host.apply(4)
@@ -160,7 +160,7 @@ def test_what_was_opened_is_closed_when_the_start_fails(host: Host) -> None:
 
 
 @pytest.mark.parametrize("power_cut", [False, True])
-def test_the_store_is_behind_the_journal(host: Host, power_cut: bool) -> None:
+def test_store_catches_up_with_the_journal(host: Host, power_cut: bool) -> None:
     host.start()
     host.write(9)
     host.apply(6)
@@ -202,7 +202,7 @@ def test_after_a_power_cut_the_store_is_made_from_the_newest_snapshot(host: Host
     assert value(machine) == sum_to(12) and journal.last_index() == 12
 
 
-def test_a_snapshot_of_which_the_journal_was_not_told_yet(host: Host) -> None:
+def test_snapshot_not_yet_recorded_in_the_journal_is_used(host: Host) -> None:
     _, _, snapshots = host.start()
     host.write(9)
     host.apply(7)
@@ -213,7 +213,7 @@ def test_a_snapshot_of_which_the_journal_was_not_told_yet(host: Host) -> None:
     assert (journal.first_index(), journal.last_index()) == (1, 9), "what is behind it stays"
 
 
-def test_a_damaged_snapshot_is_set_aside_and_the_one_before_counts(host: Host) -> None:
+def test_damaged_snapshot_is_set_aside_for_the_previous_one(host: Host) -> None:
     _, journal, snapshots = host.start()
     for last in (5, 9):
         host.write(last)
@@ -253,7 +253,7 @@ def test_a_received_snapshot_that_was_not_installed_does_not_count(host: Host, d
     assert [one.last_index for one in snapshots.kept] == [20]
 
 
-def test_rule_35_a_snapshot_whose_store_counts_already_is_taken_over_by_the_journal(host: Host, donor: Host) -> None:
+def test_rule_35_journal_adopts_an_installed_snapshot_after_a_kill(host: Host, donor: Host) -> None:
     machine, _, _ = host.start()
     host.write(3)
     host.apply(3)
@@ -266,7 +266,7 @@ def test_rule_35_a_snapshot_whose_store_counts_already_is_taken_over_by_the_jour
     assert journal.hard_state().commit == 20
 
 
-def test_rule_35_after_a_power_cut_too(host: Host, donor: Host) -> None:
+def test_rule_35_journal_adopts_an_installed_snapshot_after_a_power_cut(host: Host, donor: Host) -> None:
     """Its store is not believed, and made again from the same snapshot."""
     machine, _, _ = host.start()
     host.write(3)
@@ -278,7 +278,7 @@ def test_rule_35_after_a_power_cut_too(host: Host, donor: Host) -> None:
     assert (machine.applied_index, value(machine), journal.last_index()) == (20, sum_to(20), 20)
 
 
-def test_a_store_that_the_journal_has_left_behind_is_made_again(host: Host, donor: Host) -> None:
+def test_store_older_than_the_journal_is_rebuilt(host: Host, donor: Host) -> None:
     """The journal was restored, and the folder of the store is that of before: it was put back by hand."""
     _, journal, _ = host.start()
     host.write(3)
@@ -290,7 +290,7 @@ def test_a_store_that_the_journal_has_left_behind_is_made_again(host: Host, dono
     assert (machine.applied_index, value(machine), journal.first_index()) == (20, sum_to(20), 21)
 
 
-def test_a_store_from_nowhere_is_refused(host: Host, donor: Host) -> None:
+def test_store_ahead_of_journal_and_snapshots_is_refused(host: Host, donor: Host) -> None:
     machine, _, _ = host.start()
     host.write(3)
     made = receive(host, donor, 20)
@@ -320,7 +320,7 @@ def test_a_full_disk_at_the_start_says_so_and_changes_nothing(host: Host, donor:
 
 
 @pytest.mark.parametrize("on_stores", [False, True])
-def test_power_may_go_out_at_any_step_of_a_start(make_cluster: Make, on_stores: bool) -> None:
+def test_startup_survives_a_power_cut_at_any_step(make_cluster: Make, on_stores: bool) -> None:
     """A node that has to make its store again, and to finish an installation, is cut off at each step of that."""
     cluster = make_cluster(snapshot_entries=20, tail_entries=5, segment_bytes=8_192)
     leader = cluster.start()
@@ -377,7 +377,7 @@ def test_all_nodes_lose_their_power_at_once(make_cluster: Make) -> None:
     cluster.settle()
 
 
-def test_hosts_differ_from_simulated_disks_in_nothing_that_matters(tmp_path: Path) -> None:
+def test_startup_on_a_real_disk(tmp_path: Path) -> None:
     """The same on files of this machine."""
     disk = HostDisk(str(tmp_path))
     machine = Machine.open(disk, OPTIONS, "boot", Random(1), upkeep=False)

@@ -102,7 +102,7 @@ def test_a_new_machine_has_no_store_until_it_begins(host: Host) -> None:
     ("clean", "boot", "is_trusted"),
     [(True, "boot-1", True), (True, "boot-2", True), (False, "boot-1", True), (False, "boot-2", False)],
 )
-def test_a_store_is_trusted_in_its_boot_or_when_it_was_closed(
+def test_store_is_trusted_in_the_same_boot_or_after_a_clean_close(
     host: Host, clean: bool, boot: str, is_trusted: bool
 ) -> None:
     machine = host.begun()
@@ -121,7 +121,7 @@ def test_a_store_is_trusted_in_its_boot_or_when_it_was_closed(
         assert again.applied_index == 0 and not has(again, b"a")
 
 
-def test_what_a_power_cut_has_left_is_never_looked_at(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_is_never_opened_after_a_power_cut(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     machine = host.begun()
     write(machine, set_call(b"a"))
     snapshots = SnapshotStore(host.disk())
@@ -143,7 +143,7 @@ def test_what_a_power_cut_has_left_is_never_looked_at(host: Host, monkeypatch: p
     assert host.disk().list() == ["generation.json", "snapshots", "store-2"]
 
 
-def test_a_store_that_cannot_be_opened_is_made_again(host: Host) -> None:
+def test_store_that_cannot_be_opened_is_rebuilt(host: Host) -> None:
     machine = host.begun()
     write(machine, set_call(b"a"))
     machine.close(clean=True)
@@ -197,7 +197,7 @@ def test_reads_and_upkeep_are_at_log_time(host: Host) -> None:
     assert machine.store.read("exists", 0, b"a") is False, "the next store has the same clock"
 
 
-def test_a_plan_is_what_the_log_has_to_be_told(host: Host) -> None:
+def test_plan_lists_the_evictions_to_log(host: Host) -> None:
     machine = host.begun()
     value = val(b"x" * 2_000)
     write(machine, ("set_many", 0, [(b"k%04d" % number, value) for number in range(1_100)], None))
@@ -236,7 +236,7 @@ def test_a_copy_is_the_store_at_one_index(host: Host) -> None:
     assert other.digest() == machine.digest()
 
 
-def test_rule_35_a_snapshots_store_takes_the_place_of_the_one_that_counts(host: Host) -> None:
+def test_rule_35_installed_snapshot_replaces_the_current_store(host: Host) -> None:
     machine, snapshots = host.begun(), SnapshotStore(host.disk())
     write(machine, set_call(b"a"))
     snapshot, digest = take_snapshot(machine, snapshots), machine.digest()
@@ -254,7 +254,7 @@ def test_rule_35_a_snapshots_store_takes_the_place_of_the_one_that_counts(host: 
     assert host.open(boot="boot-2").is_trustworthy is False, "an installed store was not synced"
 
 
-def test_a_store_from_a_snapshot_knows_what_was_used(host: Host) -> None:
+def test_usage_scores_survive_a_snapshot_install(host: Host) -> None:
     machine, snapshots = host.begun(), SnapshotStore(host.disk())
     usage = machine.store._opened().usage
     usage.begin(OPTIONS.max_bytes, NOW_MS)
@@ -314,7 +314,7 @@ def test_a_crash_before_the_old_store_is_removed_leaves_the_new_one(
     assert host.disk().list() == ["generation.json", "snapshots", "store-2"]
 
 
-def test_a_script_gives_the_old_store_back(host: Host) -> None:
+def test_install_asks_a_running_script_to_release_the_old_store(host: Host) -> None:
     machine, snapshots = host.begun(), SnapshotStore(host.disk())
     write(machine, set_call(b"a"))
     snapshot = take_snapshot(machine, snapshots)
@@ -335,7 +335,7 @@ def test_a_script_gives_the_old_store_back(host: Host) -> None:
     assert has(machine, b"a")
 
 
-def test_reads_go_on_while_stores_are_replaced(host: Host) -> None:
+def test_reads_continue_while_stores_are_replaced(host: Host) -> None:
     machine, snapshots = host.begun(), SnapshotStore(host.disk())
     write(machine, set_call(b"a"))
     snapshot = take_snapshot(machine, snapshots)
@@ -379,7 +379,7 @@ print(record is not None, bool(before.flags & META_RETIRED), bool(after.flags & 
 """
 
 
-def test_another_process_reads_on_and_sees_the_mark(host: Host) -> None:
+def test_another_process_keeps_reading_and_sees_the_replaced_mark(host: Host) -> None:
     machine, snapshots = host.begun(boot=boot_id()), SnapshotStore(host.disk())
     write(machine, set_call(b"a"))
     snapshot = take_snapshot(machine, snapshots)
