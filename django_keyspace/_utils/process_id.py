@@ -6,34 +6,14 @@ forked child, even if C code forks without Python's hooks. On other systems, :fu
 
 from __future__ import annotations
 
-import mmap
 import os
-import sys
 from collections.abc import Callable
 
-_WIPE_ON_FORK = 18
-"""Linux's ``MADV_WIPEONFORK``, which ``mmap`` has no name for."""
-_NO_ADVICE = -1
-
-
-def wiped_on_fork() -> memoryview | None:
-    """Return an array of integers that is zeroed in each forked child, or None if the system does not support that."""
-    if sys.platform != "linux":
-        return None
-    page = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    try:
-        page.madvise(_WIPE_ON_FORK)
-    except OSError:  # before Linux 4.14
-        return None
-    try:
-        page.madvise(_NO_ADVICE)
-    except OSError:
-        return memoryview(page).cast("i")
-    return None  # an emulator that accepts any advice and ignores it
+from django_keyspace._platform import wiped_on_fork
 
 
 def make_process_id(kept: memoryview | None) -> Callable[[], int]:
-    """Return :func:`process_id`, which caches the id in the first item of an array from :func:`wiped_on_fork`."""
+    """Return :func:`process_id`, which caches the id in the first item of an array from ``wiped_on_fork``."""
     if kept is None:
         return os.getpid
 

@@ -19,6 +19,7 @@ import stat
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from django_keyspace._platform import HAS_FILE_MODES, is_mounted_read_only
 from django_keyspace._utils.textfiles import BYTES_MAX, plain_secret, without_comments
 from django_keyspace.exceptions import AuthenticationFailed, ConfigurationError
 
@@ -122,8 +123,8 @@ def _is_exposed(descriptor: int) -> bool:
     """Return whether other users of this host may read a secret's file, or write to it."""
     mode = os.fstat(descriptor).st_mode
     # Docker and Kubernetes mount secrets read-only, with modes such as 444 and 644.
-    is_read_only = not mode & _ANYBODY_MAY_WRITE or bool(os.fstatvfs(descriptor).f_flag & os.ST_RDONLY)
-    return bool(mode & _OTHERS_MAY_READ) and not is_read_only
+    is_read_only = not mode & _ANYBODY_MAY_WRITE or is_mounted_read_only(descriptor)
+    return HAS_FILE_MODES and bool(mode & _OTHERS_MAY_READ) and not is_read_only
 
 
 def secrets_of(secret: bytes) -> tuple[bytes, ...]:

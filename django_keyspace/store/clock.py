@@ -15,12 +15,11 @@ Tests of this package replace :func:`wall_ms` and :func:`boot_ms`.
 
 from __future__ import annotations
 
-import sys
 import time
-from collections.abc import Callable
-from functools import partial
 
-_BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", None)
+from django_keyspace._platform import boot_ns as boot_ns
+from django_keyspace._platform import real_time_ns
+from django_keyspace._platform import steady_s as steady_s
 
 _SAME_PACE_MS = 1000
 """Over so short a time the two clocks are taken to have run alike, which saves busy writers a system call."""
@@ -31,20 +30,8 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-boot_ns: Callable[[], int] = time.monotonic_ns if _BOOT_CLOCK is None else partial(time.clock_gettime_ns, _BOOT_CLOCK)
-"""The clock of :func:`boot_ms`, in nanoseconds."""
-
-
-steady_s: Callable[[], float] = partial(time.clock_gettime, time.CLOCK_MONOTONIC)
-"""Seconds of the monotonic clock, for waits and time limits. Tests that freeze time replace ``time.monotonic``, and a wait
-would never end; this one they leave alone."""
-
-
 def boot_ms() -> int:
-    """A clock that never goes back and is the same for all processes of the host, in milliseconds.
-
-    Linux counts time in suspend too; elsewhere the monotonic clock has to do.
-    """
+    """A clock that never goes back and is the same for all processes of the host, in milliseconds. It counts time in suspend."""
     return boot_ns() // 1_000_000
 
 
@@ -52,8 +39,6 @@ _AGREE_MS = 1000
 """A wall clock that is no further from the log clock is followed: it was corrected a little, or the clocks' speeds differ."""
 _DRAW = 1000
 """One part in so many of the time that passes, the log clock is drawn towards a wall clock that is further away."""
-_REAL_CLOCK = getattr(time, "CLOCK_REALTIME", 0) if sys.platform != "linux" else 5  # CLOCK_REALTIME_COARSE
-"""The host's time as packages that freeze time leave it."""
 
 
 def log_time(last_ms: int, last_boot_ms: int) -> tuple[int, int, int]:
@@ -93,13 +78,13 @@ def restarted(last_ms: int) -> tuple[int, int]:
     Returns:
         ``(log_time_ms, boot_ms)``, to be remembered.
     """
-    now_ms = time.clock_gettime_ns(_REAL_CLOCK) // 1_000_000 if is_frozen() else wall_ms()
+    now_ms = real_time_ns() // 1_000_000 if is_frozen() else wall_ms()
     return max(now_ms, last_ms), boot_ms()
 
 
 def is_frozen() -> bool:
     """Return whether a test has given this process another time than the host has."""
-    return abs(time.time_ns() - time.clock_gettime_ns(_REAL_CLOCK)) > _AGREE_MS * 1_000_000
+    return abs(time.time_ns() - real_time_ns()) > _AGREE_MS * 1_000_000
 
 
 def next_log_time(

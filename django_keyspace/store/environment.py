@@ -18,12 +18,13 @@ from typing import Any, Final, NamedTuple
 
 import lmdb
 
+from django_keyspace._platform import LMDB_ENGINE, free_disk_bytes, has_holes
 from django_keyspace.exceptions import ForeignStore, NoSpace
 from django_keyspace.operations import MODELS_BASE, Limits
 from django_keyspace.operations.results import StoreStatus
 from django_keyspace.store import clock
 from django_keyspace.store.concurrency.reader_table import ReaderTable
-from django_keyspace.store.errors import LostDescriptors, MissingDatabases, OutgrownFile, free_disk_bytes
+from django_keyspace.store.errors import LostDescriptors, MissingDatabases, OutgrownFile
 from django_keyspace.store.files.checkpoints import STAMP, STAMP_KEY, Checkpoints
 from django_keyspace.store.files.closed_descriptors import find_descriptors, lowest_free, protect_strangers
 from django_keyspace.store.files.disk_space import create_with_room, fill_holes
@@ -48,7 +49,6 @@ _DESCRIPTORS: Final = 3
 """LMDB opens the table of readers once and the data file twice."""
 _CHECKS_MAX: Final = 100
 """How often a reader tries to see the file as it was at one commit, while others go on writing."""
-_FILE_FORMAT_LMDB_1: Final = 1
 _AS_THE_FILE_IS: Any = None  # lmdb documents None; its stub says int
 
 _KEPT_KEYS: Final = (b"\0kept", b"\0kept-models")
@@ -211,7 +211,7 @@ class Environment:
             if not self._read_only:
                 create_with_room(path, READERS_BYTES)
         else:
-            if found.st_blocks * 512 < found.st_size:
+            if has_holes(found):
                 fill_holes(path, found.st_size)
 
     def _map(self, is_new: bool) -> lmdb.Environment:
@@ -228,7 +228,7 @@ class Environment:
                     readahead=False,
                     readonly=self._read_only,
                     create=not self._read_only,
-                    lib_version=_FILE_FORMAT_LMDB_1 if is_new else _AS_THE_FILE_IS,
+                    lib_version=LMDB_ENGINE if is_new else _AS_THE_FILE_IS,
                 )
             except lmdb.MemoryError:
                 if map_bytes <= MAP_BYTES_LEAST * 256:

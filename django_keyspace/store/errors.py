@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import errno
-import os
 import re
-import resource
 import shlex
 from typing import Final
 
 import lmdb
 
+from django_keyspace._platform import file_size_limit
+from django_keyspace._platform import free_disk_bytes as free_disk_bytes
 from django_keyspace.exceptions import DamagedStore, KeyspaceError, NoSpace, StorageError
 
 DAMAGE: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.VersionMismatchError)
@@ -70,12 +70,6 @@ def salvage_advice(path: str) -> str:
     )
 
 
-def free_disk_bytes(path: str) -> int:
-    """Bytes that this user may still write on the disk of a path."""
-    figures = os.statvfs(path)
-    return figures.f_bavail * figures.f_frsize
-
-
 def explain(error: lmdb.Error, path: str) -> KeyspaceError:
     """The error of ours for one of LMDB's.
 
@@ -102,7 +96,7 @@ def explain(error: lmdb.Error, path: str) -> KeyspaceError:
     has_no_room = isinstance(error, lmdb.DiskError) or code in _NO_ROOM
     if has_no_room or isinstance(error, lmdb.MapFullError) or code == errno.EIO:
         free_bytes = free_disk_bytes(path)
-        is_limited = resource.getrlimit(resource.RLIMIT_FSIZE)[0] != resource.RLIM_INFINITY
+        is_limited = file_size_limit() is not None
         if code == errno.EFBIG or (code == _SHORT_WRITE and is_limited and free_bytes > _FULL_BELOW_BYTES):
             return NoSpace(f"The store {path} cannot grow: {error}. Nothing was written. {advice(errno.EFBIG)}")
         if has_no_room or free_bytes < _FULL_BELOW_BYTES:

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import atexit
 import os
-import resource
 import threading
 import warnings
 from collections.abc import Callable
 from typing import Final
 
+from django_keyspace._platform import open_files_limit, register_at_fork
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.store.options import StoreOptions
 from django_keyspace.store.store import Store
@@ -75,7 +75,8 @@ def _before_opening() -> None:
 
 def _close_unused() -> None:
     """Make room for one more open store: close those whose last use is longest ago. Their next operation opens them again."""
-    most = min(_OPEN_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _FILES_PER_STORE)
+    files_max = open_files_limit()
+    most = _OPEN_MAX if files_max is None else min(_OPEN_MAX, files_max // _FILES_PER_STORE)
     in_use = [store for store in list(_stores.values()) if store.is_open and not store.options.replicated]
     if len(in_use) >= max(most, 1):
         in_use.sort(key=lambda store: store.last_used_ms)
@@ -120,5 +121,5 @@ def _after_fork_in_child() -> None:
     _quiet.clear()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
+register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
 atexit.register(shutdown_all)

@@ -9,7 +9,8 @@ import sys
 
 import pytest
 
-from django_keyspace._utils.process_id import make_process_id, process_id, wiped_on_fork
+from django_keyspace._platform import wiped_on_fork
+from django_keyspace._utils.process_id import make_process_id, process_id
 
 FORKS = """
 import ctypes, os

@@ -7,11 +7,11 @@ one. If several threads start at once, all but one exit.
 from __future__ import annotations
 
 import contextlib
-import os
 import threading
 import time
 from typing import Final
 
+from django_keyspace._platform import thread_exists
 from django_keyspace.store.clock import steady_s
 
 _EXIT_WAIT_S: Final = 1.0
@@ -101,5 +101,5 @@ class BackgroundThread:
 def _await_exit(native_id: int | None) -> None:
     """Wait until the operating system has removed the thread, which is slightly after ``join()`` returns."""
     ends_s = steady_s() + _EXIT_WAIT_S
-    while os.path.exists(f"/proc/self/task/{native_id}") and steady_s() < ends_s:
+    while thread_exists(native_id) and steady_s() < ends_s:
         time.sleep(0.0001)

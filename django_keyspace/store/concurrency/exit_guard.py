@@ -25,6 +25,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
+from django_keyspace._platform import CATCHES_SIGTERM, register_at_fork
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.store.clock import steady_s
 from django_keyspace.store.concurrency.background_thread import BackgroundThread
@@ -189,6 +190,8 @@ class ExitGuard(BackgroundThread):
 
 
 def _can_catch_sigterm() -> bool:
+    if not CATCHES_SIGTERM:
+        return False
     # Process 1 ignores SIGTERM, and under gevent or eventlet the thread could not run while another one computes.
     return not _get_handler(signal.SIGTERM) and os.getpid() != 1 and inspect.isbuiltin(select.select)
 
@@ -227,4 +230,4 @@ def _after_checkpoints(leave: Callable[..., Any]) -> Callable[..., Any]:
 
 
 exit_guard: Final = ExitGuard()
-os.register_at_fork(before=exit_guard.before_fork, after_in_child=exit_guard.after_fork_in_child)
+register_at_fork(before=exit_guard.before_fork, after_in_child=exit_guard.after_fork_in_child)

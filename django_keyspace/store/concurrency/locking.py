@@ -18,24 +18,22 @@ the outer write notices and starts over.
 from __future__ import annotations
 
 import errno
-import os
 import threading
 import time
 from collections.abc import Callable
-from fcntl import LOCK_EX, LOCK_NB, LOCK_UN, flock
 from functools import lru_cache, partial
 from typing import Any, Final
 
 import lmdb
 
+from django_keyspace._platform import LOCK_EXCLUSIVE, UNLOCK, flock, yield_processor
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import LockTimeout, StorageError
 from django_keyspace.store.clock import steady_s
 from django_keyspace.store.errors import advice
 from django_keyspace.store.files.closed_descriptors import close_unless_reused, identity_of
-from django_keyspace.store.files.file_ownership import create_file, move_up
+from django_keyspace.store.files.file_ownership import create_file, move_up, this_user
 
-_EXCLUSIVE_NOW = LOCK_EX | LOCK_NB
 _CLOSE_WAIT_S = 5.0
 _YIELDS: Final = 3
 """How often to yield the processor, perhaps to the lock's holder, before the first sleep."""
@@ -80,8 +78,7 @@ class WriterLock:
             self._file = move_up(create_file(path))
         except OSError as error:
             raise StorageError(
-                f"The lock file {path} cannot be opened by this user (uid {os.geteuid()}): {error.strerror}. "
-                f"{advice(error.errno)}"
+                f"The lock file {path} cannot be opened by {this_user()}: {error.strerror}. {advice(error.errno)}"
             ) from error
         self._identity = identity_of(self._file)
         self._closed = False
@@ -107,7 +104,7 @@ class WriterLock:
             self.overtaken = False
             self.restarts = restarts
             try:
-                flock(self._file, _EXCLUSIVE_NOW)
+                flock(self._file, LOCK_EXCLUSIVE)
             except BlockingIOError:
                 self._wait_for_file(wait_s)
             except OSError as error:
@@ -127,7 +124,7 @@ class WriterLock:
         self.overtaken = False
         self.restarts = 0
         try:
-            flock(self._file, _EXCLUSIVE_NOW)
+            flock(self._file, LOCK_EXCLUSIVE)
         except (OSError, ValueError) as error:  # held by another process, or closed: acquire() tells which
             reraise_interrupt(error)
             self._mutex.release()
@@ -141,7 +138,7 @@ class WriterLock:
             if self._closed:
                 self._close_file()
             else:
-                flock(self._file, LOCK_UN)
+                flock(self._file, UNLOCK)
             self._mutex.release()
 
     def check_reentry(self) -> None:
@@ -180,7 +177,7 @@ class WriterLock:
         self.overtaken = True
         self.abort()
         if not self._closed:
-            flock(self._file, LOCK_UN)
+            flock(self._file, UNLOCK)
 
     def resume(self, wait_s: float) -> None:
         """Acquire the file again if a reentrant call has released it. The calling thread holds the lock.
@@ -244,13 +241,13 @@ class WriterLock:
         yields, pause_s = 0, _SLEEP_S_MIN
         while True:
             try:
-                flock(self._file, _EXCLUSIVE_NOW)
+                flock(self._file, LOCK_EXCLUSIVE)
                 return
             except BlockingIOError:
                 pass
             if yields < _YIELDS:
                 yields += 1
-                os.sched_yield()
+                yield_processor()
                 continue
             left_s = ends_s - steady_s()
             if left_s <= 0:

@@ -7,9 +7,6 @@ open also locks the byte whose offset is its process id. LMDB 0.9 and 1.0 agree 
 from __future__ import annotations
 
 import contextlib
-import ctypes
-import errno
-import fcntl
 import mmap
 import os
 import struct
@@ -18,6 +15,7 @@ from typing import Any, Final
 
 import lmdb
 
+from django_keyspace._platform import READER_OWNER_FORMAT, is_range_locked, load_thread_id, lock_byte, open_file
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.store.files.closed_descriptors import (
     close_unless_reused,
@@ -27,7 +25,7 @@ from django_keyspace.store.files.closed_descriptors import (
 )
 
 _SLOT_BYTES: Final = 64
-_OWNER: Final = struct.Struct("@iP")
+_OWNER: Final = struct.Struct(READER_OWNER_FORMAT)
 """The process id and the thread id, which follow the transaction id in a slot."""
 _TRANSACTION: Final = struct.Struct("@N")
 _NO_TRANSACTION: Final = b"\xff" * _TRANSACTION.size
@@ -41,8 +39,7 @@ _PROCESS_IDS: Final = 2**22
 _POSITION: Final = 0x4B53_5250
 """Our descriptor stays at this position, which tells it from another file's more cheaply than ``fstat``."""
 
-# Not threading.get_ident: gevent replaces that.
-_thread_id: Final = ctypes.PYFUNCTYPE(ctypes.c_size_t)(("pthread_self", ctypes.PyDLL(None)))
+_thread_id: Final = load_thread_id()
 
 
 class ReaderTable:
@@ -65,13 +62,13 @@ class ReaderTable:
         self._holder: lmdb.Transaction | None = None
         self._owner = _OWNER.pack(self._pid, _PIN_THREAD)
         self._owner_at = self._transaction_at = slice(0)
-        self._file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        self._file = open_file(path, os.O_RDWR)
         found = os.fstat(self._file)
         self._identity = found.st_dev, found.st_ino
         self.descriptors = {self._file: self._identity}
         os.lseek(self._file, _POSITION, os.SEEK_SET)
         with contextlib.suppress(OSError):  # without the lock, others take this process for an earlier release
-            fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _PROCESS_IDS + self._pid)
+            lock_byte(self._file, _PROCESS_IDS + self._pid)
 
     def close(self) -> None:
         """Close the file."""
@@ -147,18 +144,21 @@ class ReaderTable:
     def _open_map(self) -> mmap.mmap:
         first = lowest_free()
         self._maps.extend(map(mmap.mmap, [self._file], [0]))  # in one step: an interrupt must not drop the map
+        os.lseek(self._file, _POSITION, os.SEEK_SET)  # on Windows, mapping moves it
         self.descriptors |= find_descriptors([self._identity], 1, first)
         return self._maps[0]
 
     def has_earlier_releases(self) -> bool:
         """Return whether a process of release 0.1, or another program, has the store open. Needs the writer lock."""
         try:
-            return not all(self._is_locked(_PROCESS_IDS + pid, 1) for pid in self._locked_bytes(1, _PROCESS_IDS))
+            return not all(
+                is_range_locked(self._file, _PROCESS_IDS + pid, 1) for pid in self._locked_bytes(1, _PROCESS_IDS)
+            )
         finally:
             os.lseek(self._file, _POSITION, os.SEEK_SET)
 
     def _locked_bytes(self, start: int, end: int) -> Iterator[int]:
-        if not self._is_locked(start, end - start):
+        if not is_range_locked(self._file, start, end - start):
             return
         if end - start == 1:
             yield start
@@ -166,13 +166,3 @@ class ReaderTable:
             middle = (start + end) // 2
             yield from self._locked_bytes(start, middle)
             yield from self._locked_bytes(middle, end)
-
-    def _is_locked(self, start: int, length: int) -> bool:
-        """Return whether another process has locked any byte of a range."""
-        os.lseek(self._file, start, os.SEEK_SET)
-        try:
-            os.lockf(self._file, os.F_TEST, length)
-        except OSError as error:
-            reraise_interrupt(error)
-            return error.errno in (errno.EACCES, errno.EAGAIN)
-        return False

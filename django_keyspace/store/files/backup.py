@@ -1,4 +1,4 @@
-"""A copy of a store while it is used: LMDB writes it into a socket on a thread of its own, the caller reads pieces.
+"""A copy of a store while it is used: LMDB writes it into a channel on a thread of its own, the caller reads pieces.
 
 The copy is compact, and it is the state of one read transaction: what the caller reads in that transaction, such as the applied
 index, is true of the copy. The transaction keeps old pages alive for as long as the copy takes.
@@ -6,9 +6,7 @@ index, is true of the copy. The transaction keeps old pages alive for as long as
 
 from __future__ import annotations
 
-import contextlib
 import logging
-import socket
 from collections.abc import Callable, Iterator
 from queue import SimpleQueue
 from threading import Thread
@@ -16,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import lmdb
 
+from django_keyspace._platform import Channel
 from django_keyspace.exceptions import KeyspaceError, StorageError
 from django_keyspace.store.errors import explain
 
@@ -48,7 +47,7 @@ class StoreCopy:
         self._read = read
         self._begun: SimpleQueue[Any] = SimpleQueue()
         self._error: KeyspaceError | None = None
-        self._receiving, self._sending = socket.socketpair()  # unlike a pipe, it can be shut by a third thread
+        self._channel = Channel()
         self._cancelled = False
         self._thread = Thread(target=self._run, name="keyspace-copy", daemon=True)
 
@@ -68,7 +67,7 @@ class StoreCopy:
         self._end()
 
     def __iter__(self) -> Iterator[bytes]:
-        while piece := self._receiving.recv(PIECE_BYTES):
+        while piece := self._channel.receive(PIECE_BYTES):
             yield piece
         self._thread.join()
         if self._cancelled:
@@ -81,14 +80,13 @@ class StoreCopy:
     def cancel(self) -> None:
         """End it early; may be called from another thread. Returns when its transaction has ended."""
         self._cancelled = True
-        with contextlib.suppress(OSError):
-            self._receiving.shutdown(socket.SHUT_RDWR)  # LMDB's next write fails, and the reader finds the end
+        self._channel.cancel()
         self._thread.join()
 
     def _end(self) -> None:
         self._store.handle.copies.discard(self)
         self.cancel()
-        self._receiving.close()
+        self._channel.close()
 
     def _run(self) -> None:
         store = self._store
@@ -98,7 +96,7 @@ class StoreCopy:
             try:
                 with environment.begin_checked() as transaction:
                     self._begun.put(self._read(transaction))
-                    environment.lmdb.copyfd(self._sending.fileno(), compact=True, txn=transaction)
+                    environment.lmdb.copyfd(self._channel.descriptor, compact=True, txn=transaction)
             finally:
                 store.gate.leave()
         except lmdb.Error as error:
@@ -109,5 +107,5 @@ class StoreCopy:
             logger.exception("A copy of %s failed.", store.path)
             self._error = StorageError(f"The store {store.path} could not be copied: {error}.")
         finally:
-            self._sending.close()
+            self._channel.finish()
             self._begun.put(None)

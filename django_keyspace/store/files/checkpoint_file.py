@@ -5,7 +5,6 @@ The file is one record with a checksum. It fits into a sector and is overwritten
 
 from __future__ import annotations
 
-import fcntl
 import os
 import struct
 import time
@@ -13,16 +12,16 @@ from typing import Final, NamedTuple
 
 import lmdb
 
+from django_keyspace._platform import LOCK_EXCLUSIVE, UNLOCK, flock, pwrite, sync_data, sync_folder
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.store.clock import steady_s
-from django_keyspace.store.files.file_ownership import create_file, sync_folder
+from django_keyspace.store.files.file_ownership import create_file
 from django_keyspace.store.files.page_check import ROOTS_BYTES, LmdbFile
 
 FORMAT: Final = 1
 _RECORD: Final = struct.Struct(f"<HQ{ROOTS_BYTES}s28s")
 _CHECKSUM: Final = struct.Struct("<I")
 _LOCK_WAIT_S: Final = 2.0
-_sync_data: Final = getattr(os, "fdatasync", os.fsync)
 
 
 class Checkpoint(NamedTuple):
@@ -81,9 +80,9 @@ def save_checkpoint(path: str, checkpoint: Checkpoint, previous: Checkpoint | No
         found = read_checkpoint(path)
         if found is None or found == previous or found.transaction < checkpoint.transaction:
             record = _RECORD.pack(FORMAT, *checkpoint)
-            os.pwrite(descriptor, record + _CHECKSUM.pack(crc32(record)), 0)
-        fcntl.flock(descriptor, fcntl.LOCK_UN)  # a process that freezes in the sync must not block others
-        _sync_data(descriptor)
+            pwrite(descriptor, record + _CHECKSUM.pack(crc32(record)), 0)
+        flock(descriptor, UNLOCK)  # a process that freezes in the sync must not block others
+        sync_data(descriptor)
         if previous is None:
             sync_folder(os.path.dirname(path))
     finally:
@@ -94,7 +93,7 @@ def _lock(descriptor: int) -> None:
     ends_s = steady_s() + _LOCK_WAIT_S
     while True:
         try:
-            return fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return flock(descriptor, LOCK_EXCLUSIVE)
         except BlockingIOError:
             if steady_s() > ends_s:
                 raise

@@ -6,13 +6,13 @@ Closing by number would then close an unrelated file.
 
 from __future__ import annotations
 
-import fcntl
 import mmap
 import os
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final
 
+from django_keyspace._platform import duplicate_above
 from django_keyspace._utils.file_identity import Identity as Identity
 from django_keyspace._utils.file_identity import identity_of as identity_of
 
@@ -45,7 +45,7 @@ def find_descriptors(files: Collection[Identity], count: int, first: int) -> dic
 
 def lowest_free() -> int:
     """The number that the next descriptor will get."""
-    descriptor = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
+    descriptor = os.open(os.devnull, os.O_RDONLY)
     os.close(descriptor)
     return descriptor
 
@@ -56,13 +56,12 @@ def protect_strangers(descriptors: Mapping[int, Identity]) -> Iterator[None]:
     kept = []
     for descriptor, identity in descriptors.items():
         if identity_of(descriptor) not in (identity, None):
-            flags = fcntl.fcntl(descriptor, fcntl.F_GETFD)
-            kept.append((descriptor, fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, 3), flags))
+            kept.append((descriptor, duplicate_above(descriptor, 3), os.get_inheritable(descriptor)))
     try:
         yield
     finally:
-        for descriptor, copy, flags in kept:
-            os.dup2(copy, descriptor, inheritable=not flags & fcntl.FD_CLOEXEC)
+        for descriptor, copy, is_inheritable in kept:
+            os.dup2(copy, descriptor, inheritable=is_inheritable)
             os.close(copy)
 
 

@@ -15,11 +15,11 @@ import os
 
 import lmdb
 
+from django_keyspace._platform import free_disk_bytes, sync_file, sync_folder
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.store.environment import READERS_BYTES, Environment
-from django_keyspace.store.errors import free_disk_bytes
 from django_keyspace.store.files.disk_space import create_with_room
-from django_keyspace.store.files.file_ownership import create_file, sync_folder
+from django_keyspace.store.files.file_ownership import create_file
 from django_keyspace.store.files.folder import DATA_FILE, NEW_SUFFIX, READERS_FILE
 
 logger = logging.getLogger("django_keyspace.store")
@@ -91,7 +91,7 @@ def copy_data(environment: Environment, path: str) -> bool:
     descriptor = create_file(path)
     try:
         environment.lmdb.copyfd(descriptor, compact=True)
-        os.fsync(descriptor)
+        sync_file(descriptor)
     except BaseException:
         os.remove(path)
         raise

@@ -8,15 +8,21 @@ allows that its own free pages are enough.
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
-import resource
 from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
+from django_keyspace._platform import (
+    allocated_bytes,
+    file_size_limit,
+    free_disk_bytes,
+    open_file,
+    preallocate,
+    pwrite,
+    replace_file,
+)
 from django_keyspace._utils.interrupts import reraise_interrupt
-from django_keyspace.store.errors import free_disk_bytes
 from django_keyspace.store.files.file_ownership import create_file, ignore_os_errors
 from django_keyspace.store.files.folder import DATA_FILE, RESERVE_FILE
 
@@ -27,7 +33,6 @@ _IN_A_ROW_S: Final = 0.5
 _SMALL_BYTES: Final = 2**30
 """A disk with less free room than that gets a reserve."""
 _PART_FOR_DATA: Final = 3 / 4
-_UNSUPPORTED: Final = (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)
 
 
 def room_for_store(folder: str) -> int:
@@ -42,13 +47,13 @@ def room_for_store(folder: str) -> int:
     """
     taken = 0
     with contextlib.suppress(FileNotFoundError):
-        taken = os.stat(os.path.join(folder, DATA_FILE)).st_blocks * 512
+        taken = allocated_bytes(os.path.join(folder, DATA_FILE))
     place = os.path.abspath(folder)
     while not os.path.exists(place) and place != os.path.dirname(place):
         place = os.path.dirname(place)
     room_bytes = taken + free_disk_bytes(place)
-    file_bytes_max = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
-    if file_bytes_max != resource.RLIM_INFINITY:
+    file_bytes_max = file_size_limit()
+    if file_bytes_max is not None:
         room_bytes = min(room_bytes, file_bytes_max)
     return int(room_bytes * _PART_FOR_DATA)
 
@@ -108,7 +113,7 @@ class DiskLimit:
         if self._refusals > _REFUSALS_MAX:
             return None
         # A file that is mostly free has pages enough for the next attempts: evicting would not help them.
-        taken = os.stat(os.path.join(self._folder, DATA_FILE)).st_blocks * 512
+        taken = allocated_bytes(os.path.join(self._folder, DATA_FILE))
         self._limit_bytes = max(data_bytes - self._refusals * _step_bytes(data_bytes) // _REFUSALS_MAX, taken // 2)
         return self._limit_bytes
 
@@ -140,7 +145,7 @@ def create_with_room(path: str, size_bytes: int) -> None:
     descriptor = create_file(temporary)
     try:
         _take_room(descriptor, size_bytes)
-        os.replace(temporary, path)
+        replace_file(temporary, path)
     except BaseException:
         os.remove(temporary)
         raise
@@ -150,7 +155,7 @@ def create_with_room(path: str, size_bytes: int) -> None:
 
 def fill_holes(path: str, size_bytes: int) -> None:
     """Give a file the blocks that it lacks. Raises OSError if the disk has no room."""
-    descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+    descriptor = open_file(path, os.O_RDWR)
     try:
         _take_room(descriptor, size_bytes)
     finally:
@@ -158,11 +163,6 @@ def fill_holes(path: str, size_bytes: int) -> None:
 
 
 def _take_room(descriptor: int, size_bytes: int) -> None:
-    try:
-        os.posix_fallocate(descriptor, 0, size_bytes)
-    except (AttributeError, OSError) as error:
-        if isinstance(error, OSError) and error.errno not in _UNSUPPORTED:
-            raise
-        # Where that is unknown, a new file is written in full. An old one has been written to: it is left as it is.
-        if os.fstat(descriptor).st_size < size_bytes:
-            os.pwrite(descriptor, bytes(size_bytes), 0)
+    # Without preallocation, a new file is written in full. An old one has been written to: it is left as it is.
+    if not preallocate(descriptor, size_bytes) and os.fstat(descriptor).st_size < size_bytes:
+        pwrite(descriptor, bytes(size_bytes), 0)

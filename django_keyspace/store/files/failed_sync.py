@@ -7,9 +7,10 @@ a sync after that says anything about the disk.
 
 from __future__ import annotations
 
-import errno
 import os
 from typing import Final
+
+from django_keyspace._platform import data_ranges, open_file, pread, pwrite, sync_file
 
 _PIECE_BYTES: Final = 1024 * 1024
 
@@ -20,22 +21,11 @@ def write_anew(path: str) -> None:
     Raises:
         OSError: the disk has failed again.
     """
-    descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+    descriptor = open_file(path, os.O_RDWR)
     try:
-        end = os.fstat(descriptor).st_size
-        position = 0
-        while (position := _seek(descriptor, position, os.SEEK_DATA, end, position)) < end:
-            hole = _seek(descriptor, position, os.SEEK_HOLE, end, end)
-            data = os.pread(descriptor, min(_PIECE_BYTES, hole - position), position)
-            position += os.pwrite(descriptor, data, position)
-        os.fsync(descriptor)
+        for position, end in data_ranges(descriptor):
+            while position < end and (data := pread(descriptor, min(_PIECE_BYTES, end - position), position)):
+                position += pwrite(descriptor, data, position)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
-
-
-def _seek(descriptor: int, position: int, what: int, end: int, unknown: int) -> int:
-    """Return where the next data, or the next hole, begins; ``unknown`` if the file system cannot tell."""
-    try:
-        return os.lseek(descriptor, position, what)
-    except OSError as error:
-        return end if error.errno == errno.ENXIO else unknown

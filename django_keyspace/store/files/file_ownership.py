@@ -13,20 +13,18 @@ otherwise print into the file.
 from __future__ import annotations
 
 import contextlib
-import errno
-import fcntl
 import os
 import stat
 from collections.abc import Iterator
 from typing import Final
 
+from django_keyspace._platform import change_mode, change_owner, duplicate_above, open_file, user_id
+from django_keyspace._platform import sync_folder as sync_folder
 from django_keyspace._utils.interrupts import reraise_interrupt
 
 _STANDARD_FILES: Final = 3
 _HIGH_NUMBER: Final = 512
 _FOR_THE_GROUP: Final = stat.S_IRGRP | stat.S_IWGRP
-_SYNCS_NO_FOLDERS: Final = (errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EBADF)
-"""Errors of file systems that cannot sync a folder, such as the shared folders of virtual machines."""
 
 
 @contextlib.contextmanager
@@ -43,7 +41,7 @@ def create_file(path: str, flags: int = os.O_RDWR | os.O_CREAT, mode: int = 0o60
 
     Arguments:
         path: the file.
-        flags: with ``os.O_CREAT``; ``os.O_CLOEXEC`` is added.
+        flags: with ``os.O_CREAT``.
         mode: of a new file.
         for_path: the file whose place it will take, if root owns the folder itself: then that file's owner stays.
     Returns:
@@ -52,20 +50,19 @@ def create_file(path: str, flags: int = os.O_RDWR | os.O_CREAT, mode: int = 0o60
         OSError: it cannot be opened.
     """
     occupy_standard_files()
-    flags |= os.O_CLOEXEC
     try:
         # Only a file that was made here is given away: an existing one could be a link to another user's file.
-        descriptor = os.open(path, flags | os.O_EXCL, mode)
+        descriptor = open_file(path, flags | os.O_EXCL, mode)
     except FileExistsError:
         if flags & os.O_EXCL:
             raise
-        return os.open(path, flags, mode)
+        return open_file(path, flags, mode)
     owner = _owner_to_be(path, for_path)
     with ignore_os_errors():  # a file system without owners
         if owner is not None:
-            os.fchown(descriptor, *owner)
+            change_owner(descriptor, *owner)
         if _is_shared(path):
-            os.fchmod(descriptor, mode | _FOR_THE_GROUP)
+            change_mode(descriptor, mode | _FOR_THE_GROUP)
     return descriptor
 
 
@@ -92,18 +89,6 @@ def make_folders(path: str, mode: int = 0o700) -> None:
             sync_folder(parent)
 
 
-def sync_folder(path: str) -> None:
-    """Bring the names in a folder to the disk: a new file may be gone after a power cut without that. Raises OSError."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        if error.errno not in _SYNCS_NO_FOLDERS:
-            raise
-    finally:
-        os.close(descriptor)
-
-
 def give_to_owner(path: str) -> None:
     """Give a file, socket or folder to the owner of the folder that it lies in, if root runs this; and a file to its group.
 
@@ -113,10 +98,10 @@ def give_to_owner(path: str) -> None:
     with contextlib.suppress(OSError):  # a file system without owners, or there is no such file
         found = os.lstat(path)
         if owner is not None and found.st_uid != owner[0] and (found.st_nlink == 1 or stat.S_ISDIR(found.st_mode)):
-            os.chown(path, *owner, follow_symlinks=False)
-        is_own = found.st_uid == os.geteuid() or owner is not None
+            change_owner(path, *owner)
+        is_own = found.st_uid == user_id() or owner is not None
         if is_own and stat.S_ISREG(found.st_mode) and found.st_nlink == 1 and _is_shared(path):
-            os.chmod(path, stat.S_IMODE(found.st_mode) | _FOR_THE_GROUP)
+            change_mode(path, stat.S_IMODE(found.st_mode) | _FOR_THE_GROUP)
 
 
 def occupy_standard_files() -> None:
@@ -134,10 +119,15 @@ def move_up(descriptor: int) -> int:
     when it is used.
     """
     with contextlib.suppress(OSError):  # the process may open too few files
-        moved = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, _HIGH_NUMBER)
+        moved = duplicate_above(descriptor, _HIGH_NUMBER)
         os.close(descriptor)
         return moved
     return descriptor
+
+
+def this_user() -> str:
+    """Return the words for the current user in a message."""
+    return "this user" if user_id() is None else f"this user (uid {user_id()})"
 
 
 def _is_shared(path: str) -> bool:
@@ -148,7 +138,7 @@ def _is_shared(path: str) -> bool:
 
 def _owner_to_be(path: str, for_path: str = "") -> tuple[int, int] | None:
     """Return the user and group to give a file to, or None if it needs no new owner."""
-    if os.geteuid() != 0:
+    if user_id() != 0:
         return None
     try:
         found = os.stat(os.path.dirname(os.path.abspath(path)))

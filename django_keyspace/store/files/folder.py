@@ -14,16 +14,21 @@ import copy
 import json
 import logging
 import os
-import subprocess
-import sys
 import uuid
 from dataclasses import asdict, dataclass
-from functools import cache
-from pathlib import Path
 from typing import Final
 
 import lmdb
 
+from django_keyspace._platform import (
+    is_mounted_read_only,
+    read_boot_id,
+    remove_file,
+    replace_file,
+    sync_file,
+    sync_folder,
+)
+from django_keyspace._platform import process_space as process_space
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import DamagedStore, ForeignStore, StorageError, UncleanStore
 from django_keyspace.store import clock
@@ -35,8 +40,9 @@ from django_keyspace.store.files.file_ownership import (
     give_to_owner,
     make_folders,
     occupy_standard_files,
-    sync_folder,
+    this_user,
 )
+from django_keyspace.store.files.open_elsewhere import READERS_FILE as READERS_FILE
 from django_keyspace.store.files.open_elsewhere import is_in_use, is_present
 from django_keyspace.store.files.page_check import LmdbFile, write_roots
 
@@ -44,7 +50,6 @@ logger = logging.getLogger("django_keyspace.store")
 
 FORMAT: Final = 1
 DATA_FILE: Final = "data.mdb"
-READERS_FILE: Final = "lock.mdb"
 LOCK_FILE: Final = "keyspace.lock"
 STATE_FILE: Final = "keyspace.json"
 CHECKPOINT_FILE: Final = "keyspace.checkpoint"
@@ -95,35 +100,18 @@ class FolderState:
 
 
 def boot_id() -> str:
-    """Return the kernel's id of this boot on Linux and macOS, or an empty string elsewhere.
+    """Return the id of this boot of the machine, or an empty string if the system does not tell.
 
     Raises:
         StorageError: the process is out of file descriptors.
     """
     try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return read_boot_id()
     except OSError as error:
         if error.errno in OUT_OF_FILES:
             # A cache whose boot seems to be another one may be emptied.
             raise StorageError(f"The boot id of this machine cannot be read: {error}. {advice(error.errno)}") from error
-        return _darwin_boot_id() if sys.platform == "darwin" else ""
-
-
-def process_space() -> str:
-    """Return the id of this process's pid namespace, or an empty string if it is unknown.
-
-    LMDB knows its readers by process id alone: only processes of one namespace may have a store open.
-    """
-    try:
-        return os.readlink("/proc/self/ns/pid")
-    except OSError:
         return ""
-
-
-@cache
-def _darwin_boot_id() -> str:
-    command = ["/usr/sbin/sysctl", "-n", "kern.bootsessionuuid"]
-    return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
 
 
 class Folder:
@@ -161,14 +149,14 @@ class Folder:
                 f"The folder {self.path} cannot be created: {error.strerror}. Correct the permissions of its parent, or "
                 "choose another folder."
             ) from error
-        if os.statvfs(self.path).f_flag & os.ST_RDONLY:
+        if is_mounted_read_only(self.path):
             raise StorageError(
                 f"The folder {self.path} is on a disk that is mounted read-only, and even readers need write access. Remount it "
                 "for writing, or choose another folder. Linux also remounts read-only after disk errors: see the system log."
             )
         if not os.access(self.path, os.W_OK | os.X_OK):
             raise StorageError(
-                f"The folder {self.path} cannot be written by this user (uid {os.geteuid()}). Correct its owner or "
+                f"The folder {self.path} cannot be written by {this_user()}. Correct its owner or "
                 "permissions; even readers need write access."
             )
         for name in _FILES:
@@ -291,10 +279,10 @@ class Folder:
             raise self._unclean()
         self.last_write_ms = self._last_known_ms()
         with contextlib.suppress(FileNotFoundError):
-            os.remove(self.file(RESERVE_FILE))  # the disk may be full
+            remove_file(self.file(RESERVE_FILE))  # the disk may be full
         self._change(boot_id=_RECOVERING)
         with contextlib.suppress(FileNotFoundError):
-            os.remove(self.file(READERS_FILE))  # it names the last commit
+            remove_file(self.file(READERS_FILE))  # it names the last commit
         write_roots(self.file(DATA_FILE), checkpoint.roots)
 
     @property
@@ -345,7 +333,7 @@ class Folder:
 
     def is_in_use(self) -> bool:
         """Return whether another process has the store open. This process must not."""
-        return is_in_use(self.path, self.file(READERS_FILE))
+        return is_in_use(self.path)
 
     def identities(self) -> tuple[tuple[int, int], ...]:
         """Device and inode of the files that all processes have to share; zeros for one that is missing."""
@@ -378,7 +366,7 @@ class Folder:
         if self.holds_kept_records():
             raise self._damaged(reason)
         with contextlib.suppress(FileNotFoundError):
-            os.replace(self.file(DATA_FILE), self.file(DATA_FILE + DAMAGED_SUFFIX))
+            replace_file(self.file(DATA_FILE), self.file(DATA_FILE + DAMAGED_SUFFIX))
         self._remove_data()
         # Last: a logging filter may use the cache, and would meet the damage again.
         logger.error(
@@ -416,7 +404,7 @@ class Folder:
             self.write_anew()
             self._has_unnoted_failure = False
             with contextlib.suppress(FileNotFoundError):
-                os.remove(self.file(FAILED_SYNC_FILE))
+                remove_file(self.file(FAILED_SYNC_FILE))
         self._change(clean=True)
 
     def has_failed_sync(self) -> bool:
@@ -487,13 +475,13 @@ class Folder:
         temporary = f"{path}.new"
         try:
             with contextlib.suppress(FileNotFoundError):
-                os.remove(temporary)  # that of a process that was killed, perhaps another user's
+                remove_file(temporary)  # that of a process that was killed, perhaps another user's
             with open(create_file(temporary, os.O_WRONLY | os.O_CREAT, for_path=path), "w", encoding="utf-8") as file:
                 json.dump(asdict(state), file, indent=1)
                 file.write("\n")
                 file.flush()
-                os.fsync(file.fileno())
-            os.replace(temporary, path)
+                sync_file(file.fileno())
+            replace_file(temporary, path)
             sync_folder(self.path)
         except OSError as error:
             reraise_interrupt(error)
@@ -544,6 +532,6 @@ class Folder:
             )
         for name in (DATA_FILE, READERS_FILE, FAILED_SYNC_FILE, CHECKPOINT_FILE):
             with contextlib.suppress(FileNotFoundError):
-                os.remove(self.file(name))
+                remove_file(self.file(name))
         self.state.made = False
         self.save()

@@ -9,15 +9,15 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 from collections.abc import Callable
 from typing import Final
 
+from django_keyspace._platform import LOCK_EXCLUSIVE, LOCK_SHARED, LOCKS_FOLDERS, flock, lock_byte, open_file
 from django_keyspace.store.errors import OUT_OF_FILES
 from django_keyspace.store.files.closed_descriptors import Identity, close_unless_reused, identity_of
 
-_NOW: Final = fcntl.LOCK_NB
+READERS_FILE: Final = "lock.mdb"
 
 
 class Presence:
@@ -31,9 +31,9 @@ class Presence:
         self._folder = -1
         self._identity: Identity | None = None
         with contextlib.suppress(OSError):  # a file system without such locks
-            self._folder = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            self._folder = open_file(_lockable(path), os.O_RDONLY)
             self._identity = identity_of(self._folder)
-            fcntl.flock(self._folder, fcntl.LOCK_SH | _NOW)
+            flock(self._folder, LOCK_SHARED)
 
     def close(self) -> None:
         """Give the lock up."""
@@ -41,40 +41,41 @@ class Presence:
         close_unless_reused(folder, self._identity)
 
 
-def is_in_use(path: str, readers_file: str) -> bool:
+def is_in_use(path: str) -> bool:
     """Return True if another process has the store open.
 
     This process must not: closing LMDB's table of readers would drop LMDB's own locks on it.
 
     Arguments:
         path: the store's folder.
-        readers_file: path of LMDB's table of readers, which processes of any release lock.
     Raises:
         OSError: no more files can be opened now.
     """
-    return is_present(path) or _is_locked(readers_file, os.O_RDWR, _lock_first_byte)
+    # Processes of any release lock the first byte of LMDB's table of readers.
+    return is_present(path) or _is_locked(os.path.join(path, READERS_FILE), os.O_RDWR, lock_byte, 0)
 
 
 def is_present(path: str) -> bool:
     """Return True if any process, this one included, holds a :class:`Presence` on a folder."""
-    return _is_locked(path, os.O_RDONLY, fcntl.flock)
+    return _is_locked(_lockable(path), os.O_RDONLY, flock, LOCK_EXCLUSIVE)
 
 
-def _is_locked(path: str, flags: int, lock: Callable[[int, int], object]) -> bool:
+def _lockable(path: str) -> str:
+    """Return the folder, or on Windows a file that cannot leave it while the store is open."""
+    return path if LOCKS_FOLDERS else os.path.join(path, READERS_FILE)
+
+
+def _is_locked(path: str, flags: int, lock: Callable[[int, int], object], argument: int) -> bool:
     try:
-        descriptor = os.open(path, flags | os.O_CLOEXEC)
+        descriptor = open_file(path, flags)
     except OSError as error:
         if error.errno in OUT_OF_FILES:
             raise
         return False
     try:
-        lock(descriptor, fcntl.LOCK_EX | _NOW)
+        lock(descriptor, argument)
     except OSError as error:
         return error.errno in (errno.EAGAIN, errno.EACCES)
     finally:
         os.close(descriptor)
     return False
-
-
-def _lock_first_byte(descriptor: int, how: int) -> None:
-    fcntl.lockf(descriptor, how, 1, 0)

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple, Self
 
 import lmdb
 
+from django_keyspace._platform import open_file, pread, pwrite, sync_file
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.store.clock import steady_s
 
@@ -66,8 +67,8 @@ def write_roots(path: str, roots: bytes) -> None:
     _, version, free, *_ = _META.unpack(roots)
     with open(path, "r+b", buffering=0) as file:
         for number in range(_METAS):
-            os.pwrite(file.fileno(), roots, number * _DATABASE.unpack(free)[0] + _LAYOUTS[version].header.size)
-        os.fsync(file.fileno())
+            pwrite(file.fileno(), roots, number * _DATABASE.unpack(free)[0] + _LAYOUTS[version].header.size)
+        sync_file(file.fileno())
 
 
 def checked_copy(pieces: Iterable[bytes], damaged: Exception) -> Iterator[bytes]:
@@ -114,7 +115,7 @@ class LmdbFile:
     """
 
     def __init__(self, path: str, roots: bytes | None = None) -> None:
-        self._file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        self._file = open_file(path, os.O_RDONLY)
         try:
             self._use(roots or self._latest_roots())
         except BaseException:
@@ -128,7 +129,7 @@ class LmdbFile:
         os.close(self._file)
 
     def _latest_roots(self) -> bytes:
-        start = os.pread(self._file, 64, 0)
+        start = pread(self._file, 64, 0)
         version = next((version for version, layout in _LAYOUTS.items() if _has_magic(start, layout)), None)
         if version is None:
             raise lmdb.CorruptedError("the first page is not LMDB's")
@@ -199,7 +200,7 @@ class LmdbFile:
     def sync(self) -> None:
         """Bring the file to the disk. Raises ``lmdb.Error``."""
         try:
-            os.fsync(self._file)
+            sync_file(self._file)
         except OSError as error:
             reraise_interrupt(error)
             raise lmdb.Error(f"fsync: {error.strerror}") from error
@@ -217,7 +218,7 @@ class LmdbFile:
     # ------------------------------------------------------------------------------------------------ pages
 
     def _read(self, position: int, size: int) -> bytes:
-        data = os.pread(self._file, size, position)
+        data = pread(self._file, size, position)
         if len(data) != size:
             raise lmdb.CorruptedError(f"the file ends before byte {position + size:,}, which is in use")
         return data

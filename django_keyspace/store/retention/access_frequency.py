@@ -31,6 +31,7 @@ from itertools import combinations
 from threading import get_ident
 from typing import Any, Final
 
+from django_keyspace._platform import NO_FOLLOW, has_holes, open_file
 from django_keyspace._utils.checksum import crc32
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.operations.arguments import KEY_SCORES_MAX
@@ -361,16 +362,11 @@ class Usage:
             logger.debug("The access statistics in %s cannot be read: %s", self._path, error)
 
     def _map(self) -> None:
-        descriptor = os.open(self._path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
+        descriptor = open_file(self._path, os.O_RDWR | NO_FOLLOW)
         try:
             stat = os.fstat(descriptor)
             table_bytes = stat.st_size - _PAGE_BYTES
-            if (
-                table_bytes < 0
-                or table_bytes % _SLOT_BYTES
-                or table_bytes & (table_bytes - 1)
-                or stat.st_blocks * 512 < stat.st_size
-            ):
+            if table_bytes < 0 or table_bytes % _SLOT_BYTES or table_bytes & (table_bytes - 1) or has_holes(stat):
                 raise ValueError("its size is wrong, or blocks are missing")
             mapped = memoryview(map_file(descriptor, stat.st_size))
         finally:

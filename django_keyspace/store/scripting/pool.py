@@ -22,6 +22,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Final
 
+from django_keyspace._platform import IS_WINDOWS, register_at_fork
 from django_keyspace.exceptions import NotSupported, ScriptError, ScriptLimit, ScriptTimeout
 
 logger = logging.getLogger("django_keyspace.store")
@@ -44,6 +45,10 @@ NO_LUA: Final = (
     "Scripts need Lua, which is not installed here: pip install 'django-keyspace[lua]' (on a node: where the node runs). "
     "Nothing was changed."
 )
+NO_LUA_ON_WINDOWS: Final = (
+    "Lua scripts do not run on Windows. Run a node on Linux, for example in WSL or Docker, and set LOCATION to its address. "
+    "Nothing was changed."
+)
 
 Interrupted = Callable[[], None]
 """Called periodically while waiting for a worker. Raises to end the wait."""
@@ -64,6 +69,8 @@ class Worker:
     """
 
     def __init__(self) -> None:
+        if IS_WINDOWS:
+            raise NotSupported(NO_LUA_ON_WINDOWS)
         found = importlib.util.find_spec("lupa")
         if found is None or found.origin is None:
             raise NotSupported(NO_LUA)
@@ -310,5 +317,5 @@ def _python() -> str:
 pool: Final = WorkerPool()
 """The workers of this process, for all its stores."""
 
-os.register_at_fork(after_in_child=pool.after_fork)
+register_at_fork(after_in_child=pool.after_fork)
 atexit.register(pool.shutdown)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final, TypeVar
 
+from django_keyspace._platform import register_at_fork
 from django_keyspace.exceptions import Overloaded
 from django_keyspace.store.scripting.pool import WORKERS_MAX
 
@@ -60,4 +60,4 @@ class ScriptThreads:
 threads: Final = ScriptThreads()
 """The script threads of this process."""
 
-os.register_at_fork(after_in_child=threads.after_fork)
+register_at_fork(after_in_child=threads.after_fork)

@@ -20,6 +20,7 @@ from itertools import count
 from secrets import token_hex
 from typing import Any, Final
 
+from django_keyspace._platform import replace_file
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import Overloaded, StorageError
 from django_keyspace.operations import CHANGES, Call, unwrap
@@ -230,7 +231,7 @@ def watch_folder(folder: str, seconds: float) -> Iterator[Callable[[], Counts]]:
         os.close(create_file(f"{until}.new", os.O_WRONLY | os.O_CREAT))
         end_s = wall_ms() / 1000 + seconds
         os.utime(f"{until}.new", (end_s, end_s))
-        os.replace(f"{until}.new", until)
+        replace_file(f"{until}.new", until)
     except OSError as error:
         raise StorageError(f"Calls cannot be counted in {folder}: {error.strerror}.") from error
     try:

@@ -12,6 +12,7 @@ import struct
 from time import monotonic, time_ns
 from typing import TYPE_CHECKING, Any, Final
 
+from django_keyspace._platform import replace_file
 from django_keyspace.store.files.file_ownership import create_file
 
 if TYPE_CHECKING:
@@ -78,7 +79,7 @@ def _shorten(path: str) -> None:
         os.write(descriptor, kept)
     finally:
         os.close(descriptor)
-    os.replace(f"{path}.new", path)
+    replace_file(f"{path}.new", path)
 
 
 def read(folder: str) -> list[dict[str, int]]:

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from time import time_ns
 from typing import Any, Final, NamedTuple
 
+from django_keyspace._platform import replace_file
 from django_keyspace.operations import OPERATIONS, Call
 from django_keyspace.operations.collections import command_of
 from django_keyspace.store.files.file_ownership import create_file, ignore_os_errors
@@ -63,7 +64,7 @@ def note_in_folder(folder: str, calls: Sequence[Call], seconds: float) -> None:
     path = os.path.join(folder, SLOW_FILE)
     with ignore_os_errors():
         if os.path.exists(path) and os.path.getsize(path) > _FILE_BYTES_MAX:
-            os.replace(path, f"{path}.old")
+            replace_file(path, f"{path}.old")
         descriptor = create_file(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
         try:
             os.write(descriptor, json.dumps(fields).encode() + b"\n")

@@ -201,7 +201,7 @@ def test_a_time_limit_that_is_an_os_error_passes_through_at_any_line(
 ) -> None:
     monkeypatch.setattr("django_keyspace.store.store.SLOW_S", 3600)  # the same lines run however busy the machine is
     monkeypatch.setattr(os, "fsync", lambda _: None)
-    monkeypatch.setattr(checkpoint_file, "_sync_data", lambda _: None)
+    monkeypatch.setattr(checkpoint_file, "sync_data", lambda _: None)
     monkeypatch.setattr(Environment, "sync", lambda _: None)
 
     def time_limit(number: int, frame: FrameType | None) -> None:

@@ -77,7 +77,7 @@ def instrument() -> None:
         listeners[-1]("synced commit", DATA_FILE)
 
     startup._write_meta = write_meta
-    os.fsync = checkpoint_file._sync_data = fsync
+    os.fsync = checkpoint_file.sync_data = fsync
     Environment.sync = lambda self: sync(DATA_FILE)
     Store._commit = commit
     Maintenance.start = lambda self: None

@@ -228,15 +228,11 @@ def test_the_boot_is_known_where_the_system_tells(monkeypatch: pytest.MonkeyPatc
     if os.path.exists("/proc/sys/kernel/random/boot_id"):
         assert len(folder.boot_id()) == 36 and folder.boot_id() == folder.boot_id()
 
-    def missing(self: Path, *args: Any) -> str:
+    def missing() -> str:
         raise FileNotFoundError
 
-    monkeypatch.setattr(Path, "read_text", missing)
-    monkeypatch.setattr(folder.sys, "platform", "other")
+    monkeypatch.setattr(folder, "read_boot_id", missing)
     assert folder.boot_id() == ""
-    monkeypatch.setattr(folder.sys, "platform", "darwin")
-    monkeypatch.setattr(folder, "_darwin_boot_id", lambda: "A-BOOT")
-    assert folder.boot_id() == "A-BOOT"
 
 
 def test_flags_of_other_processes_are_not_lost(tmp_path: Path) -> None:

@@ -1,0 +1,132 @@
+"""What Linux adds to ``posix.py``. Systems other than macOS and Windows get this module too, so each name has a fallback."""
+
+from __future__ import annotations
+
+import errno
+import mmap
+import os
+import resource
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+_IS_LINUX: Final = sys.platform == "linux"
+
+SYSTEM: Final[str] = "Linux" if _IS_LINUX else os.uname().sysname
+"""The name of the system, for messages."""
+
+# ---------------------------------------------------------------------------------------------------- files
+
+
+def sync_file(descriptor: int) -> None:
+    """Sync a file's data and metadata to the disk. Raises OSError."""
+    os.fsync(descriptor)
+
+
+def sync_data(descriptor: int) -> None:
+    """Like :func:`sync_file`, but may leave out the file's times."""
+    os.fdatasync(descriptor)
+
+
+def preallocate(descriptor: int, size_bytes: int) -> bool:
+    """Give a file all blocks up to a size. Returns False if the file system cannot; raises OSError if the disk is full."""
+    try:
+        os.posix_fallocate(descriptor, 0, size_bytes)
+    except AttributeError:
+        return False
+    except OSError as error:
+        if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS):
+            raise
+        return False
+    return True
+
+
+def mount_table() -> str:
+    """Return a line for each mounted file system: device, mount point and type. Empty if the system does not tell."""
+    try:
+        return Path("/proc/self/mounts").read_text()
+    except OSError:
+        return ""
+
+
+# ---------------------------------------------------------------------------------------------------- clocks
+
+_CLOCK_REALTIME_COARSE: Final = 5
+
+boot_ns: Final[Callable[[], int]] = partial(
+    time.clock_gettime_ns, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+)
+"""Return the nanoseconds since the machine started, time in suspend included. All processes of a host agree."""
+
+steady_s: Final[Callable[[], float]] = partial(time.clock_gettime, time.CLOCK_MONOTONIC)
+"""Return the seconds of a monotonic clock that packages which freeze time leave alone."""
+
+real_time_ns: Final[Callable[[], int]] = partial(
+    time.clock_gettime_ns, _CLOCK_REALTIME_COARSE if _IS_LINUX else time.CLOCK_REALTIME
+)
+"""Return the nanoseconds since the epoch, roughly, from a clock that packages which freeze time leave alone."""
+
+
+def read_boot_id() -> str:
+    """Return a name for this boot of the machine. Raises OSError if the system does not tell."""
+    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+
+
+# ---------------------------------------------------------------------------------------------------- processes
+
+SO_COOKIE: Final[int] = 57 if _IS_LINUX and os.uname().machine in ("x86_64", "aarch64") else 0
+"""The socket option for a number that no other socket gets, or 0 if there is none."""
+_MADV_WIPEONFORK: Final = 18
+_NO_ADVICE: Final = -1
+
+
+def process_space() -> str:
+    """Return the id of this process's pid namespace, or an empty string if it is unknown.
+
+    LMDB knows its readers by process id alone: only processes of one namespace may have a store open.
+    """
+    try:
+        return os.readlink("/proc/self/ns/pid")
+    except OSError:
+        return ""
+
+
+def wiped_on_fork() -> memoryview | None:
+    """Return an array of integers that is zeroed in each forked child, or None if the system does not support that."""
+    if not _IS_LINUX:
+        return None
+    page = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    try:
+        page.madvise(_MADV_WIPEONFORK)
+    except OSError:  # before Linux 4.14
+        return None
+    try:
+        page.madvise(_NO_ADVICE)
+    except OSError:
+        return memoryview(page).cast("i")
+    return None  # an emulator that accepts any advice and ignores it
+
+
+def thread_exists(native_id: int | None) -> bool:
+    """Return whether the system still counts a thread of this process. False if it does not tell."""
+    return os.path.exists(f"/proc/self/task/{native_id}")
+
+
+def resident_bytes() -> int:
+    """Return how much memory this process takes now, or else at its peak."""
+    try:
+        with open("/proc/self/statm", encoding="ascii") as file:
+            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except OSError:
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+
+
+def count_open_files() -> int | None:
+    """Return how many files and sockets this process has open, or None if the system does not tell."""
+    try:
+        return len(os.listdir("/proc/self/fd")) - 1
+    except OSError:
+        return None

@@ -1,0 +1,235 @@
+"""What Linux and macOS have in common."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import resource
+import socket
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from django_keyspace._utils.interrupts import reraise_interrupt
+
+IS_WINDOWS: Final[bool] = False
+"""For features that Windows lacks altogether. Prefer a name that says what differs."""
+
+# ---------------------------------------------------------------------------------------------------- files
+
+REPLACES_OPEN_FILES: Final[bool] = True
+"""Whether a file can be replaced or deleted while a process has it open or mapped."""
+NO_FOLLOW: Final[int] = os.O_NOFOLLOW
+"""The flag of :func:`open_file` that refuses a symbolic link."""
+_SYNCS_NO_FOLDERS: Final = (errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EBADF)
+"""Errors of file systems that cannot sync a folder, such as the shared folders of virtual machines."""
+
+pread: Final = os.pread
+pwrite: Final = os.pwrite
+
+
+def open_file(path: str, flags: int, mode: int = 0o600) -> int:
+    """Like ``os.open``. The file is binary, is not inherited, and can be renamed while it is open."""
+    return os.open(path, flags | os.O_CLOEXEC, mode)
+
+
+def replace_file(source: str, target: str) -> None:
+    """Like ``os.replace``. On Windows, waits briefly for other processes to close the target."""
+    os.replace(source, target)
+
+
+def remove_file(path: str) -> None:
+    """Like ``os.remove``. On Windows, waits briefly for other processes to close the file."""
+    os.remove(path)
+
+
+def sync_folder(path: str) -> None:
+    """Sync the names in a folder, without which a new file may be gone after a power cut. Raises OSError."""
+    descriptor = open_file(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in _SYNCS_NO_FOLDERS:
+            raise
+    finally:
+        os.close(descriptor)
+
+
+def allocated_bytes(path: str) -> int:
+    """Return how much of the disk a file takes, which is less than its size if it has holes. Raises OSError."""
+    return os.stat(path).st_blocks * 512
+
+
+def has_holes(status: os.stat_result) -> bool:
+    """Return whether a file lacks blocks, so that writing to its mapping could kill the process on a full disk."""
+    return status.st_blocks * 512 < status.st_size
+
+
+def data_ranges(descriptor: int) -> Iterator[tuple[int, int]]:
+    """Yield the start and end of each part of a file that is not a hole."""
+    position, end = 0, os.fstat(descriptor).st_size
+    while (start := _seek(descriptor, position, os.SEEK_DATA, end, position)) < end:
+        position = _seek(descriptor, start, os.SEEK_HOLE, end, end)
+        yield start, position
+
+
+def _seek(descriptor: int, position: int, what: int, end: int, unknown: int) -> int:
+    try:
+        return os.lseek(descriptor, position, what)
+    except OSError as error:
+        return end if error.errno == errno.ENXIO else unknown
+
+
+def free_disk_bytes(path: str | os.PathLike[str]) -> int:
+    """Return how many bytes this user may still write on the disk of a path."""
+    figures = os.statvfs(path)
+    return figures.f_bavail * figures.f_frsize
+
+
+def is_mounted_read_only(file: str | int) -> bool:
+    """Return whether a path or a descriptor is on a disk that is mounted read-only."""
+    return bool(os.statvfs(file).f_flag & os.ST_RDONLY)
+
+
+def duplicate_above(descriptor: int, lowest: int) -> int:
+    """Like ``os.dup``, but the new number is at least ``lowest`` where the system can choose it."""
+    return fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, lowest)
+
+
+class Channel:
+    """Carries bytes from C code that writes to a descriptor to a reading thread. A third thread may cancel it.
+
+    Attributes:
+        descriptor: the end to write to.
+    """
+
+    def __init__(self) -> None:
+        self._receiving, self._sending = socket.socketpair()
+        self.descriptor = self._sending.fileno()
+
+    def receive(self, size_bytes: int) -> bytes:
+        """Wait for the next bytes. Returns none after :meth:`finish` or :meth:`cancel`."""
+        return self._receiving.recv(size_bytes)
+
+    def finish(self) -> None:
+        """Close the end to write to."""
+        self._sending.close()
+
+    def cancel(self) -> None:
+        """Make the writer's next write fail, and let the reader find the end."""
+        with contextlib.suppress(OSError):
+            self._receiving.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Close the end to read from."""
+        self._receiving.close()
+
+
+# ---------------------------------------------------------------------------------------------------- locks
+
+LOCKS_FOLDERS: Final[bool] = True
+"""Whether :func:`flock` works on a folder."""
+LOCK_EXCLUSIVE: Final[int] = fcntl.LOCK_EX | fcntl.LOCK_NB
+LOCK_SHARED: Final[int] = fcntl.LOCK_SH | fcntl.LOCK_NB
+UNLOCK: Final[int] = fcntl.LOCK_UN
+
+flock: Final[Callable[[int, int], None]] = fcntl.flock
+"""Lock or unlock an open file without waiting. Raises BlockingIOError if another descriptor holds the lock.
+
+Both may be repeated. The lock ends with the process, and never keeps others from reading or writing the file."""
+
+
+def lock_byte(descriptor: int, position: int) -> None:
+    """Lock one byte of a file exclusively, as LMDB does, until it is closed. Raises OSError if another process has."""
+    fcntl.lockf(descriptor, LOCK_EXCLUSIVE, 1, position)
+
+
+def is_range_locked(descriptor: int, start: int, length: int) -> bool:
+    """Return whether another process has an exclusive lock on any byte of a range. May move the file's position."""
+    os.lseek(descriptor, start, os.SEEK_SET)
+    try:
+        os.lockf(descriptor, os.F_TEST, length)
+    except OSError as error:
+        reraise_interrupt(error)
+        return error.errno in (errno.EACCES, errno.EAGAIN)
+    return False
+
+
+# ---------------------------------------------------------------------------------------------------- owners
+
+HAS_FILE_MODES: Final[bool] = True
+"""Whether owner, group and mode say who may use a file."""
+
+
+def user_id() -> int | None:
+    """Return the effective user id, or None if the system has none."""
+    return os.geteuid()
+
+
+def group_id(name: str) -> int:
+    """Return the id of a group. Raises KeyError if there is none of that name."""
+    import grp
+
+    return grp.getgrnam(name).gr_gid
+
+
+def change_owner(file: str | int, user: int, group: int) -> None:
+    """Give a path or a descriptor another owner and group; -1 keeps one. Does not follow links. Raises OSError."""
+    if isinstance(file, int):
+        os.fchown(file, user, group)
+    else:
+        os.chown(file, user, group, follow_symlinks=False)
+
+
+def change_mode(file: str | int, mode: int) -> None:
+    """Set the permissions of a path or a descriptor. Raises OSError."""
+    os.chmod(file, mode)
+
+
+# ---------------------------------------------------------------------------------------------------- processes
+
+CATCHES_SIGTERM: Final[bool] = True
+"""Whether a process can still act when another one terminates it."""
+
+register_at_fork: Final = os.register_at_fork
+yield_processor: Final = os.sched_yield
+
+
+def file_size_limit() -> int | None:
+    """Return the size in bytes up to which this process may write a file, or None if there is no limit."""
+    limit = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
+    return None if limit == resource.RLIM_INFINITY else limit
+
+
+def open_files_limit() -> int | None:
+    """Return how many files and sockets this process may have open, or None if there is no limit."""
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    return None if limit == resource.RLIM_INFINITY else limit
+
+
+def raise_open_files_limit(wanted: int) -> None:
+    """Raise :func:`open_files_limit` to ``wanted``, or as far towards it as the system allows."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard != resource.RLIM_INFINITY:
+        wanted = min(wanted, hard)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        for limit in (wanted, min(wanted, 10_240)):  # macOS refuses more, whatever its hard limit says
+            with contextlib.suppress(OSError, ValueError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+                break
+
+
+# ---------------------------------------------------------------------------------------------------- LMDB
+
+LMDB_ENGINE: Final[int] = 1
+"""The major version of LMDB that writes data files."""
+READER_OWNER_FORMAT: Final[str] = "@iP"
+"""The layout of the process id and the thread id in a slot of LMDB's reader table."""
+
+
+def load_thread_id() -> Callable[[], int]:
+    """Return the function from which LMDB takes a reader's thread id. Unlike ``get_ident``, gevent does not replace it."""
+    import ctypes
+
+    return ctypes.PYFUNCTYPE(ctypes.c_size_t)(("pthread_self", ctypes.PyDLL(None)))
