@@ -43,7 +43,7 @@ def test_a_quick_run(tmp_path: Path) -> None:
     assert list(stores.iterdir()) == []
 
 
-def test_budgets_that_are_missed_fail_the_run(tmp_path: Path) -> None:
+def test_budgets_of_subjects_that_did_not_run_are_left_out(tmp_path: Path) -> None:
     done = run("--only", "lmdb", "--measures", "get", "--budgets", folder=tmp_path)
     assert done.returncode == 0, done.stderr  # nothing of ours took part
     assert "left-out" in done.stdout
@@ -65,7 +65,7 @@ def test_unknown_names_are_refused(option: str, capsys: pytest.CaptureFixture[st
     assert "nobody is not one of" in capsys.readouterr().err
 
 
-def test_every_subject_has_some_measure_and_nothing_else() -> None:
+def test_every_subject_implements_the_core_measures() -> None:
     for name, (_, cls) in SUBJECTS.items():
         methods = {method for method in ancestors.MEASURES_BY_NAME if hasattr(cls, method)}
         assert {"get", "set", "incr", "get_10000", "set_10000", "list"} <= methods, name

@@ -41,7 +41,7 @@ def test_relative_budgets(ours: list[float], state: str, aim_met: bool) -> None:
 
 
 @pytest.mark.parametrize(("rate", "state"), [(79_999.0, "fall-short"), (80_000.0, "pass"), (200_000.0, "pass")])
-def test_throughput_budgets_want_more(rate: float, state: str) -> None:
+def test_throughput_budgets_are_lower_bounds(rate: float, state: str) -> None:
     assert budgets.judge(AGETS, a_report({"agets": {"embedded": [rate]}})).state == state
 
 
@@ -52,7 +52,7 @@ def test_a_budget_between_two_measures_of_one_backend() -> None:
     assert (verdict.state, verdict.figure, verdict.aim_met) == ("fall-short", 2.1, None)
 
 
-def test_what_should_have_been_measured_and_was_not_fails() -> None:
+def test_missing_measurement_fails_its_budget() -> None:
     verdict = budgets.judge(GET, a_report({"get": {"locmem": [4.0]}}, absent=("embedded",)))
     assert (verdict.state, verdict.failed) == ("unmeasured", True)
 
@@ -67,7 +67,7 @@ def test_what_should_have_been_measured_and_was_not_fails() -> None:
     ],
     ids=["measure not chosen", "backend not chosen", "reference not chosen", "reference not installed"],
 )
-def test_what_was_left_out_does_not_fail(found: dict[str, Any]) -> None:
+def test_skipped_measurement_does_not_fail(found: dict[str, Any]) -> None:
     verdict = budgets.judge(GET, found)
     assert (verdict.state, verdict.failed) == ("left-out", False)
 

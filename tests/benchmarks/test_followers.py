@@ -18,7 +18,7 @@ PROGRAM = Path(__file__).resolve().parents[2] / "benchmarks" / "followers.py"
 
 @needs_etcd
 @pytest.mark.slow
-def test_it_counts_what_a_follower_takes() -> None:
+def test_follower_cost_is_measured() -> None:
     command = [sys.executable, str(PROGRAM), "--json", "--seconds=1", "--idle-seconds=1", "--rate=0.5", "--keys=100"]
     for _ in range(5):
         ended = subprocess.run(command, capture_output=True, text=True, check=False)

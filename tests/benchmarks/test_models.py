@@ -37,7 +37,7 @@ def test_a_quick_run(tmp_path: Path) -> None:
     assert list(stores.iterdir()) == []
 
 
-def test_budgets_of_what_took_no_part_are_left_out(tmp_path: Path) -> None:
+def test_budgets_of_subjects_that_did_not_run_are_left_out(tmp_path: Path) -> None:
     done = run("--only", "django-orm", "--measures", "get", "--budgets", folder=tmp_path)
     assert done.returncode == 0, done.stderr
     assert done.stdout.count("left-out") == len(models.BUDGETS)

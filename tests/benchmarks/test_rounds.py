@@ -37,7 +37,7 @@ class Scripted:
         self.closed = True
 
 
-def test_rounds_are_interleaved_and_the_first_place_goes_round() -> None:
+def test_rounds_are_interleaved_and_rotate_their_order() -> None:
     work = Scripted({})
     rounds.run(work, [Subject(name, name, None) for name in "abc"], 3, lambda _line: None)
     assert "".join(work.asked) == "abc" + "bca" + "cab"

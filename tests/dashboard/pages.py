@@ -59,7 +59,7 @@ def key_page(name: str, page: str = "key/") -> str:
     return f"{STORE}{page}?key={caches['default']._key(name, None).hex()}"
 
 
-def test_what_is_shown(place: Place) -> None:
+def test_store_and_key_pages(place: Place) -> None:
     caches["default"].set_many({f"news:{number}": "x" * 50 for number in range(60)})
     caches["default"].get("news:1")
     client = client_of("view_store")
@@ -134,7 +134,7 @@ def test_values_stay_text(place: Place) -> None:
     assert "was deleted" in deleted and "<script>alert" not in deleted
 
 
-def test_a_deletion_is_asked_for_and_noted(place: Place) -> None:
+def test_deletion_is_confirmed_and_logged(place: Place) -> None:
     cache = caches["default"]
     cache.set("cart", 1)
     client = client_of(superuser=True)
@@ -231,7 +231,7 @@ def test_breadcrumbs_have_the_markup_of_the_admin(tmp_path: Path) -> None:
     assert ours == theirs != []
 
 
-def test_who_may(tmp_path: Path) -> None:
+def test_permissions(tmp_path: Path) -> None:
     with caches_at(str(tmp_path)):
         caches["default"].set("cart", 1)
         pages = [STORE, key_page("cart"), key_page("cart", "key/delete/"), "/admin/django_keyspace/store/"]
@@ -258,7 +258,7 @@ def test_an_outage_is_shown() -> None:
             assert answer.status_code == 200 and "No node answers" in answer.content.decode()
 
 
-def test_nothing_comes_from_elsewhere(tmp_path: Path) -> None:
+def test_page_uses_no_external_resources(tmp_path: Path) -> None:
     with caches_at(str(tmp_path)):
         page = client_of(superuser=True).get(STORE).content.decode()
     links = re.findall(r'(?:src|href|action)="([^"]*)"', page)
@@ -268,7 +268,7 @@ def test_nothing_comes_from_elsewhere(tmp_path: Path) -> None:
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="Debian's package chromium is not installed")
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("is_dark", [False, True])
-def test_in_a_browser_as_narrow_as_a_phone(is_dark: bool, live_server: Any, tmp_path: Path) -> None:
+def test_layout_at_phone_width(is_dark: bool, live_server: Any, tmp_path: Path) -> None:
     with caches_at(str(tmp_path / "store")):
         caches["default"].set_many({f"a-long-name-of-a-key-{number}": "x" * 500 for number in range(60)})
         client_of(superuser=True)

@@ -52,7 +52,7 @@ def test_unpacks_tests_only_and_needs_the_archive_once(archive: Path, cache_dir:
     assert sdist.django_tests_folder(cache_dir) == folder
 
 
-def test_what_is_fetched_stays_out_of_version_control(archive: Path, cache_dir: Path) -> None:
+def test_downloads_stay_out_of_version_control(archive: Path, cache_dir: Path) -> None:
     sdist.django_tests_folder(cache_dir)
     assert (cache_dir / ".gitignore").read_text() == "*\n"
 

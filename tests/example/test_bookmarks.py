@@ -61,7 +61,7 @@ def test_a_bookmark_is_saved_and_listed(browser):
         ({"note": "x" * 501}, "Ensure this value has at most 500 characters"),
     ],
 )
-def test_what_is_wrong_is_said_beside_the_field(browser, changed, sentence):
+def test_errors_are_shown_next_to_the_field(browser, changed, sentence):
     response = browser.post("/bookmarks/new/", fields(**changed))
     assert response.status_code == 422
     assert sentence in text_of(response)
@@ -161,11 +161,11 @@ def test_another_visitors_bookmark_is_out_of_reach(browser):
 
 
 @pytest.mark.parametrize("path", ["new/", "1/", "1/delete/"])
-def test_forms_want_their_token(site, path):
+def test_forms_require_a_csrf_token(site, path):
     assert Client(enforce_csrf_checks=True).post(f"/bookmarks/{path}", fields()).status_code == 403
 
 
-def test_the_pages_are_whole(browser):
+def test_pages_are_well_formed(browser):
     add(browser)
     path = f"/bookmarks/{the_bookmark().pk}/"
     answers = [browser.get(each) for each in ("/bookmarks/", "/bookmarks/new/", path)]

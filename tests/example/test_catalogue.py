@@ -48,7 +48,7 @@ def test_installed_modules_are_found(site, name):
         ".".join("abcdefghi"),
     ],
 )
-def test_everything_else_is_not(site, name):
+def test_other_names_are_not_found(site, name):
     from reader.catalogue import find_module
 
     assert find_module(name) is None

@@ -107,7 +107,7 @@ def test_check_passes_on_a_cluster_whose_leader_is_killed(tmp_path):
     assert not (tmp_path / "cluster").exists(), "the check must use a folder of its own"
 
 
-def test_a_taken_port_is_said_and_the_next_one_used(tmp_path):
+def test_taken_port_is_reported_and_the_next_one_used(tmp_path):
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -144,7 +144,7 @@ def test_ending_the_demo_ends_its_node(tmp_path):
 
 @pytest.mark.node
 @pytest.mark.exhaustive
-def test_a_node_that_dies_ends_the_demo_with_a_sentence(tmp_path):
+def test_demo_exits_with_a_message_when_its_node_dies(tmp_path):
     with running_demo(tmp_path, "--node", "--port", "0") as (process, _, _):
         children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
         if not children.exists():
@@ -200,7 +200,7 @@ class Visitor:
 @pytest.mark.node
 @pytest.mark.timeout(240)
 @pytest.mark.exhaustive
-def test_a_cluster_without_a_majority_says_so_and_comes_back_and_keeps_its_data(tmp_path):
+def test_cluster_reports_a_lost_majority_and_recovers_its_data(tmp_path):
     with running_demo(tmp_path, "--cluster", "--port", "0", DEMO_TIMEOUT_MS="3000") as (process, _, address):
         visitor = Visitor(address, tmp_path / "cluster")
         assert visitor.wait_for("good")["kind"] == "cluster"
@@ -258,7 +258,7 @@ def test_the_cache_outlives_the_server(tmp_path):
         (["--port", "0"], {"DEMO_CACHE": str(MANAGE)}, "is a file"),
     ],
 )
-def test_what_cannot_work_is_one_clear_sentence(tmp_path, arguments, extra, sentence):
+def test_unusable_setup_gives_one_clear_message(tmp_path, arguments, extra, sentence):
     done = run_demo(tmp_path, *arguments, **extra)
     assert done.returncode not in (0, None)
     assert sentence in done.stderr

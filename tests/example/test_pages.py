@@ -87,7 +87,7 @@ def test_searches_are_limited_by_address(browser, site):
     assert browser.get("/").status_code == 200
 
 
-def test_asking_on_does_not_prolong_the_limit(browser, site):
+def test_further_requests_do_not_extend_the_limit(browser, site):
     site.READER = {**site.READER, "searches_per_minute": 1}
     browser.get("/?q=x")
     first_ttl_s = cache.ttl("limit:search:127.0.0.1")
@@ -103,7 +103,7 @@ def test_cache_page_keeps_the_whole_response(browser):
     assert text_of(browser.get("/python/")) != text_of(first)
 
 
-def test_the_cache_page_reports_what_is_there(browser):
+def test_cache_page_reports_the_contents(browser):
     browser.get("/module/colorsys/")
     browser.get("/module/colorsys/")
     page = text_of(browser.get("/cache/?keys=pages"))
@@ -134,7 +134,7 @@ def test_forgetting_drops_rendered_pages_only(browser):
     assert 'id="recent"' in text_of(browser.get("/"))
 
 
-def test_forgetting_wants_the_forms_token(site):
+def test_forgetting_requires_a_csrf_token(site):
     assert Client(enforce_csrf_checks=True).post("/cache/forget/").status_code == 403
 
 
@@ -142,7 +142,7 @@ def test_forgetting_wants_the_forms_token(site):
     "path",
     ["/nowhere/", "/module/antigravity/", "/module/reader.views/", "/module/json.nope/", "/static/nothing.css"],
 )
-def test_what_is_not_there_is_a_clean_404(browser, path):
+def test_unknown_page_is_a_clean_404(browser, path):
     response = browser.get(path)
     assert response.status_code == 404
     assert "Not found" in text_of(response)
@@ -166,7 +166,7 @@ def test_a_module_that_cannot_be_imported_has_a_clean_page(browser):
 @pytest.mark.parametrize(
     "path", ["/", "/?q=json", "/module/json/", "/most-read/", "/bookmarks/", "/python/", "/cache/?keys=views", "/nope"]
 )
-def test_every_page_is_whole_and_needs_nothing_from_elsewhere(browser, path):
+def test_every_page_is_well_formed_and_self_contained(browser, path):
     browser.get("/module/colorsys/")
     response = browser.get(path)
     page = text_of(response)

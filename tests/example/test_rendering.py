@@ -26,7 +26,7 @@ def odd_module(site, tmp_path, monkeypatch):
     return write
 
 
-def test_what_a_module_prints_stays_out_of_its_page(odd_module):
+def test_module_output_stays_out_of_its_page(odd_module):
     from reader.rendering import get_page
 
     page = get_page(odd_module('"""Prints."""\nimport os\nprint("noise")\nos.write(1, b"more noise")\n'))
@@ -56,7 +56,7 @@ def test_a_failing_import_is_an_error_that_says_why(odd_module, source, reason):
     assert 0 < cache.ttl("failed:odd_one") <= 60
 
 
-def test_a_module_that_hangs_is_given_up(odd_module, site):
+def test_hanging_module_times_out(odd_module, site):
     from reader.rendering import RenderFailed, get_page
 
     site.READER = {**site.READER, "render_timeout_s": 1}
@@ -106,7 +106,7 @@ def test_a_page_is_stored_as_a_plain_string(site):
     assert type(cache.get("page:colorsys")) is str
 
 
-def test_visitors_who_come_together_render_a_page_once(site, monkeypatch):
+def test_concurrent_visitors_render_a_page_once(site, monkeypatch):
     from reader import rendering
 
     runs = []

@@ -86,7 +86,7 @@ def test_a_folder_shows_its_figures(browser):
     assert "<table" not in page.content.decode()
 
 
-def test_a_page_shows_what_its_script_will_get(nodes):
+def test_page_shows_the_data_that_its_script_will_get(nodes):
     nodes.statuses["n2"] |= {"applied": 97, "commit": 98}
     del nodes.statuses["n3"]
     page, data = Client().get("/status/").content.decode(), data_of(Client())
@@ -104,7 +104,7 @@ def test_a_page_shows_what_its_script_will_get(nodes):
     assert (data["rows"][1]["cells"]["lag"], data["rows"][2]["cells"]["role"]) == ("3", "no answer")
 
 
-def test_it_is_whole_and_its_script_finds_what_it_looks_for(switched):
+def test_page_is_well_formed_and_has_the_elements_its_script_needs(switched):
     response = Client().get("/status/")
     page = response.content.decode()
     balance = Balance()
@@ -131,7 +131,7 @@ def test_it_is_whole_and_its_script_finds_what_it_looks_for(switched):
         (["n1", "n2", "n3"], "lost", "No node leads: 0 of 3 nodes answer"),
     ],
 )
-def test_a_cluster_says_how_it_is(site, found, state, words):
+def test_cluster_shows_its_state(site, found, state, words):
     from reader.standing import of_cluster
 
     standing = of_cluster(answers_of(*found))
@@ -141,7 +141,7 @@ def test_a_cluster_says_how_it_is(site, found, state, words):
     assert [row.name for row in standing.rows] == ["n1", "n2", "n3"]
 
 
-def test_a_name_is_kept_when_nobody_answers(nodes):
+def test_names_are_kept_when_no_node_answers(nodes):
     assert [row["name"] for row in data_of(Client())["rows"]] == ["n1", "n2", "n3"]
     nodes.statuses.clear()
     data = data_of(Client())
@@ -149,7 +149,7 @@ def test_a_name_is_kept_when_nobody_answers(nodes):
     assert data["reasons"][0] == "No node answers."
 
 
-def test_a_node_alone_shows_its_figures_or_that_it_is_gone(nodes, site):
+def test_standalone_node_shows_its_figures_or_that_it_is_down(nodes, site):
     site.CACHES["default"]["LOCATION"] = "keyspace://127.0.0.1:7001/0"
     nodes.statuses = {"n1": alone()}
     data = data_of(Client())
@@ -181,7 +181,7 @@ def test_a_button_kills_a_node_and_starts_it_again(switched):
         ("start", "127.0.0.1:7003", "Node n3 could not be started: No space left on device."),
     ],
 )
-def test_what_cannot_be_switched_is_said(switched, do, node, sentence):
+def test_failed_switch_is_reported(switched, do, node, sentence):
     switched["n3"].exit_code = -9
     response = Client().post("/status/switch/", {"do": do, "node": node})
     assert response.status_code == 409
@@ -191,7 +191,7 @@ def test_what_cannot_be_switched_is_said(switched, do, node, sentence):
     assert Client().post("/status/switch/", {"do": "kill", "node": "127.0.0.1:7001"}).status_code == 302
 
 
-def test_only_who_sits_at_the_machine_may_switch(switched):
+def test_only_local_requests_may_switch_nodes(switched):
     fields = {"do": "kill", "node": "127.0.0.1:7001"}
     for elsewhere in (
         {"REMOTE_ADDR": "192.0.2.7"},
@@ -212,7 +212,7 @@ def test_without_the_demo_there_is_no_switch(nodes):
     assert "<button" not in Client().get("/status/").content.decode()
 
 
-def test_a_cache_out_of_reach_ends_no_session(site, monkeypatch):
+def test_cache_outage_ends_no_session(site, monkeypatch):
     browser = Client(raise_request_exception=False)
     browser.get("/module/colorsys/")
     kept = browser.cookies[site.SESSION_COOKIE_NAME].value
@@ -227,7 +227,7 @@ def test_a_cache_out_of_reach_ends_no_session(site, monkeypatch):
     assert 'id="recent"' in browser.get("/").content.decode()
 
 
-def test_a_session_that_is_gone_begins_anew(browser):
+def test_lost_session_starts_afresh(browser):
     browser.get("/module/colorsys/")
     cache.clear()
     response = browser.get("/")

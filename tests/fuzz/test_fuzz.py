@@ -18,12 +18,12 @@ from .targets import LIMITS, TARGETS, Finding
 
 @pytest.mark.parametrize("target", ["frames", "connection", "hello", "client", "redis", "kyoto", "tyrant"])
 @pytest.mark.exhaustive
-def test_changed_inputs_upset_nobody(target: str) -> None:
+def test_mutated_inputs_cause_no_crash(target: str) -> None:
     assert run(target, seed=20_260_101, count=4000) == 4000
 
 
 @pytest.mark.parametrize("target", TARGETS)
-def test_every_kept_input_upsets_nobody(target: str) -> None:
+def test_saved_inputs_cause_no_crash(target: str) -> None:
     for data in [b"", b"\x00", *corpus(target), *seeds(target)]:
         TARGETS[target](data)
 
@@ -56,7 +56,7 @@ def test_a_fault_is_found(target: str, break_it: object, monkeypatch: pytest.Mon
     assert f"Target {target}, seed 1, input" in caught.value.__notes__[0]
 
 
-def test_changing_frames_keeps_lengths_true() -> None:
+def test_mutating_frames_keeps_lengths_valid() -> None:
     rng = random.Random(5)
     data = b"\x02\x00" + join_stream([b"first", b"second", b"third"])
     for _ in range(50):

@@ -105,7 +105,7 @@ def test_bad_argument_in_a_batch_leaves_the_batch_as_it_was(name: str, client: C
 
 
 @pytest.mark.contract
-def test_the_largest_key_and_value_that_are_taken(client: Client) -> None:
+def test_largest_accepted_key_and_value(client: Client) -> None:
     key, value = "k" * 1_024, "v" * VALUE_BYTES_MAX
     assert [client.set(key, value), client.get(key), client.rename(key, "n"), client.remove("n")] == [
         0,
@@ -179,7 +179,7 @@ def test_a_folder_that_is_open_with_other_options(store_folder: Path) -> None:
     assert Client(store_folder).get("k") == "v"  # as it is open
 
 
-def test_a_folder_is_safe_in_a_power_cut_unless_said_otherwise(store_folder: Path) -> None:
+def test_folder_defaults_to_commit_durability(store_folder: Path) -> None:
     Client(store_folder).set("k", "v")
     assert open_store(store_folder).options.durability == "commit"
 

@@ -49,7 +49,7 @@ def test_row(row: Row, client: Client) -> None:
     [row for row in EXPECTATIONS if row.returns is None and row.status == Status.FAILED],
     ids=lambda row: row.name,
 )
-def test_a_plain_no_is_no_outage(row: Row, client: Client) -> None:
+def test_negative_result_is_not_an_outage(row: Row, client: Client) -> None:
     fill(client, row.given)
     row.call(client)
     result = client.result
@@ -63,7 +63,7 @@ def test_a_plain_no_is_no_outage(row: Row, client: Client) -> None:
     [row for row in EXPECTATIONS if row.returns is None and row.status == Status.FAILED],
     ids=lambda row: row.name,
 )
-def test_errors_are_raised_where_that_was_asked_for(row: Row, make_client: Callable[..., Client]) -> None:
+def test_errors_are_raised_if_configured(row: Row, make_client: Callable[..., Client]) -> None:
     client = make_client(raise_errors=True)
     fill(client, row.given)
     with pytest.raises(keyspace.KeyspaceError, match="Nothing was changed"):
@@ -158,7 +158,7 @@ def test_keys_and_values_as_bytes(make_client: Callable[..., Client]) -> None:
     assert binary.result.key_values() == {b"k": "ä".encode()}
 
 
-def test_bytes_that_are_no_text_come_back_as_they_were(make_client: Callable[..., Client]) -> None:
+def test_non_text_bytes_round_trip(make_client: Callable[..., Client]) -> None:
     raw = bytes(range(256))
     text, binary = make_client(), make_client(decode=False)
     assert binary.set(b"\xff", raw) == 0
@@ -170,7 +170,7 @@ def test_bytes_that_are_no_text_come_back_as_they_were(make_client: Callable[...
     assert text.remove("\udcff") == escaped
 
 
-def test_databases_are_apart(make_client: Callable[..., Client]) -> None:
+def test_databases_are_isolated(make_client: Callable[..., Client]) -> None:
     first, second = make_client(), make_client(database=3)
     first.set("k", "0")
     assert [second.get("k"), second.set("k", "3"), first.get("k"), second.get("k")] == [None, 0, "0", "3"]

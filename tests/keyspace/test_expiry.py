@@ -81,7 +81,7 @@ def test_row(row: Row, client: Client, place: Place) -> None:
         assert (client.get(key) is None) == (wanted_ms is GONE)
 
 
-def test_a_key_is_gone_when_its_time_is_over(client: Client) -> None:
+def test_key_is_gone_after_its_expiry(client: Client) -> None:
     client.begin()
     for key in ("a", "b"):
         client.set(key, "v")
@@ -96,7 +96,7 @@ def test_a_key_is_gone_when_its_time_is_over(client: Client) -> None:
     assert client.get("a") == "new"
 
 
-def test_expiries_are_those_of_a_database(make_client: Callable[..., Client], place: Place) -> None:
+def test_expiries_are_per_database(make_client: Callable[..., Client], place: Place) -> None:
     first, second = make_client(), make_client(database=1)
     for client in (first, second):
         client.set("k", "v")

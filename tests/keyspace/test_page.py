@@ -67,7 +67,7 @@ def test_every_method_is_in_the_table() -> None:
             assert span == f"{name}({', '.join(shown)})"
 
 
-def test_every_status_of_the_table_of_situations_is_one() -> None:
+def test_documented_statuses_exist() -> None:
     for cells in table_rows(read(PAGE), "Situation"):
         for cell in cells[1:]:
             for word in codes(cell):

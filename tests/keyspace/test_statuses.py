@@ -175,7 +175,7 @@ def test_a_client_stays_with_the_single_node_that_it_has_found(shared_node: Runn
         assert client.get("only") == "here"
 
 
-def test_several_addresses_where_nobody_listens(free_address: str, silent_address: str) -> None:
+def test_several_unreachable_addresses(free_address: str, silent_address: str) -> None:
     client = with_timeouts([free_address, silent_address], global_ms=60_000, master_ms=150)
     assert client.set("k", "v") is None
     assert statuses(client) == NO_ANSWER_IN_MASTER_TIMEOUT
@@ -209,7 +209,7 @@ def test_a_node_that_does_not_answer_in_mid_call(proxy: Proxy, name: str) -> Non
 
 
 @pytest.mark.node
-def test_a_batch_of_which_a_part_was_answered(proxy: Proxy) -> None:
+def test_partly_answered_batch(proxy: Proxy) -> None:
     client = with_timeouts([proxy.address], global_ms=60_000, master_ms=MASTER_MS)
     assert client.prune("") == 0
     client.begin()
@@ -275,7 +275,7 @@ def test_a_frozen_node(shared_node: RunningNode) -> None:
 # --- A store in this process
 
 
-def test_the_writer_lock_is_not_to_be_had(store_folder: Path) -> None:
+def test_writer_lock_is_unavailable(store_folder: Path) -> None:
 
     client = with_timeouts(store_folder, global_ms=100, master_ms=60_000)
     assert client.set("k", "v") == 0
@@ -302,7 +302,7 @@ def test_the_writer_lock_is_not_to_be_had(store_folder: Path) -> None:
         holder.join()
 
 
-def test_a_full_store_answers_no_and_still_deletes(store_folder: Path) -> None:
+def test_full_store_refuses_writes_and_still_deletes(store_folder: Path) -> None:
     client = Client(store_folder, durability="interval", max_bytes=2**20)
     for number in range(200):
         if client.set(f"k{number:03d}", "x" * 50_000) is None:
@@ -337,7 +337,7 @@ RAISED: list[tuple[str, int, int, type[KeyspaceError]]] = [
 
 
 @pytest.mark.parametrize(("kind", "global_ms", "master_ms", "error"), RAISED)
-def test_outages_are_raised_where_that_was_asked_for(
+def test_outages_are_raised_if_configured(
     request: pytest.FixtureRequest, kind: str, global_ms: int, master_ms: int, error: type[KeyspaceError]
 ) -> None:
     address = request.getfixturevalue(f"{kind}_address")

@@ -56,13 +56,13 @@ class Store:
         return [("ok", True) for _ in many] if name == "batch" else len(many)
 
 
-def test_nothing_is_sent_for_nothing() -> None:
+def test_empty_batch_sends_nothing() -> None:
     store = Store()
     assert submit(store, [], False) == ([], None)
     assert store.asked == []
 
 
-def test_sets_travel_together_and_gets_too() -> None:
+def test_sets_and_gets_are_each_batched() -> None:
     store = Store()
     answers, error = submit(store, [a_set(number) for number in range(PIECE_CALLS + 5)], False)
     assert (len(answers), error) == (PIECE_CALLS + 5, None)
@@ -81,7 +81,7 @@ def test_runs_of_sets_within_other_writes_are_folded() -> None:
     assert store.asked == [("batch", 4)]
 
 
-def test_pieces_are_bounded_in_bytes_and_in_values_that_come_back() -> None:
+def test_pieces_are_bounded_in_bytes_and_returned_values() -> None:
     store = Store()
     submit(store, [a_set(number, PIECE_BYTES // 3) for number in range(8)], False)
     assert sum(length for _, length in store.asked) == 8
@@ -100,7 +100,7 @@ def test_after_an_outage_nothing_more_is_sent() -> None:
     assert outage not in answers[:PIECE_CALLS]
 
 
-def test_an_outage_in_the_half_of_a_piece_ends_the_batch() -> None:
+def test_outage_within_a_split_piece_ends_the_batch() -> None:
     outage = NoConnection("gone")
 
     def fails(name: str, arguments: Any) -> KeyspaceError | None:
@@ -114,14 +114,14 @@ def test_an_outage_in_the_half_of_a_piece_ends_the_batch() -> None:
     assert set(answers[1:]) == {outage}
 
 
-def test_an_answer_that_is_too_large_is_asked_for_in_parts() -> None:
+def test_oversized_reply_is_fetched_in_parts() -> None:
     store = Store(lambda name, arguments: ValueTooLarge("too large") if len(arguments[1]) > 2 else None)
     answers, error = submit(store, [a_get(number) for number in range(5)], True)
     assert (len(answers), error) == (5, None)
     assert b"record of k4" in answers
 
 
-def test_one_bad_command_spoils_no_other() -> None:
+def test_bad_command_does_not_affect_the_others() -> None:
     def fails(name: str, arguments: Any) -> KeyspaceError | None:
         keys = [key for key, _ in arguments[1]] if name == "set_many" else [arguments[1]]
         return InvalidArgument("a value is too large for the node") if b"k3" in keys else None
@@ -131,7 +131,7 @@ def test_one_bad_command_spoils_no_other() -> None:
     assert [isinstance(answer, InvalidArgument) for answer in answers] == [number == 3 for number in range(8)]
 
 
-def test_writes_whose_answers_got_lost_for_their_size_are_not_done_again() -> None:
+def test_writes_with_oversized_replies_are_not_repeated() -> None:
     store = Store(lambda name, arguments: ValueTooLarge("the answer is too large"))
     answers, error = submit(store, [a_remove(1), a_remove(2)], False)
     assert isinstance(error, UnknownOutcome)

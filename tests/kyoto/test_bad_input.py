@@ -150,7 +150,7 @@ def test_bad_call_changes_nothing(name: str, db: KyotoTycoon) -> None:
     ],
     ids=str,
 )
-def test_clients_that_make_no_sense(client_class: Any, arguments: dict[str, Any]) -> None:
+def test_invalid_client_arguments(client_class: Any, arguments: dict[str, Any]) -> None:
     with pytest.raises(KeyspaceError) as raised:
         client_class(**arguments)
     assert isinstance(raised.value, ImproperlyConfigured | ProtocolError | ConfigurationError)

@@ -59,7 +59,7 @@ def test_options_of_a_folder(store_folder: Path) -> None:
         db.set("k", "v", db=2)
 
 
-def test_a_store_is_taken_as_the_process_has_it_open(store_folder: Path) -> None:
+def test_client_reuses_the_options_of_an_open_store(store_folder: Path) -> None:
     open_store(store_folder, StoreOptions(databases=3, durability="none"))
     db = KyotoTycoon(store_folder)
     assert db.set("k", "v", db=2) == 1
@@ -158,7 +158,7 @@ def test_foreign_pickles_are_never_loaded(serializer: str, tycoon: Make) -> None
 # --- Errors -----------------------------------------------------------------------------------------------------------
 
 
-def test_errors_are_kts_and_ours(tycoon: Make) -> None:
+def test_errors_are_both_kt_and_keyspace_errors(tycoon: Make) -> None:
     db = tycoon()
     db["k"] = "text"
     with pytest.raises(NotANumber) as raised:
@@ -169,7 +169,7 @@ def test_errors_are_kts_and_ours(tycoon: Make) -> None:
 
 
 @pytest.mark.parametrize("cls", ERRORS_BY_CODE.values(), ids=lambda cls: cls.__name__)
-def test_every_error_has_its_words(cls: type[KeyspaceError]) -> None:
+def test_translated_errors_keep_their_class_and_message(cls: type[KeyspaceError]) -> None:
     made = errors.as_kt_error(cls("what happened"))
     assert isinstance(made, KyotoTycoonError) and isinstance(made, cls) and str(made) == "what happened"
     assert errors.as_kt_error(made) is made
@@ -178,7 +178,7 @@ def test_every_error_has_its_words(cls: type[KeyspaceError]) -> None:
     assert isinstance(as_script, ScriptError) and isinstance(as_script, cls)
 
 
-def test_errors_that_nobody_has_named_yet() -> None:
+def test_unmapped_error_subclasses_are_translated() -> None:
     class Later(exceptions.TransportError):
         pass
 
@@ -186,7 +186,7 @@ def test_errors_that_nobody_has_named_yet() -> None:
 
 
 @pytest.mark.parametrize("cls", [KyotoTycoon, TokyoTyrant])
-def test_a_node_that_is_not_there(cls: Any) -> None:
+def test_unreachable_node(cls: Any) -> None:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         client = cls(port=probe.getsockname()[1], timeout=2)
@@ -210,7 +210,9 @@ def test_damaged_records_are_errors(store_folder: Path) -> None:
 
 
 @pytest.mark.parametrize(("at_ms", "left_ms"), [(5_000, 1000), (5_001, 999), (5_999, 1)])
-def test_no_seconds_are_the_rest_of_this_one(at_ms: int, left_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_zero_seconds_expire_at_the_end_of_this_second(
+    at_ms: int, left_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """In all calls but those of ``set`` and its like, where they are none at all."""
     monkeypatch.setattr("django_keyspace.store.kyoto.expiry.time_ns", lambda: at_ms * 1_000_000 + 7)
     assert arguments.expire_of_call(0) == arguments.expire_of_call(0.9) == left_ms

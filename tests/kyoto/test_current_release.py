@@ -97,7 +97,7 @@ def test_addshl(width: int, left: str, tyrant: Make) -> None:
     assert tokyo.addshl("new", "abc", 1) and tokyo.get("new") == "abc"
 
 
-def test_nothing_is_under_the_empty_key(db: KyotoTycoon, tyrant: Make) -> None:
+def test_empty_key_is_always_missing(db: KyotoTycoon, tyrant: Make) -> None:
     for client in (db, tyrant()):
         assert client.get("") is client.get_bytes("") is client.length("") is client.seize("") is None
         assert client.remove("") == 0 and "" not in client and client.get_bulk(["", b""]) == {}
@@ -125,7 +125,7 @@ class Harmful:
         return exec, ("raise SystemExit('it was run')",)
 
 
-def test_pickles_of_others(db: KyotoTycoon, tycoon: Make) -> None:
+def test_foreign_pickles(db: KyotoTycoon, tycoon: Make) -> None:
     objects = tycoon(serializer=KT_PICKLE, pickle_secret="long and random")
     plain = {"a": (1, {2.5}), b"b": [None, True]}
     for protocol in range(pickle.HIGHEST_PROTOCOL + 1):

@@ -78,7 +78,7 @@ def test_a_row_that_others_have_deleted(filled: KyotoTycoon) -> None:
     assert cursor.seize() is None and not cursor.is_valid()
 
 
-def test_a_cursor_that_goes_back_goes_on_so_from_a_row_that_is_gone(filled: KyotoTycoon) -> None:
+def test_backward_cursor_keeps_its_direction_after_a_removed_row(filled: KyotoTycoon) -> None:
     cursor = filled.cursor()
     cursor.jump_back("c")
     assert cursor.remove() and cursor.key() == "b"
@@ -136,7 +136,7 @@ def test_removing_items(db: KyotoTycoon) -> None:
     assert queue.rremove("a", -1) == 2 and queue.pop(9) == ["b"]
 
 
-def test_queues_are_apart(db: KyotoTycoon) -> None:
+def test_queues_are_isolated(db: KyotoTycoon) -> None:
     first, second, other = Queue(db, "q"), Queue(db, "q2"), Queue(db, "q", db=1)
     first.add("1"), second.add("2"), other.add("3")
     assert (first.peek(9), second.peek(9), other.peek(9)) == (["1"], ["2"], ["3"])

@@ -221,7 +221,7 @@ def test_a_port_that_is_taken(server: Make) -> None:
 
 
 @pytest.mark.slow
-def test_a_random_port_that_somebody_else_takes_first(server: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_port_is_taken_by_another_process(server: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
@@ -243,7 +243,7 @@ def test_a_random_port_that_somebody_else_takes_first(server: Make, monkeypatch:
     ],
     ids=str,
 )
-def test_servers_that_make_no_sense(arguments: dict[str, Any]) -> None:
+def test_invalid_server_arguments(arguments: dict[str, Any]) -> None:
     with pytest.raises(ImproperlyConfigured):
         EmbeddedServer(**arguments)
 

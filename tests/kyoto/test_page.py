@@ -69,7 +69,7 @@ def test_every_documented_method_is_in_the_tables(client: str) -> None:
     assert missing == []
 
 
-def test_what_the_tables_name_is_there() -> None:
+def test_documented_names_exist() -> None:
     for heading, cls in ((KYOTO_SECTION, kyoto.KyotoTycoon), (TOKYO_SECTION, kyoto.TokyoTyrant)):
         for row in table_rows(section(heading), "Method"):
             for code in codes(row[0]):
@@ -78,7 +78,7 @@ def test_what_the_tables_name_is_there() -> None:
                     assert hasattr(cls, name[0]), code
 
 
-def test_everything_else_is_named() -> None:
+def test_remaining_public_names_are_documented() -> None:
     """What the classes have beyond the documented methods stands in the text."""
     text = read(PAGE)
     for cls, documented in (

@@ -73,7 +73,7 @@ def test_functions_that_fail(db: KyotoTycoon, tt: TokyoTyrant) -> None:
     assert db["k"] == "v" and len(db) == 1
 
 
-def test_a_queue_is_the_same_from_lua(db: KyotoTycoon) -> None:
+def test_lua_and_python_share_a_queue(db: KyotoTycoon) -> None:
     queue = Queue(db, "jobs")
     queue.extend(["a", "b"])
     assert db.lua.queue_add(queue="jobs", data="c") == {"num": "3"}

@@ -67,13 +67,13 @@ ODD: list[Any] = [
 
 
 @pytest.mark.parametrize("call", ORDINARY, ids=lambda call: " ".join((call[0], *[part[0] for part in inner_of(call)])))
-def test_ordinary_calls_are_told(call: tuple[Any, ...]) -> None:
+def test_ordinary_calls_pass_the_fast_check(call: tuple[Any, ...]) -> None:
     assert passes_fast_check(call, LIMITS)
     check_call(call, LIMITS)
 
 
 @pytest.mark.parametrize("call", ORDINARY, ids=lambda call: " ".join((call[0], *[part[0] for part in inner_of(call)])))
-def test_no_odd_part_gets_through(call: tuple[Any, ...]) -> None:
+def test_fast_check_accepts_no_invalid_argument(call: tuple[Any, ...]) -> None:
     """Each part of each call, also those of the call in a once, is replaced by each odd one."""
     inside = 0
     for position in range(len(call)):
@@ -92,7 +92,7 @@ def test_no_odd_part_gets_through(call: tuple[Any, ...]) -> None:
 
 
 @given(st.sampled_from(ORDINARY), st.data())
-def test_nothing_random_gets_through(call: tuple[Any, ...], data: st.DataObject) -> None:
+def test_fast_check_accepts_no_invalid_random_call(call: tuple[Any, ...], data: st.DataObject) -> None:
     parts = st.recursive(
         st.one_of(st.none(), st.booleans(), st.integers(-300, 300), st.text(max_size=3), st.binary(max_size=3)),
         lambda inner: st.lists(inner, max_size=3).map(tuple),

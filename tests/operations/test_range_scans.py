@@ -6,7 +6,7 @@ from django_keyspace.operations import AFTER, PAGE_ROWS_MAX
 from django_keyspace.operations.range_scans import RangeCount, RangeScan
 
 
-def test_a_scan_goes_on_after_the_last_key_of_a_page() -> None:
+def test_scan_continues_after_the_last_key_of_a_page() -> None:
     scan = RangeScan(1, b"p", b"pa", True, page_rows=2)
     calls = iter(scan)
     assert next(calls) == ("list", 1, b"p", b"pa", True, True, 2, False)

@@ -211,7 +211,7 @@ KEEPING = [name for name, row in OPERATIONS.items() if row.record_deadline == "k
 
 
 @pytest.mark.parametrize("name", ["set", "touch", "cas", *KEEPING])
-def test_only_what_keeps_a_deadline_can_be_told_to_set_it(name: str) -> None:
+def test_only_deadline_keeping_operations_accept_set(name: str) -> None:
     good = [("set", None), ["set", 5], ("set", ("at", 5))]
     bad = [("set",), ("set", "keep"), ("set", -1), ("set", ("set", 5)), ("set", ("at", -1))]
     if name in KEEPING:
@@ -222,7 +222,7 @@ def test_only_what_keeps_a_deadline_can_be_told_to_set_it(name: str) -> None:
             check_call((name, *arguments(name, expire=expire)), LIMITS)
 
 
-def test_a_script_is_no_part_of_a_batch() -> None:
+def test_script_is_refused_in_a_batch() -> None:
     call = ("script", *arguments("script"))
     check_call(call, LIMITS)
     for block in (("batch", [call]), ("atomic", [], [call])):
@@ -230,7 +230,7 @@ def test_a_script_is_no_part_of_a_batch() -> None:
             check_call(block, LIMITS)
 
 
-def test_what_is_done_once_is_no_part_of_a_batch_and_brings_no_answer_of_its_own() -> None:
+def test_once_is_refused_in_a_batch_or_with_a_supplied_answer() -> None:
     call = ("once", *arguments("once"))
     check_call(call, LIMITS)
     for block in (("batch", [call]), ("atomic", [], [call])):
@@ -241,7 +241,7 @@ def test_what_is_done_once_is_no_part_of_a_batch_and_brings_no_answer_of_its_own
 
 
 @pytest.mark.parametrize("name", ["at", "members"])
-def test_what_is_about_the_cluster_is_no_part_of_a_batch(name: str) -> None:
+def test_cluster_operations_are_refused_in_a_batch(name: str) -> None:
     call = (name, *arguments(name))
     check_call(call, LIMITS)
     for block in (("batch", [call]), ("atomic", [], [call])):
@@ -260,7 +260,7 @@ def test_the_number_of_arguments_is_checked(name: str) -> None:
 
 
 @pytest.mark.parametrize("call", [(), [], None, "get", ("nope",), (None,), (b"get", 0, b"k"), {"get": 1}, 5])
-def test_what_is_no_operation_is_refused(call: Any) -> None:
+def test_unknown_operation_is_refused(call: Any) -> None:
     with pytest.raises(UnknownOperation):
         check_call(call, LIMITS)
 
@@ -281,7 +281,7 @@ CONTROL_CALLS = {
 
 
 @pytest.mark.parametrize("name", CONTROLS)
-def test_what_operators_ask_is_no_operation_of_a_store(name: str) -> None:
+def test_admin_requests_are_not_store_operations(name: str) -> None:
     assert name not in OPERATIONS
     for arguments_ in CONTROL_CALLS[name]:
         call = (name, *arguments_)
@@ -311,7 +311,7 @@ def test_what_operators_ask_is_no_operation_of_a_store(name: str) -> None:
         ("node_uses", 2**16, 0, bytes(2**14 + 1)),
     ],
 )
-def test_what_operators_ask_is_checked(call: Any) -> None:
+def test_admin_requests_are_validated(call: Any) -> None:
     with pytest.raises(InvalidArgument):
         check_call(call, LIMITS)
 
@@ -354,7 +354,7 @@ anything = st.recursive(
 @pytest.mark.slow
 @settings(max_examples=150, deadline=None, database=None)
 @given(st.sampled_from(list(OPERATIONS)), st.lists(anything, max_size=7))
-def test_garbage_gets_an_error_of_ours_or_passes(name: str, garbage: list[Any]) -> None:
+def test_garbage_passes_or_raises_a_keyspace_error(name: str, garbage: list[Any]) -> None:
     try:
         check_call([name, *garbage], LIMITS)
     except KeyspaceError:
@@ -385,6 +385,6 @@ def test_every_error_has_a_code_of_its_own() -> None:
 
 
 @pytest.mark.parametrize("block", [("batch", [("status",)]), ("atomic", [], [("status",)])])
-def test_a_block_holds_nothing_that_one_store_says_of_itself(block: Any) -> None:
+def test_store_local_operations_are_refused_in_a_block(block: Any) -> None:
     with pytest.raises(InvalidArgument, match="cannot be part of a batch"):
         check_call(block, Limits())

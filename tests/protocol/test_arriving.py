@@ -24,7 +24,7 @@ MESSAGES = [
 
 @pytest.mark.parametrize("message", MESSAGES, ids=range(len(MESSAGES)))
 @pytest.mark.parametrize("piece_bytes", [1_009, 65_536, 2**20 + 7])
-def test_a_message_in_pieces_is_the_same(message: Any, piece_bytes: int) -> None:
+def test_message_split_into_pieces_decodes_the_same(message: Any, piece_bytes: int) -> None:
     encode = Encoder(2**30).encode
     stream = b"".join(map(encode, ((0, "before"), message, (9, "after"))))
     reader, decode = FrameReader(2**30), Decoder().decode
@@ -37,7 +37,7 @@ def _plain(message: Any) -> Any:
     return Decoder().decode(Encoder(2**30).encode(message)[HEADER_BYTES:])
 
 
-def test_a_large_value_may_come_byte_by_byte_up_to_its_beginning() -> None:
+def test_large_frame_header_arrives_bytewise() -> None:
     frame, reader = Encoder(2**30).encode((1, "ok", b"small", LARGE, 3)), FrameReader(2**30)
     for at in range(40):
         assert reader.feed(frame[at : at + 1]) == []
@@ -45,7 +45,7 @@ def test_a_large_value_may_come_byte_by_byte_up_to_its_beginning() -> None:
     assert Decoder().decode(body) == (1, "ok", b"small", LARGE, 3)
 
 
-def test_a_large_value_is_never_there_twice() -> None:
+def test_large_value_is_not_copied() -> None:
     """No piece has what came before copied, and neither has the decoding at the end."""
     frame, reader, decode = Encoder(2**30).encode((1, "ok", LARGE * 9)), FrameReader(2**30), Decoder().decode
     tracemalloc.start()
@@ -58,7 +58,7 @@ def test_a_large_value_is_never_there_twice() -> None:
     assert most_bytes < len(frame) * 5 // 4
 
 
-def test_an_announced_value_takes_no_room_before_a_part_of_it_has_come() -> None:
+def test_announced_value_is_not_allocated_before_data_arrives() -> None:
     tracemalloc.start()
     try:
         body = ArrivingBody()

@@ -187,7 +187,7 @@ def test_an_announced_length_costs_no_memory_until_the_bytes_come() -> None:
     assert reader.pending_bytes == 5
 
 
-def test_what_cannot_be_sent_is_an_invalid_argument() -> None:
+def test_unserializable_value_is_an_invalid_argument() -> None:
     encoder = Encoder(LIMIT)
     nested: list = []
     for _ in range(2000):
@@ -241,7 +241,7 @@ def test_client_hello_round_trip(hello: ClientHello) -> None:
 
 @pytest.mark.slow
 @given(messages)
-def test_anything_else_is_no_hello(message: object) -> None:
+def test_other_messages_are_not_a_hello(message: object) -> None:
     for kind in (ClientHello, NodeHello):
         with pytest.raises(ProtocolError):
             kind.parse(message)
@@ -282,7 +282,7 @@ def test_connection_error() -> None:
         assert connection_error(message) is None
 
 
-def test_msgpack_of_others_is_understood() -> None:
+def test_msgpack_of_other_encoders_is_understood() -> None:
     assert Decoder().decode(msgpack.packb([1, "get", 0, b"k"])) == (1, "get", 0, b"k")
 
 
@@ -311,7 +311,7 @@ def test_as_many_parts_as_a_frame_may_have(monkeypatch: pytest.MonkeyPatch) -> N
         Decoder().decode(b"\x92" + row + b"\x90")
 
 
-def test_large_values_are_not_taken_for_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_values_do_not_count_as_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frames, "PARTS_MAX", 65_536)
     values = (bytes(range(256)) * 2_000, "é" * 40_000, "é", "é" * 50, -7, 2.5, 2**40, {"k": b"\x90" * 70_000})
     many = tuple((number, b"\x93" * 20) for number in range(15_000))
@@ -322,7 +322,7 @@ def test_large_values_are_not_taken_for_parts(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="the peak of a process is read where Linux has it")
-def test_lengths_that_are_not_true_take_no_memory() -> None:
+def test_false_lengths_allocate_no_memory() -> None:
     """Each head announces a million parts, and there are none: neither room is made for them nor anything kept."""
     # The room would be the allocator's, so that only the process's own figure shows it: the peak of this program, and not
     # the one of getrusage, which a process takes over from whoever has started it.

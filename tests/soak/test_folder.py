@@ -15,7 +15,7 @@ pytestmark = pytest.mark.exhaustive
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("seed", [1, 2])
-def test_a_folder_keeps_what_was_written_whatever_happens_to_its_processes(tmp_path: Path, seed: int) -> None:
+def test_folder_keeps_its_writes_under_process_faults(tmp_path: Path, seed: int) -> None:
     soak = FolderSoak(seed, tmp_path, processes=3)
     report = soak.run(6, say=lambda line: None)
     assert report.faults.total() > 5 and set(report.faults) <= set(FAULTS)

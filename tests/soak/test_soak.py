@@ -16,7 +16,7 @@ pytestmark = pytest.mark.exhaustive
 
 
 @pytest.mark.timeout(240)
-def test_a_node_that_is_killed_again_and_again_keeps_what_it_has_acknowledged(tmp_path: Path) -> None:
+def test_repeatedly_killed_node_keeps_acknowledged_writes(tmp_path: Path) -> None:
     report = soak(60, 20261122, tmp_path / "n1", say=lambda line: None)
     assert report.kills >= 3
     assert report.restarts >= 1
@@ -50,7 +50,7 @@ def test_a_lost_write_is_noticed(worker: Worker) -> None:
         worker.do_list()
 
 
-def test_a_count_too_many_is_noticed(worker: Worker) -> None:
+def test_extra_increment_is_detected(worker: Worker) -> None:
     for _ in range(200):
         worker.step()
     check_counters([worker], worker.call)
