@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from django.utils.module_loading import import_string
 
+from django_keyspace._platform.features import require_local_reads, require_unix_sockets
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.units import checked_integer, duration_s, meant_duration, parse_size
 from django_keyspace.exceptions import ConfigurationError
@@ -233,6 +234,10 @@ def read_config(location: Any, options: Mapping[str, Any]) -> Config:
     elif database >= store.databases:
         raise ConfigurationError(f"There is no database {database}: the store has {store.databases}, numbered from 0.")
     replica = _replica(options.get("replica"), address)
+    if address.startswith("keyspace+unix:"):
+        require_unix_sockets()
+    if replica is not None:
+        require_local_reads()
     plain = {name: options[name] for name in _PLAIN_OPTIONS if name in options}
     return Config(
         location=address,

@@ -5,11 +5,8 @@ from __future__ import annotations
 import contextlib
 import os
 import random
-import selectors
-import signal
 import socket
 import subprocess
-import sys
 import tempfile
 import time
 from collections import deque
@@ -17,6 +14,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, Final
 
+from django_keyspace._platform import processes
+from django_keyspace._platform.sockets import allow_rebinding
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.protocol.shared_secret import SECRET_VARIABLE
 
@@ -41,7 +40,7 @@ class NodeDidNotStart(KeyspaceError):
 def is_free(host: str, port: int) -> bool:
     """Return whether a node can listen on a port now."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        allow_rebinding(probe)
         try:
             probe.bind((host, port))
         except OSError:
@@ -70,7 +69,7 @@ def free_ports(number: int, host: str = "127.0.0.1") -> list[int]:
 
 def node_command(*flags: str) -> list[str]:
     """Return the command of a node that ends with this process, however this process ends."""
-    return [sys.executable, "-P", "-m", "django_keyspace.node", "--attended", *flags]
+    return [processes.PYTHON, "-P", "-m", "django_keyspace.node", "--attended", *flags]
 
 
 def option_flags(options: Mapping[str, object]) -> list[str]:
@@ -86,7 +85,7 @@ def peer_flags(name: str, addresses: Mapping[str, str]) -> list[str]:
 def node_environment(root: Path = PACKAGE_ROOT) -> dict[str, str]:
     """Return this process's environment, with the package on the path: it may be on ``sys.path`` here only."""
     path = os.pathsep.join(filter(None, [str(root), os.environ.get("PYTHONPATH", "")]))
-    return {**os.environ, "PYTHONPATH": path}
+    return {**os.environ, **processes.PYTHON_ENVIRONMENT, "PYTHONPATH": path}
 
 
 class NodeProcess:
@@ -149,9 +148,8 @@ class NodeProcess:
 
     def ask_to_stop(self) -> None:
         """Ask the process to shut down cleanly, without waiting for it."""
-        self.send_signal(signal.SIGTERM)
-        if hasattr(signal, "SIGCONT"):
-            self.send_signal(signal.SIGCONT)  # a paused process does not handle SIGTERM
+        if self._process is not None:
+            processes.request_stop(self._process)
 
     def stop(self) -> int:
         """Shut the process down cleanly and return its exit code. Kills it and raises ``TimeoutExpired`` if it hangs."""
@@ -239,7 +237,7 @@ class RunningNode(NodeProcess):
         printed = b""
         while True:
             remaining_s = deadline_at_s - time.monotonic()
-            if remaining_s <= 0 or not _readable(descriptor, remaining_s):
+            if remaining_s <= 0 or not processes.pipe_is_readable(descriptor, remaining_s):
                 self._have_stacks_printed(process)
                 raise NodeDidNotStart(f"The node was not ready within {START_TIMEOUT_S:.0f} s. {self.errors()}")
             data = os.read(descriptor, 4096)
@@ -255,15 +253,13 @@ class RunningNode(NodeProcess):
 
     def _have_stacks_printed(self, process: subprocess.Popen[bytes]) -> None:
         """Abort a hanging process, so that its fault handler prints the stack of each thread."""
-        process.send_signal(signal.SIGABRT)
+        processes.abort(process)
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(STOP_TIMEOUT_S)
 
     def errors(self) -> str:
         """Return the node's log, which it writes to standard error."""
-        # pread, because the process shares this file's offset and a plain read would move it.
-        descriptor = self._errors.fileno()
-        return os.pread(descriptor, os.fstat(descriptor).st_size, 0).decode(errors="replace").strip()
+        return processes.read_output(self._errors).decode(errors="replace").strip()
 
     def close(self) -> None:
         """End the process, by force if necessary, and close its output."""
@@ -302,9 +298,3 @@ def running_node(
         stack.callback(node.close)
         node.start()
         yield node
-
-
-def _readable(descriptor: int, timeout_s: float) -> bool:
-    with selectors.DefaultSelector() as waiting:  # select() takes no descriptor above 1,023
-        waiting.register(descriptor, selectors.EVENT_READ)
-        return bool(waiting.select(timeout_s))

@@ -13,6 +13,7 @@ import weakref
 from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Any, cast
 
+from django_keyspace._platform.features import require_unix_sockets
 from django_keyspace.client.errors import closed_before_hello, connection_broke, time_is_over
 from django_keyspace.client.retry_limits import Answer, Failure, Link
 from django_keyspace.client.sync_connection import HEAVY_FRAME_BYTES, patience_s, prepare_socket
@@ -262,6 +263,7 @@ async def _close_at_the_end(reference: weakref.ref[LoopConnection]) -> AsyncGene
 async def connected_socket(loop: asyncio.AbstractEventLoop, endpoint: Endpoint) -> socket.socket:
     """A connected socket that this module keeps hold of, so that it can be closed when the loop no longer can."""
     if endpoint.path:
+        require_unix_sockets()
         return await _connect_one(loop, socket.AF_UNIX, endpoint.path)
     addresses: list[tuple[socket.AddressFamily, Any]] = []
     for family in (socket.AF_INET, socket.AF_INET6):

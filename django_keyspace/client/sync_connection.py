@@ -7,17 +7,15 @@ however long the call takes; if it stays silent, too, the connection is given up
 
 from __future__ import annotations
 
-import contextlib
-import select
 import socket
 import ssl
-import struct
-import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from django_keyspace._platform.features import require_unix_sockets
+from django_keyspace._platform.sockets import enable_keepalive, readiness_check, set_kernel_timeout
 from django_keyspace._utils.file_identity import identity_of_socket
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.process_id import process_id
@@ -38,8 +36,6 @@ SMALL_FRAME_BYTES: Final = 64 * 1024
 HEAVY_FRAME_BYTES: Final = 8 * 1024 * 1024
 """While a node works on a request of this size, it may read nothing more from the connection: silence means nothing then."""
 PATIENCE_S_MOST: Final = 1.0
-KEEPALIVE: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
-"""Seconds and attempts of the system's probes on idle connections: they keep entries in firewalls alive."""
 
 _sockets: WeakValueDictionary[int, socket.socket] = WeakValueDictionary()
 """The latest socket of a connection with each descriptor number."""
@@ -57,11 +53,7 @@ def patience_s(timeout_ms: int) -> float:
 def prepare_socket(connected: socket.socket) -> None:
     """Set the options of a TCP socket to a node."""
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, number in KEEPALIVE.items():
-        if hasattr(socket, name):
-            with contextlib.suppress(OSError):
-                connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), number)
+    enable_keepalive(connected)
 
 
 class BlockingConnection:
@@ -85,9 +77,9 @@ class BlockingConnection:
         "__weakref__",
         "_buffer",
         "_identity",
+        "_is_readable",
         "_own_timeout_s",
         "_patience_s",
-        "_poller",
         "_socket",
         "is_hurried",
         "is_silent",
@@ -111,7 +103,7 @@ class BlockingConnection:
         self._identity = identity_of_socket(self._socket)
         _claim_descriptor(self._socket)
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))
-        self._poller: Any = None
+        self._is_readable: Callable[[], object] | None = None
         try:
             with socket_errors(link.endpoint, timeout_ms, is_connected=True):
                 self._greet(deadline_at_s)
@@ -295,12 +287,9 @@ class BlockingConnection:
         """Return True if the node or a daemon has closed an idle connection, or the node has sent something unexpected."""
         if identity_of_socket(self._socket) != self._identity:
             return True  # its number may now belong to a file, or lead to another node
-        if self._poller is None:
-            if not hasattr(select, "poll"):  # Windows
-                return bool(select.select([self._socket], [], [], 0)[0])
-            self._poller = select.poll()
-            self._poller.register(self._socket, select.POLLIN)
-        return bool(self._poller.poll(0))
+        if self._is_readable is None:
+            self._is_readable = readiness_check(self._socket)
+        return bool(self._is_readable())
 
     def close(self) -> None:
         """Close the connection; in a forked child, this process's copy of it."""
@@ -320,6 +309,7 @@ def _claim_descriptor(new: socket.socket) -> None:
 
 def _connect_path(path: str, timeout_s: float) -> socket.socket:
     """Connect to a Unix socket."""
+    require_unix_sockets()
     made = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         made.settimeout(timeout_s)
@@ -341,13 +331,4 @@ def _limit_waiting(connected: socket.socket, timeout_s: float) -> float | None:
     """
     if type(connected) is not socket.socket or socket.socket.__module__ != "socket":
         return timeout_s
-    if sys.platform == "win32":
-        limit = struct.pack("L", max(int(timeout_s * 1000), 1))
-    else:
-        limit = struct.pack("ll", int(timeout_s), int(timeout_s % 1 * 1_000_000))
-    try:
-        connected.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
-        connected.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
-    except OSError:
-        return timeout_s
-    return None
+    return None if set_kernel_timeout(connected, timeout_s) else timeout_s

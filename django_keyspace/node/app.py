@@ -7,15 +7,17 @@ import contextlib
 import gc
 import logging
 import os
-import signal
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from django_keyspace import __version__
+from django_keyspace._platform.allocator import keep_freed_memory
+from django_keyspace._platform.features import HAS_UNIX_SOCKETS, require_cluster_members
+from django_keyspace._platform.processes import handle_signals, on_stdin_closed
+from django_keyspace._platform.sockets import new_event_loop
 from django_keyspace.build_form import BUILD_FORM
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, StorageError
-from django_keyspace.node.allocator import keep_freed_memory
 from django_keyspace.node.cluster.node import is_clustered
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.data_folder import DataFolder
@@ -67,6 +69,8 @@ def run(config: NodeConfig, *, attended: bool = False, on_ready: Callable[[str],
     Raises:
         KeyspaceError: the node could not start, or failed.
     """
+    if config.log is not None or config.seeks_cluster:
+        require_cluster_members()
     config = replace(config, connections_max=limit_connections(config.connections_max), attended=attended)
     with contextlib.ExitStack() as stack:
         folder = DataFolder(config.data, config.node_id)
@@ -74,6 +78,8 @@ def run(config: NodeConfig, *, attended: bool = False, on_ready: Callable[[str],
         probes = _probes(config, stack)
         require_fitting_folder(config, folder)
         is_member = config.log is not None or is_clustered(config, folder)
+        if is_member:
+            require_cluster_members()
         store = None if is_member else open_store(folder.store_path, config.store_options())
         standalone = stack.enter_context(contextlib.ExitStack())
         if store is not None:
@@ -88,14 +94,14 @@ def run(config: NodeConfig, *, attended: bool = False, on_ready: Callable[[str],
                 standalone.close()
                 process.probes = _probes(config, stack)
         if is_member:
-            with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+            with asyncio.Runner(loop_factory=new_event_loop) as runner:
                 runner.run(_serve_member(config, folder, process))
     logger.info("Node %s has stopped; the store is synced and closed", config.node_id)
 
 
 def _run_standalone(config: NodeConfig, folder: DataFolder, store: Store, process: Process) -> bool:
     """Serve a store. Returns True if the node has become the first member of a cluster and must continue as such."""
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
         node = StandaloneNode(config, folder, runner.get_loop(), store)
         runner.run(serve(node, process))
     process.waiting = node.conversion.placeholder
@@ -151,16 +157,6 @@ def _probes(config: NodeConfig, stack: contextlib.ExitStack) -> StartingPages | 
         return None if config.http is None else stack.enter_context(contextlib.closing(StartingPages(config)))
 
 
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """Return uvloop's factory, or None for asyncio's if uvloop is not installed."""
-    try:
-        import uvloop
-    except ImportError:
-        return None
-    factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
-    return factory
-
-
 @contextlib.asynccontextmanager
 async def _serving(node: Node, server: Server, process: Process) -> AsyncIterator[None]:
     """Open all listeners and announce the node. The HTTP pages are served until the block ends."""
@@ -170,7 +166,7 @@ async def _serving(node: Node, server: Server, process: Process) -> AsyncIterato
         # The server closes its copy. The original keeps clients queued while the node becomes a member.
         address = await server.listen(process.listening.dup())
         facts = [*node.facts(), *await listen_for_kyoto(server), *await _listen_for_redis(server)]
-    unix = await server.listen_unix(folder.socket_path)
+    unix = HAS_UNIX_SOCKETS and await server.listen_unix(folder.socket_path)
     if process.waiting is not None:
         await admit_waiting(process.waiting, server)
     http = http_address = None
@@ -229,36 +225,9 @@ def _handle_signals(node: Node, process: Process) -> None:
         process.is_exiting = True
         node.stopping.set()
 
-    if hasattr(signal, "SIGHUP"):
-        loop.add_signal_handler(signal.SIGHUP, node.credentials.reload)
-    for number in (signal.SIGTERM, signal.SIGINT):
-        try:
-            loop.add_signal_handler(number, stop)
-        except NotImplementedError:  # Windows
-            signal.signal(number, lambda *_: loop.call_soon_threadsafe(stop))
+    handle_signals(loop, stop, node.credentials.reload)
     if node.config.attended:
-        _stop_with_parent(loop, stop)
-
-
-def _stop_with_parent(loop: asyncio.AbstractEventLoop, stop: Callable[[], None]) -> None:
-    """Stop when standard input is closed, which means that the parent process has exited."""
-
-    def read() -> None:
-        try:
-            if os.read(0, 4096):
-                return
-        except BlockingIOError:
-            return
-        except OSError:
-            pass  # as good as closed
-        loop.remove_reader(0)
-        stop()
-
-    os.set_blocking(0, False)
-    try:
-        loop.add_reader(0, read)
-    except OSError:  # a file or /dev/null, so there is no parent to wait for
-        stop()
+        on_stdin_closed(loop, stop)
 
 
 def _print_summary(

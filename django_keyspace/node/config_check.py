@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 
+from django_keyspace._platform.features import require_cluster_members
 from django_keyspace.node.config import NodeConfig, format_address
 from django_keyspace.node.etcd.connecting import require_packages
 from django_keyspace.node.server.scripts import load_sources
@@ -22,6 +23,8 @@ def check(config: NodeConfig) -> list[str]:
     Raises:
         KeyspaceError: a certificate, a key or a script cannot be used, or a package is missing.
     """
+    if config.log is not None or config.seeks_cluster:
+        require_cluster_members()
     if config.log is not None:
         require_packages()
     tls = tls_of(config)

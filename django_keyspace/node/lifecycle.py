@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import replace
 
+from django_keyspace._platform.features import HAS_LOCAL_READS
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node.cluster.link import PeerLink
 from django_keyspace.node.cluster.node import RaftMember
@@ -108,7 +109,7 @@ class StandaloneNode(Node):
 
     async def prepare(self, listening: socket.socket) -> None:
         try:
-            if self._publisher.begin():
+            if HAS_LOCAL_READS and self._publisher.begin():
                 await asyncio.sleep(FORGET_MS / 1000)
         except BaseException:
             await self.abandon()
@@ -116,9 +117,10 @@ class StandaloneNode(Node):
 
     def start(self) -> Server:
         server = self._server(self._log, self._metrics)
-        server.control.staleness_publisher = self._publisher
         server.control.handlers["found_cluster"] = self.conversion.begin
-        self._publisher.start()
+        if HAS_LOCAL_READS:
+            server.control.staleness_publisher = self._publisher
+            self._publisher.start()
         return server
 
     def current_store(self) -> Store:
@@ -132,7 +134,8 @@ class StandaloneNode(Node):
         await self.abandon()
 
     async def abandon(self) -> None:
-        self._publisher.stop()
+        if HAS_LOCAL_READS:
+            self._publisher.stop()
         self._scheduler.stop()
 
 

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, Final
 
+from django_keyspace._platform.features import require_cluster_members
 from django_keyspace.exceptions import ChangeRefused, ConfigurationError, KeyspaceError
 from django_keyspace.node.commit_log import LocalLog
 from django_keyspace.node.config import NodeConfig
@@ -76,6 +77,7 @@ class Conversion:
 
     def begin(self, _: Call, done: Callable[[Any], None]) -> None:
         """Copy the store and make the node a member. ``done`` takes None, or an error: then nothing was changed."""
+        require_cluster_members()
         if self._turn is not None:
             raise ChangeRefused("The node is already being converted into a cluster member.")
         try:
@@ -151,8 +153,6 @@ class Conversion:
 
 def _waiting_room(path: str) -> socket.socket | None:
     """Return a Unix socket on which clients of this host wait until the member listens; None if there can be none."""
-    if not hasattr(socket, "AF_UNIX"):
-        return None
     waiting, mask = socket.socket(socket.AF_UNIX), os.umask(0o177)
     try:
         waiting.bind(path)

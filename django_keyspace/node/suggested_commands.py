@@ -10,6 +10,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from django_keyspace._platform.processes import shell_command
 from django_keyspace.node.config import NodeConfig, format_address
 from django_keyspace.protocol.addresses import parse_listen
 from django_keyspace.protocol.security import is_loopback
@@ -99,7 +100,7 @@ def adding_command(names: Sequence[str], location: str, options: Mapping[str, st
         words = [python, "-m", MANAGEMENT_MODULE, *action, "--location", location, *_files(options)]
     else:
         words = [python, sys.argv[0], *action, *(["--using", alias] if (alias := options.get("using")) else [])]
-    return shlex.join(words)
+    return shell_command(words)
 
 
 def _files(options: Mapping[str, str | None]) -> list[str]:

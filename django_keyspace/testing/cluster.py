@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -12,11 +11,13 @@ from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from django_keyspace._platform.features import HAS_UNIX_SOCKETS, require_cluster_members
+from django_keyspace._platform.processes import KILL_SIGNAL
 from django_keyspace.client import remote
 from django_keyspace.exceptions import KeyspaceError, NoLeader
 from django_keyspace.node_process import NodeDidNotStart, RunningNode, option_flags, peer_flags
 from django_keyspace.node_process import free_ports as _free_ports
-from django_keyspace.protocol.addresses import Endpoint
+from django_keyspace.protocol.addresses import SOCKET_FILE, Endpoint, parse_listen
 from django_keyspace.protocol.security import make_security
 
 T = TypeVar("T")
@@ -36,6 +37,7 @@ class RunningCluster:
     """
 
     def __init__(self, folder: Path, size: int, secret: str | None, flags: list[str]) -> None:
+        require_cluster_members()
         names = [f"n{number}" for number in range(1, size + 1)]
         self._folder = folder
         self._secret = secret
@@ -71,7 +73,7 @@ class RunningCluster:
             if failed is not None:
                 # The others may wait for it for ever.
                 for node in launched:
-                    node.send_signal(signal.SIGKILL)
+                    node.send_signal(KILL_SIGNAL)
                 raise failed
 
     def join(self, name: str) -> RunningNode:
@@ -127,7 +129,7 @@ class RunningCluster:
 
 
 def ask_node(node: RunningNode, name: str, *arguments: Any, timeout_s: float = ASK_TIMEOUT_S) -> Any:
-    """Execute an operation on a node, over a new connection to its Unix socket.
+    """Execute an operation on a node, over a new connection to its Unix socket, or to its port on Windows.
 
     Arguments:
         node: a node that runs.
@@ -137,7 +139,9 @@ def ask_node(node: RunningNode, name: str, *arguments: Any, timeout_s: float = A
     Raises:
         KeyspaceError: the node returned an error, or did not answer.
     """
-    endpoint = Endpoint(path=str(node.data / "node.sock"))
+    endpoint = (
+        Endpoint(path=str(node.data / SOCKET_FILE)) if HAS_UNIX_SOCKETS else Endpoint(*parse_listen(node.address))
+    )
     security = make_security(uses_tls=False, secret=node.options.get("secret"), environment={})
     return remote.ask_node(endpoint, security, name, *arguments, timeout_ms=int(timeout_s * 1000))
 
@@ -166,6 +170,7 @@ def running_cluster(
     Raises:
         NodeDidNotStart: a node did not become ready.
         NoLeader: no leader was elected.
+        NotSupported: on Windows.
     """
     flags = option_flags(options)
     with contextlib.ExitStack() as stack:

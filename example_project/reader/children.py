@@ -18,6 +18,7 @@ from django.conf import settings
 Echo = Callable[[str], None]
 END_TIMEOUT_S = 10.0
 OUTPUT_KEPT_LINES = 200
+END_SIGNAL = getattr(signal, "CTRL_BREAK_EVENT", signal.SIGTERM)  # on Windows, SIGTERM kills at once
 
 
 class ChildFailed(Exception):
@@ -55,6 +56,7 @@ class Child:
             text=True,
             errors="replace",
             start_new_session=True,
+            creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),  # the same on Windows
             pass_fds=descriptors,
         )
         threading.Thread(target=self._read, name=f"output of {title}", daemon=True).start()
@@ -92,10 +94,10 @@ class Child:
         """End the process: politely, and after END_TIMEOUT_S for certain."""
         if not self.is_running():
             return
-        self._process.send_signal(signal.SIGTERM)
         try:
+            self._process.send_signal(END_SIGNAL)
             self._process.wait(END_TIMEOUT_S)
-        except subprocess.TimeoutExpired:
+        except (subprocess.TimeoutExpired, OSError):  # without a console, Windows cannot send the signal
             self._process.kill()
             self._process.wait()
 
@@ -131,9 +133,7 @@ def child(
 
 def stop_on_signals() -> None:
     """Treat SIGTERM, and the closing of the terminal, like Ctrl-C, so that every ``finally`` runs."""
-    numbers = [signal.SIGINT, signal.SIGTERM]
-    if hasattr(signal, "SIGHUP"):
-        numbers.append(signal.SIGHUP)
+    numbers = [getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK") if hasattr(signal, name)]
 
     def stop(number: int, frame: object) -> None:
         # A second Ctrl-C must not interrupt the ending of the children, which has its own time limit.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -37,7 +38,8 @@ def open_server(port: int) -> ThreadedWSGIServer:
     last = 0 if port == 0 else min(port + PORTS_TRIED - 1, PORT_MAX)
     for candidate in range(port, last + 1):
         try:
-            server = ThreadedWSGIServer((HOST, candidate), Handler)
+            # On Windows, reusing an address would let this server bind to a port that another one listens on.
+            server = ThreadedWSGIServer((HOST, candidate), Handler, allow_reuse_address=os.name != "nt")
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other
 
 PROGRAM = """
 import resource
-from django_keyspace.node.allocator import keep_freed_memory
+from django_keyspace._platform.allocator import keep_freed_memory
 
 def faults():
     buffers = [bytes([number]) * 300_000 for number in range(5)]

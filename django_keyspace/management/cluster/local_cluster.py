@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from django.core.management.base import CommandError
 
+from django_keyspace._platform.features import require_cluster_members
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.management.cluster.diagnosis import Answers, why_no_leader
 from django_keyspace.management.cluster.node_client import NodeGroup, ask_all, endpoint_of
@@ -61,6 +62,7 @@ def make_plan(folder: Path, nodes: int | None, port: int | None) -> ClusterLayou
     Raises:
         ConfigurationError: the folder's plan is another one, or none of ours. Nothing was changed.
     """
+    require_cluster_members()
     file = folder / PLAN_FILE
     if file.exists():
         addresses = _read_plan(file)

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import os
 from argparse import ArgumentParser
 from typing import Any, Final
 
+from django_keyspace._platform.open_files import users_of
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.cluster.node_reports import ask_reports
 from django_keyspace.management.output.tables import duration, plain, table
-from django_keyspace.management.processes import users_of
 from django_keyspace.management.targets import add_target_arguments, target_from
 from django_keyspace.management.top import window_of
 from django_keyspace.protocol.process_name import process_name
+from django_keyspace.store.files.folder import DATA_FILE
 
 HEADS: Final = ("node", "address", "process", "site", "calls/s", "connected")
 FOLDER_HEADS: Final = ("process", "site", "running", "command")
@@ -43,7 +45,7 @@ class Command(KeyspaceCommand):
         window_ms = window_of(options["seconds"])
         target = target_from(options)
         if target.nodes is None:
-            self._show_processes(users_of(target.name), options["json"])
+            self._show_processes(users_of(os.path.join(target.name, DATA_FILE)), options["json"])
             return
         reports, silent = ask_reports(target.nodes, "clients", window_ms)
         own = process_name()

@@ -13,6 +13,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from django_keyspace._platform.features import require_cluster_members
 from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.client.remote import ask_node
 from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, NoConnection
@@ -73,6 +74,7 @@ class Command(KeyspaceCommand):
 
     def run(self, options: Options) -> None:
         """Inspect the folder, confirm, and create the new one."""
+        require_cluster_members()
         if not options["look"] and not options["to"]:
             raise CommandError("Name the new folder with --to DIR, or use --look.")
         with Recovery(options["data"]) as recovery:

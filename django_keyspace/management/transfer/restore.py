@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shlex
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
+from django_keyspace._platform.features import require_cluster_members
+from django_keyspace._platform.processes import shell_command
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.management.targets import Target, open_folder
@@ -126,7 +127,7 @@ def _give_all_to_owner(data: str) -> None:
 
 def replacement_advice(folder: str) -> str:
     """Return how to restore in place of a folder that holds a store, damaged or not."""
-    name, aside = shlex.quote(folder), shlex.quote(f"{os.path.normpath(folder)}.old")
+    name, aside = shell_command([folder]), shell_command([f"{os.path.normpath(folder)}.old"])
     return (
         f"To replace the store, stop the processes that use it, move it aside (mv {name} {aside}), and restore with "
         f"--data {name}. If it is damaged, keyspace_salvage recovers what is still readable."
@@ -184,6 +185,7 @@ def restore_member(path: str, data: str, node: str, address: str, advance: Advan
     Raises:
         KeyspaceError: the folder is not empty, the backup is damaged, or the disk is full.
     """
+    require_cluster_members()
     require_empty(data)
     with open_backup(path) as (description, _):
         if description is None:

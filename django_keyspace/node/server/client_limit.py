@@ -6,11 +6,11 @@ writes. So it takes no more connections than leave it what it needs.
 
 from __future__ import annotations
 
-import contextlib
 import logging
-import resource
 from typing import Final
 
+from django_keyspace._platform.processes import open_file_limit, raise_open_file_limit
+from django_keyspace._platform.sockets import LOOP_SOCKETS_MAX
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.node.server.interfaces import SPARE_CONNECTIONS
 
@@ -18,8 +18,6 @@ logger = logging.getLogger("django_keyspace.node")
 
 OWN_FILES: Final = 192
 """File descriptors reserved for the store, journal, snapshots, peers, scripts and 64 HTTP connections."""
-_MACOS_FILES_MAX: Final = 10_240
-"""macOS refuses a higher limit, whatever the hard limit says."""
 
 
 def limit_connections(wanted: int) -> int:
@@ -33,17 +31,11 @@ def limit_connections(wanted: int) -> int:
         ConfigurationError: there would be none.
     """
     reserved = OWN_FILES + SPARE_CONNECTIONS
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = wanted + reserved
-    if hard != resource.RLIM_INFINITY:
-        needed = min(needed, hard)
-    if soft != resource.RLIM_INFINITY and soft < needed:
-        for limit in (needed, min(needed, _MACOS_FILES_MAX)):
-            with contextlib.suppress(OSError, ValueError):
-                resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
-                break
-        soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY or soft >= wanted + reserved:
+    if LOOP_SOCKETS_MAX is not None:
+        wanted = min(wanted, LOOP_SOCKETS_MAX - reserved)
+    raise_open_file_limit(wanted + reserved)
+    soft = open_file_limit()
+    if soft is None or soft >= wanted + reserved:
         return wanted
     allowed = soft - reserved
     how = "Raise the limit of open files: ulimit -n, or LimitNOFILE of a systemd unit."

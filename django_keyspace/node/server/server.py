@@ -16,6 +16,7 @@ from time import monotonic
 from typing import Any, Final
 
 from django_keyspace import __version__
+from django_keyspace._platform.sockets import FORBIDDEN_PORT_REMEDY, allow_rebinding
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoConnection, ProtocolError
 from django_keyspace.node.cluster.link import PeerLink
 from django_keyspace.node.commit_log import ReplicatedLog
@@ -179,10 +180,10 @@ class Server:
         Arguments:
             path: the socket's path; what lies there from an earlier run is replaced.
         Returns:
-            False if this system or this path does not allow it; the node then serves TCP alone.
+            False if this path does not allow it; the node then serves TCP alone.
         """
-        if not hasattr(socket, "AF_UNIX") or len(os.fsencode(path)) > UNIX_PATH_BYTES_MAX:
-            logger.warning("No Unix socket: the path %s is too long, or the system has none", path)
+        if len(os.fsencode(path)) > UNIX_PATH_BYTES_MAX:
+            logger.warning("No Unix socket: the path %s is too long", path)
             return False
         loop = asyncio.get_running_loop()
         try:
@@ -259,7 +260,7 @@ def _bound(host: str, port: int) -> socket.socket:
     family, kind, protocol, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     listening = socket.socket(family, kind, protocol)
     try:
-        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        allow_rebinding(listening)
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         listening.bind(address)
         listening.setblocking(False)
@@ -277,5 +278,5 @@ def _cannot_listen(where: tuple[str, int], flag: str, error: OSError) -> str:
             "or stop that program."
         )
     if error.errno == errno.EACCES:
-        return f"This user may not listen on {address}: choose a port above 1023."
+        return f"This user may not listen on {address}: {FORBIDDEN_PORT_REMEDY}"
     return f"The node cannot listen on {address}: {error.strerror or error}."

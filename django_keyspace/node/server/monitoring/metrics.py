@@ -5,9 +5,6 @@ Counting is on the way of every request, so it is plain additions; everything el
 
 from __future__ import annotations
 
-import os
-import resource
-import sys
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -16,6 +13,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from django_keyspace import __version__
+from django_keyspace._platform.processes import open_file_count, open_file_limit, resource_usage
 from django_keyspace.node.server.monitoring.slow_calls import Client, SlowCalls
 from django_keyspace.operations import CONTROLS, Call, unwrap
 from django_keyspace.store.stats.slow_calls import SLOW_S
@@ -302,15 +300,8 @@ def _cluster_lines(cluster: Mapping[str, Any]) -> list[str]:
 
 def process_figures() -> dict[str, float]:
     """Memory and processor time of this process."""
-    usage = resource.getrusage(resource.RUSAGE_SELF)
-    # Kilobytes on Linux, bytes on macOS. The peak; where there is a better figure, it follows.
-    resident = usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024)
-    try:
-        with open("/proc/self/statm", encoding="ascii") as file:
-            resident = int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except OSError:
-        pass
-    return {"resident_bytes": resident, "cpu_seconds": usage.ru_utime + usage.ru_stime}
+    resident_bytes, cpu_seconds = resource_usage()
+    return {"resident_bytes": resident_bytes, "cpu_seconds": cpu_seconds}
 
 
 def _process_lines(gauges: Mapping[str, float], started_at_s: float) -> list[str]:
@@ -320,12 +311,10 @@ def _process_lines(gauges: Mapping[str, float], started_at_s: float) -> list[str
         ("process_resident_memory_bytes", "gauge", "Resident memory, in bytes.", gauges["resident_bytes"]),
         ("process_start_time_seconds", "gauge", "When the process started, in seconds since the epoch.", started_at_s),
     ]
-    try:
-        found.append(("process_open_fds", "gauge", "Open file descriptors.", len(os.listdir("/proc/self/fd")) - 1))
-    except OSError:
-        pass  # not every system has the folder
-    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    found.append(("process_max_fds", "gauge", "The limit of open file descriptors.", limit))
+    if (count := open_file_count()) is not None:
+        found.append(("process_open_fds", "gauge", "Open file descriptors.", count))
+    if (limit := open_file_limit()) is not None:
+        found.append(("process_max_fds", "gauge", "The limit of open file descriptors.", limit))
     return [line for name, kind, text, value in found for line in _named_family(name, kind, text, [({}, value)])]
 
 

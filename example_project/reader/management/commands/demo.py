@@ -112,7 +112,10 @@ class Command(BaseCommand):
 
     def check_site(self, with_node: bool, with_cluster: bool) -> None:
         """Visit every page with a fresh cache, and print how long they took."""
-        with tempfile.TemporaryDirectory(prefix="keyspace-demo-") as folder, ExitStack() as stack:
+        with (
+            tempfile.TemporaryDirectory(prefix="keyspace-demo-", ignore_cleanup_errors=True) as folder,
+            ExitStack() as stack,
+        ):
             environment = _fresh_environment(Path(folder))
             nodes: LocalCluster | None = None
             if with_cluster:

@@ -1,4 +1,4 @@
-"""The processes of this host that have a store open: what ``lsof`` would say, with the site's settings module.
+"""The processes of this host that have a file open: what ``lsof`` would say, with the site's settings module.
 
 Linux tells it in ``/proc``. Processes of other users are seen by root alone.
 """
@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from django_keyspace.exceptions import NotSupported
-from django_keyspace.store.files.folder import DATA_FILE
 
 _PROC: Final = Path("/proc")
 _SITE: Final = b"DJANGO_SETTINGS_MODULE="
@@ -19,8 +18,8 @@ _STARTED: Final = 19
 """Place of the start time behind the name of a process in its ``stat``."""
 
 
-def users_of(folder: str) -> list[dict[str, Any]]:
-    """The processes that have the data file of a folder open, this one left out.
+def users_of(path: str) -> list[dict[str, Any]]:
+    """Return the other processes that have a file open.
 
     Returns:
         For each its ``process`` (id), ``command``, ``site`` and for how many seconds it has been running, ``running_s``.
@@ -28,8 +27,8 @@ def users_of(folder: str) -> list[dict[str, Any]]:
         NotSupported: the system does not tell.
     """
     if not (_PROC / "self" / "fd").is_dir():
-        raise NotSupported("Listing the processes that use a folder requires Linux.")
-    data = os.stat(os.path.join(folder, DATA_FILE))
+        raise NotSupported("Listing the processes that use a folder requires Linux. Use a node to see its clients.")
+    data = os.stat(path)
     uptime_s = float((_PROC / "uptime").read_text().split()[0])
     found = []
     for process in _processes():
