@@ -81,7 +81,7 @@ def is_path(location: object) -> bool:
     if not isinstance(location, str):
         return isinstance(location, os.PathLike)
     has_prefix = location.lstrip().lower().startswith((EMBEDDED_SCHEME, ".", "~"))
-    return has_prefix or (os.sep in location and not is_remote(location))
+    return has_prefix or ((os.sep in location or "/" in location) and not is_remote(location))
 
 
 def folder_path(path: str | os.PathLike[str]) -> str:

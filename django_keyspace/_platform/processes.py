@@ -1,4 +1,4 @@
-"""Signals, child processes, and this process's resource usage and limits."""
+"""Signals, child processes and shell commands."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from typing import IO, Final
 
 if sys.platform == "win32":
     import _winapi
-    import ctypes
     import msvcrt
     import time
 
@@ -27,14 +26,6 @@ if sys.platform == "win32":
     """``Popen.send_signal`` terminates the process for this signal."""
     _POLL_S: Final = 0.02
     _SHARE_ALL: Final = 7
-
-    class _MemoryCounters(ctypes.Structure):
-        _fields_ = (
-            ("size_and_faults", ctypes.c_uint32 * 2),
-            ("peak_working_set", ctypes.c_size_t),
-            ("working_set", ctypes.c_size_t),
-            ("others", ctypes.c_size_t * 6),
-        )
 
     def handle_signals(loop: asyncio.AbstractEventLoop, stop: Callable[[], None], reload: Callable[[], object]) -> None:
         """Call ``stop`` in the loop on Ctrl-C and Ctrl-Break. Windows has no signal for ``reload``."""
@@ -86,33 +77,13 @@ if sys.platform == "win32":
         """Return a command line that a user can paste into this system's shell."""
         return subprocess.list2cmdline(words)
 
-    def resource_usage() -> tuple[int, float]:
-        """Return this process's resident memory in bytes, and its processor time in seconds."""
-        counters, process = _MemoryCounters(), ctypes.c_void_p(_winapi.GetCurrentProcess())
-        ctypes.WinDLL("kernel32").K32GetProcessMemoryInfo(process, ctypes.byref(counters), ctypes.sizeof(counters))
-        return counters.working_set, time.process_time()
-
-    def open_file_count() -> int | None:
-        """Return the number of open file descriptors, or None if the system does not report it."""
-        return None
-
-    def open_file_limit() -> int | None:
-        """Return the limit of open file descriptors, or None if there is none."""
-        return None
-
-    def raise_open_file_limit(needed: int) -> None:
-        """Windows has no such limit."""
-
 else:
-    import resource
     import selectors
     import shlex
 
     PYTHON: Final = sys.executable
     PYTHON_ENVIRONMENT: Final[dict[str, str]] = {}
     KILL_SIGNAL: Final = signal.SIGKILL
-    _MACOS_FILES_MAX: Final = 10_240
-    """macOS refuses a higher limit, whatever the hard limit says."""
 
     def handle_signals(loop: asyncio.AbstractEventLoop, stop: Callable[[], None], reload: Callable[[], object]) -> None:
         """Call ``stop`` in the loop on SIGTERM and SIGINT, and ``reload`` on SIGHUP."""
@@ -162,36 +133,3 @@ else:
     def shell_command(words: Sequence[str]) -> str:
         """Return a command line that a user can paste into this system's shell."""
         return shlex.join(words)
-
-    def resource_usage() -> tuple[int, float]:
-        """Return this process's resident memory in bytes, and its processor time in seconds."""
-        usage = resource.getrusage(resource.RUSAGE_SELF)
-        try:
-            with open("/proc/self/statm", encoding="ascii") as file:
-                resident = int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-        except OSError:  # only the peak is known: in bytes on macOS, in kilobytes elsewhere
-            resident = usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024)
-        return resident, usage.ru_utime + usage.ru_stime
-
-    def open_file_count() -> int | None:
-        """Return the number of open file descriptors, or None if the system does not report it."""
-        try:
-            return len(os.listdir("/proc/self/fd")) - 1
-        except OSError:
-            return None
-
-    def open_file_limit() -> int | None:
-        """Return the limit of open file descriptors, or None if there is none."""
-        soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        return None if soft == resource.RLIM_INFINITY else soft
-
-    def raise_open_file_limit(needed: int) -> None:
-        """Raise the limit of open file descriptors to ``needed``, as far as the system allows."""
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if hard != resource.RLIM_INFINITY:
-            needed = min(needed, hard)
-        if soft != resource.RLIM_INFINITY and soft < needed:
-            for limit in (needed, min(needed, _MACOS_FILES_MAX)):
-                with contextlib.suppress(OSError, ValueError):
-                    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
-                    break

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from django.core.management.base import CommandError
 
+from django_keyspace._platform.features import HAS_UNIX_SOCKETS
 from django_keyspace.aliases import entry_config, keyspace_aliases
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.client.remote import remote_engine
@@ -23,7 +24,7 @@ from django_keyspace.management.cluster.node_client import (
     config_from,
     node_group_from,
 )
-from django_keyspace.node.data_folder import STORE_FOLDER
+from django_keyspace.node.data_folder import STORE_FOLDER, running_address
 from django_keyspace.node.identity import IDENTITY_FILE
 from django_keyspace.operations import DATABASES_DEFAULT
 from django_keyspace.protocol.addresses import SOCKET_FILE, is_remote, parse_location
@@ -186,9 +187,8 @@ def _target_of_folder(path: str, options: Mapping[str, Any]) -> Target:
 
 def _target_of_data_folder(path: str, options: Mapping[str, Any]) -> Target:
     """Return the node that runs in a data folder, or else the store of a stopped single node."""
-    socket = os.path.join(path, SOCKET_FILE)
     try:
-        target = _target_of_nodes({**options, "location": f"keyspace+unix://{socket}"})
+        target = _target_of_nodes({**options, "location": _location_of_node_in(path)})
         target.engine.execute("members")
     except NoConnection as error:
         store = os.path.join(path, STORE_FOLDER)
@@ -199,6 +199,14 @@ def _target_of_data_folder(path: str, options: Mapping[str, Any]) -> Target:
             "--location keyspace://HOST:PORT. If the cluster is lost, see keyspace_recover."
         ) from error
     return target
+
+
+def _location_of_node_in(path: str) -> str:
+    if HAS_UNIX_SOCKETS:
+        return f"keyspace+unix://{os.path.join(path, SOCKET_FILE)}"
+    if address := running_address(path):
+        return f"keyspace://{address}"
+    raise NoConnection(f"No node runs in {path}.")
 
 
 def _is_store(path: str) -> bool:

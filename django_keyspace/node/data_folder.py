@@ -20,18 +20,13 @@ import os
 from pathlib import Path
 from typing import Any, Final
 
+from django_keyspace._platform import LOCK_EXCLUSIVE, flock
 from django_keyspace.exceptions import ConfigurationError, ForeignStore, NoSpace, StorageError
 from django_keyspace.node.identity import IDENTITY_FILE, Identity, read_identity, write_identity
 from django_keyspace.node.io.disk import HostDisk
 from django_keyspace.protocol.addresses import SOCKET_FILE
 from django_keyspace.store.files.file_ownership import create_file, make_folders
 from django_keyspace.store.files.folder import STATE_FILE
-
-try:
-    import fcntl
-except ImportError:  # Windows: see _lock
-    fcntl = None  # type: ignore[assignment]
-    import msvcrt
 
 logger = logging.getLogger("django_keyspace.node")
 
@@ -155,15 +150,19 @@ class DataFolder:
         return identity
 
 
+def running_address(path: str) -> str | None:
+    """Return the TCP address of the node that serves a data folder now, or None if no node does."""
+    with contextlib.suppress(OSError, ValueError), open(os.path.join(path, LOCK_FILE), "rb") as file:
+        # A node that was killed leaves its address behind, and another node may listen there now.
+        address: str | None = json.loads(file.read()).get("address")
+        return address if address and not _lock(file.fileno()) else None
+    return None
+
+
 def _lock(descriptor: int) -> bool:
     """Lock the file for this process without waiting; False if someone else holds it."""
     try:
-        if fcntl is not None:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        else:
-            # Far behind what the file says, so that others can read that.
-            os.lseek(descriptor, 2**30, os.SEEK_SET)
-            msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
+        flock(descriptor, LOCK_EXCLUSIVE)
     except OSError:
         return False
     return True

@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Iterator
 from typing import IO, Final
 
+from django_keyspace._platform import change_owner, replace_file
 from django_keyspace.store.files.file_ownership import give_to_owner
 
 _STREAM_FOLDERS: Final = ("/dev/", "/proc/")
@@ -58,15 +59,15 @@ def _put(temporary: str, target: str, status: os.stat_result | None) -> None:
         os.umask(umask)
         os.chmod(temporary, 0o666 & ~umask)
         give_to_owner(temporary)
-        os.replace(temporary, target)
+        replace_file(temporary, target)
         return
     with contextlib.suppress(OSError):  # another owner, another filesystem, or a mounted file
         if status.st_nlink == 1:
             if os.stat(temporary).st_uid != status.st_uid or os.stat(temporary).st_gid != status.st_gid:
-                os.chown(temporary, status.st_uid, status.st_gid)
+                change_owner(temporary, status.st_uid, status.st_gid)
             shutil.copystat(target, temporary)
             os.utime(temporary)
-            os.replace(temporary, target)
+            replace_file(temporary, target)
             return
     with open(temporary, "rb") as source, open(target, "r+b") as file:
         shutil.copyfileobj(source, file)

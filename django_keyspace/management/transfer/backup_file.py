@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Final
 
+from django_keyspace._platform import open_file
 from django_keyspace.exceptions import ConfigurationError, DamagedSnapshot, DiskFailed, ForeignStore
 from django_keyspace.management.output.tables import counted
 from django_keyspace.node.io.disk import DiskFile, HostDisk, HostFile
@@ -112,7 +113,7 @@ class _ReadingDisk(HostDisk):
     def open(self, name: str) -> DiskFile:
         path = self.path(name)
         try:
-            return HostFile(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+            return HostFile(path, open_file(path, os.O_RDONLY))
         except OSError as error:
             raise DiskFailed(f"{path} cannot be read: {error.strerror or error}.") from error
 

@@ -16,9 +16,19 @@ import os
 from collections.abc import Iterator
 from typing import Final, Protocol
 
+from django_keyspace import _platform
+from django_keyspace._platform import (
+    free_disk_bytes,
+    open_file,
+    pread,
+    preallocate,
+    pwrite,
+    remove_file,
+    sync_data,
+    sync_folder,
+)
 from django_keyspace.exceptions import DiskFailed, NoSpace
-from django_keyspace.store.errors import free_disk_bytes
-from django_keyspace.store.files.file_ownership import create_file, make_folders, sync_folder
+from django_keyspace.store.files.file_ownership import create_file, make_folders
 
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 _ZEROS: Final = bytes(1 << 20)
@@ -150,18 +160,18 @@ class HostFile:
     def write_at(self, offset: int, data: bytes) -> None:
         """See :meth:`DiskFile.write_at`."""
         try:
-            written = os.pwrite(self._descriptor, data, offset)
+            written = pwrite(self._descriptor, data, offset)
             while written < len(data):  # a signal, or the last bytes before the disk is full
-                written += os.pwrite(self._descriptor, data[written:], offset + written)
+                written += pwrite(self._descriptor, data[written:], offset + written)
         except OSError as error:  # Fast path: a context manager would add five calls per entry
             raise _explain(error, "write", self._path) from error
 
     def read_at(self, offset: int, size: int) -> bytes:
         """See :meth:`DiskFile.read_at`."""
         with _explained("read", self._path):
-            data = os.pread(self._descriptor, size, offset)
+            data = pread(self._descriptor, size, offset)
             while 0 < len(data) < size:
-                more = os.pread(self._descriptor, size - len(data), offset + len(data))
+                more = pread(self._descriptor, size - len(data), offset + len(data))
                 if not more:
                     break
                 data += more
@@ -170,7 +180,7 @@ class HostFile:
     def sync(self) -> None:
         """See :meth:`DiskFile.sync`."""
         try:
-            _sync_data(self._descriptor)
+            sync_data(self._descriptor)
         except OSError as error:
             raise _explain(error, "sync", self._path) from error
 
@@ -212,7 +222,7 @@ class HostDisk:
         """See :meth:`Disk.open`."""
         path = self.path(name)
         with _explained("open", path):
-            return HostFile(path, os.open(path, os.O_RDWR | os.O_CLOEXEC))
+            return HostFile(path, open_file(path, os.O_RDWR))
 
     def exists(self, name: str) -> bool:
         """See :meth:`Disk.exists`."""
@@ -230,7 +240,7 @@ class HostDisk:
     def rename(self, old: str, new: str) -> None:
         """See :meth:`Disk.rename`."""
         with _explained("rename", self.path(old)):
-            os.replace(self.path(old), self.path(new))
+            _platform.replace_file(self.path(old), self.path(new))
 
     def remove(self, name: str) -> None:
         """See :meth:`Disk.remove`."""
@@ -241,7 +251,7 @@ class HostDisk:
                     self.remove(f"{name}/{inner}")
                 os.rmdir(path)
             else:
-                os.remove(path)
+                remove_file(path)
 
     def make_folder(self, name: str) -> None:
         """See :meth:`Disk.make_folder`."""
@@ -262,25 +272,8 @@ class HostDisk:
 
 def _take_room(descriptor: int, size_bytes: int) -> None:
     """Allocate the space of an empty file. Writes zeros where the system cannot preallocate."""
-    if not size_bytes:
+    if not size_bytes or preallocate(descriptor, size_bytes):
         return
-    if hasattr(os, "posix_fallocate"):
-        try:
-            os.posix_fallocate(descriptor, 0, size_bytes)
-            return
-        except OSError as error:
-            if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):
-                raise
     offset = 0
     while offset < size_bytes:
-        offset += os.pwrite(descriptor, _ZEROS[: size_bytes - offset], offset)
-
-
-def _sync_data(descriptor: int) -> None:
-    """Sync a file's data with the strongest call that the system has."""
-    if hasattr(os, "fdatasync"):
-        os.fdatasync(descriptor)
-        return
-    import fcntl  # macOS: a plain fsync leaves the data in the drive's own memory
-
-    fcntl.fcntl(descriptor, getattr(fcntl, "F_FULLFSYNC", 51))
+        offset += pwrite(descriptor, _ZEROS[: size_bytes - offset], offset)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from django_keyspace._platform.processes import open_file_limit, raise_open_file_limit
+from django_keyspace._platform import open_files_limit, raise_open_files_limit
 from django_keyspace._platform.sockets import LOOP_SOCKETS_MAX
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.node.server.interfaces import SPARE_CONNECTIONS
@@ -33,8 +33,8 @@ def limit_connections(wanted: int) -> int:
     reserved = OWN_FILES + SPARE_CONNECTIONS
     if LOOP_SOCKETS_MAX is not None:
         wanted = min(wanted, LOOP_SOCKETS_MAX - reserved)
-    raise_open_file_limit(wanted + reserved)
-    soft = open_file_limit()
+    raise_open_files_limit(wanted + reserved)
+    soft = open_files_limit()
     if soft is None or soft >= wanted + reserved:
         return wanted
     allowed = soft - reserved

@@ -15,6 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
+from django_keyspace import _platform
+from django_keyspace._platform.features import require_local_reads
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, StorageError
 from django_keyspace.node.commit_log import UNKNOWN_AGE_MS
 from django_keyspace.node.config import NodeConfig
@@ -60,7 +62,7 @@ class FreshnessFile:
         """Write a record. Raises OSError."""
         data = record.pack()
         if self._descriptor is not None:
-            os.pwrite(self._descriptor, data, 0)
+            _platform.pwrite(self._descriptor, data, 0)
             return
         # Never overwrite an earlier run's file: readers that have it mapped must see it go stale.
         new = f"{self.path}.new"
@@ -68,7 +70,7 @@ class FreshnessFile:
             os.unlink(new)
         descriptor = create_file(new, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
-            os.pwrite(descriptor, data, 0)
+            _platform.pwrite(descriptor, data, 0)
             os.replace(new, self.path)
         except BaseException:
             os.close(descriptor)
@@ -91,11 +93,10 @@ def group_id(name: str | None) -> int | None:
     """The number of a group of users; None for none. Raises :class:`ConfigurationError` if there is no such group."""
     if name is None:
         return None
+    require_local_reads()
     try:
-        import grp
-
-        return grp.getgrnam(name).gr_gid
-    except (ImportError, KeyError):
+        return _platform.group_id(name)
+    except KeyError:
         raise ConfigurationError(
             f"There is no group {name!r:.80} on this host. Create it and add the users of the node and the site, or leave "
             "out --replica-group."
@@ -118,7 +119,7 @@ def share(folder: Path, store: Path, group: int) -> None:
         (store / READERS_FILE, 0o660),  # readers write their slots there
         (folder / SOCKET_FILE, 0o660),
     ):
-        os.chown(path, -1, group)
+        _platform.change_owner(os.path.realpath(path), -1, group)
         os.chmod(path, mode)
 
 

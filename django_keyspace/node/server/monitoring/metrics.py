@@ -8,12 +8,12 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from time import monotonic, time_ns
+from time import monotonic, process_time, time_ns
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from django_keyspace import __version__
-from django_keyspace._platform.processes import open_file_count, open_file_limit, resource_usage
+from django_keyspace._platform import count_open_files, open_files_limit, resident_bytes
 from django_keyspace.node.server.monitoring.slow_calls import Client, SlowCalls
 from django_keyspace.operations import CONTROLS, Call, unwrap
 from django_keyspace.store.stats.slow_calls import SLOW_S
@@ -300,8 +300,7 @@ def _cluster_lines(cluster: Mapping[str, Any]) -> list[str]:
 
 def process_figures() -> dict[str, float]:
     """Memory and processor time of this process."""
-    resident_bytes, cpu_seconds = resource_usage()
-    return {"resident_bytes": resident_bytes, "cpu_seconds": cpu_seconds}
+    return {"resident_bytes": resident_bytes(), "cpu_seconds": process_time()}
 
 
 def _process_lines(gauges: Mapping[str, float], started_at_s: float) -> list[str]:
@@ -311,9 +310,9 @@ def _process_lines(gauges: Mapping[str, float], started_at_s: float) -> list[str
         ("process_resident_memory_bytes", "gauge", "Resident memory, in bytes.", gauges["resident_bytes"]),
         ("process_start_time_seconds", "gauge", "When the process started, in seconds since the epoch.", started_at_s),
     ]
-    if (count := open_file_count()) is not None:
+    if (count := count_open_files()) is not None:
         found.append(("process_open_fds", "gauge", "Open file descriptors.", count))
-    if (limit := open_file_limit()) is not None:
+    if (limit := open_files_limit()) is not None:
         found.append(("process_max_fds", "gauge", "The limit of open file descriptors.", limit))
     return [line for name, kind, text, value in found for line in _named_family(name, kind, text, [({}, value)])]
 
