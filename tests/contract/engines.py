@@ -7,6 +7,7 @@ to make (a process) live as long as the test session of a worker.
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -31,6 +32,8 @@ DATABASES = 16
 VALUE_BYTES_MAX = 2**22
 """Small enough that a test can go beyond it."""
 SECRET = "the secret of the contract's node"
+ELSEWHERE = "KEYSPACE_DISPOSABLE_NODE"
+"""The environment variable with the location for the engine ``elsewhere``. The tests delete all data of that node."""
 
 
 NOTHING = ("exists", 0, b"nothing")
@@ -293,6 +296,14 @@ def fleet_beside(folder: Path) -> Iterator[Place]:
         place._alias_state.engine.close()
 
 
+@contextlib.contextmanager
+def elsewhere(folder: Path) -> Iterator[Place]:
+    """A node that another program has started, for example on another system."""
+    place = NodePlace(os.environ[ELSEWHERE])
+    yield place
+    place.engine.close()
+
+
 Factory = Callable[[Path], contextlib.AbstractContextManager[Place]]
 
 ENGINES: dict[str, Factory] = {"embedded": embedded, "node": node}
@@ -305,10 +316,11 @@ GUARDED: dict[str, Factory] = {
     "cluster-beside": cluster_beside,
     "fleet": fleet,
     "fleet-beside": fleet_beside,
+    "elsewhere": elsewhere,
 }
 """The same, for the tests of the contract itself only: what is built on the contract cannot tell them from a node."""
 
-ON_REQUEST = frozenset({"cluster-beside", "fleet", "fleet-beside"})
+ON_REQUEST = frozenset({"cluster-beside", "fleet", "fleet-beside", "elsewhere"})
 """Engines that are left out unless somebody names them: much of what they do others do as well, or they need a program."""
 
 LONG_LIVED = frozenset({"node", *GUARDED})
