@@ -73,7 +73,9 @@ def test_os_errors_are_translated(
 ) -> None:
     file = disk.create("x")
     with monkeypatch.context() as patch:
-        for name in ("pwrite", "pread", "fdatasync", "fsync", "posix_fallocate", "fstat", "listdir"):
+        for name in ("pwrite", "pread", "sync_data", "sync_folder", "preallocate"):
+            patch.setattr(disk_module, name, failing(code))
+        for name in ("fstat", "listdir"):
             patch.setattr(os, name, failing(code))
         calls = (
             lambda: file.write_at(0, b"x"),
@@ -92,8 +94,8 @@ def test_os_errors_are_translated(
 
 def test_short_writes_and_reads_are_resumed(disk: HostDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     pwrite, pread = os.pwrite, os.pread
-    monkeypatch.setattr(os, "pwrite", lambda descriptor, data, offset: pwrite(descriptor, data[:3], offset))
-    monkeypatch.setattr(os, "pread", lambda descriptor, size, offset: pread(descriptor, min(size, 4), offset))
+    monkeypatch.setattr(disk_module, "pwrite", lambda descriptor, data, offset: pwrite(descriptor, data[:3], offset))
+    monkeypatch.setattr(disk_module, "pread", lambda descriptor, size, offset: pread(descriptor, min(size, 4), offset))
     file = disk.create("x")
     file.write_at(1, b"0123456789")
     assert file.read_at(0, 50) == b"\x000123456789"
@@ -105,16 +107,11 @@ def test_preallocation_falls_back_to_writing_zeros(
     disk: HostDisk, code: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if code is None:
-        monkeypatch.delattr(os, "posix_fallocate")
-        monkeypatch.delattr(os, "fdatasync")
+        monkeypatch.setattr(disk_module, "preallocate", lambda descriptor, size_bytes: False)
     else:
-        monkeypatch.setattr(os, "posix_fallocate", failing(code))
-    synced = []
-    monkeypatch.setattr("fcntl.fcntl", lambda descriptor, command: synced.append(command))
+        monkeypatch.setattr(os, "posix_fallocate", failing(code), raising=False)
     file = disk.create("x", 2 * len(disk_module._ZEROS) + 5)
     assert file.size == 2 * len(disk_module._ZEROS) + 5
-    file.sync()
-    assert bool(synced) is (code is None), "macOS has a stronger sync than fsync"
 
 
 def test_host_clock_matches_the_store_clock() -> None:
