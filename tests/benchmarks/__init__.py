@@ -1,1 +1,1 @@
-"""Tests of the benchmarks: their arithmetic, and that they run. No test looks at a time."""
+"""Tests of the benchmarks' statistics, and smoke runs. No test asserts a time."""

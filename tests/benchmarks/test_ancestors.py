@@ -1,4 +1,4 @@
-"""The comparison with the ancestors as a program: the smallest run there is, its budgets, and what it leaves behind."""
+"""Smoke run of the comparison with the ancestors, its budgets and its cleanup."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_a_quick_run(tmp_path: Path) -> None:
 
 def test_budgets_of_subjects_that_did_not_run_are_left_out(tmp_path: Path) -> None:
     done = run("--only", "lmdb", "--measures", "get", "--budgets", folder=tmp_path)
-    assert done.returncode == 0, done.stderr  # nothing of ours took part
+    assert done.returncode == 0, done.stderr  # none of our backends ran
     assert "left-out" in done.stdout
 
 

@@ -1,4 +1,4 @@
-"""The comparison of clusters as a program: that it runs against our own nodes, and says what it has measured."""
+"""Smoke run of the cluster benchmark against our own nodes."""
 
 from __future__ import annotations
 

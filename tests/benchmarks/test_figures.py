@@ -44,7 +44,7 @@ def test_a_round_with_many_samples_counts_no_more_than_another() -> None:
     summary = figures.summarize([[1.0] * 1_000, [5.0], [6.0]])
     assert summary.median == 5.0
     assert summary.sample_count == 1_002
-    assert summary.p99 == 1.0  # the tail, in contrast, is one of calls
+    assert summary.p99 == 1.0  # unlike the median, p99 is taken over single calls
 
 
 def test_failed_rounds_are_left_out_and_keep_their_place() -> None:

@@ -1,4 +1,4 @@
-"""The measurement of nodes that follow a log in etcd runs."""
+"""Smoke run of the benchmark for nodes that follow a log in etcd."""
 
 from __future__ import annotations
 

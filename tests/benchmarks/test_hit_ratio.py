@@ -1,4 +1,4 @@
-"""The measurement of hit ratios runs, and asks each cache for the same pages."""
+"""Smoke run of the hit ratio benchmark, which requests the same pages from each cache."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The comparison of models as a program: the smallest run there is, its budgets, and what it leaves behind."""
+"""Smoke run of the model benchmark, its budgets and its cleanup."""
 
 from __future__ import annotations
 

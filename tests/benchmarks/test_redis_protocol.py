@@ -1,4 +1,4 @@
-"""The comparison with Redis as a program: the smallest run there is."""
+"""Smoke run of the comparison with Redis."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from benchmarks.servers import ServerFailed, Workspace
 
 
 class Scripted:
-    """A work that answers from a script and notes in which order it was asked."""
+    """A scripted workload that records the order of its calls."""
 
     def __init__(self, failing_at: dict[str, int]) -> None:
         self.failing_at = failing_at

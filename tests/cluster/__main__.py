@@ -1,4 +1,4 @@
-"""``python -m tests.cluster --minutes 60``: trouble for real nodes, the long form."""
+"""``python -m tests.cluster --minutes 60``: a long run of fault injection against real nodes."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ def _known(disks: str, net: str, log: str) -> list[str]:
 
 
 def _round(seed: int, faults: list[str], size: int, disks: str, net: str, options: argparse.Namespace) -> bool:
-    """One run. Returns: whether all is as it has to be."""
+    """Do one run. Returns whether it passed."""
     with tempfile.TemporaryDirectory(prefix="keyspace-nemesis-") as scratch:
         folder = options.keep or Path(scratch)
         folder.mkdir(parents=True, exist_ok=True)

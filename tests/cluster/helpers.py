@@ -1,4 +1,4 @@
-"""What a client of a cluster does, at its plainest: ask one node after the other until one does it."""
+"""A minimal cluster client: tries each node until one serves the call."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def value(text: str) -> tuple[Any, ...]:
 
 
 def do(cluster: RunningCluster, *call: Any) -> Any:
-    """Do an operation at whichever node does it. Only for operations that may be done twice."""
+    """Run an operation on any node that accepts it. Only for operations that are safe to repeat."""
     last: list[Exception] = []
 
     def attempt() -> list[Any] | None:

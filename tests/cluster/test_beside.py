@@ -1,4 +1,4 @@
-"""Reads beside real nodes: killed, started again, wiped, joined; and a fleet of learners on one machine."""
+"""Local replicas of real nodes that are killed, restarted, wiped and rejoined; and many learners on one machine."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.exhaustive, pytest.mark.node]
 
 @pytest.fixture(scope="module")
 def four() -> Iterator[RunningCluster]:
-    """Three nodes and a learner, which this module's tests share with nobody: they wipe it."""
+    """Three nodes and a learner, private to this module because its tests wipe nodes."""
     with running_cluster(3, secret=SECRET) as cluster:
         cluster.join("web1")
         yield cluster
@@ -34,7 +34,7 @@ def four() -> Iterator[RunningCluster]:
 
 @pytest.fixture
 def site(four: RunningCluster) -> Iterator[Any]:
-    """Makes caches beside a node."""
+    """Makes caches that use a local replica."""
     four.start()
     four.leader()
     caches: list[KeyspaceCache] = []
@@ -64,7 +64,7 @@ def is_read_at(cache: KeyspaceCache, node: str) -> bool:
 
 
 def await_beside(cache: KeyspaceCache, node: str | None = None) -> None:
-    """Read until reads are answered beside the node."""
+    """Read until reads are served by the local replica."""
 
     def look() -> bool:
         before = replica(cache).reads
@@ -176,7 +176,7 @@ def test_a_fleet_of_learners_on_one_machine(four: RunningCluster, site: Any) -> 
 
 
 def test_eviction_keeps_keys_read_from_a_followers_replica() -> None:
-    """The leader evicts, and learns from the others what is in use there."""
+    """The leader evicts, and learns from the followers which keys they read."""
     with running_cluster(3, max_bytes=2**20) as cluster:
         leader, follower = cluster.leader(), cluster.followers()[0]
         options = {"replica": str(follower.data), "consistency": "dirty", "compressor": None, "timeout_ms": 30_000}

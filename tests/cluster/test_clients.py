@@ -1,4 +1,4 @@
-"""Clients of three real nodes: a minority of them may go, and no caller sees more of it than time."""
+"""Clients of three real nodes: losing a minority causes delays but no errors."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class Work:
             self.errors.append(error)
 
     def more(self, number: int) -> None:
-        """Return when so many more rounds are done, or somebody has failed."""
+        """Wait until that many more rounds are done, or a thread has failed."""
         wanted = self.done + number
         while self.done < wanted and not self.errors:
             self._stopping.wait(0.01)
@@ -100,7 +100,7 @@ def freeze_and_thaw(cluster: RunningCluster, work: Work) -> None:
     leader = cluster.leader()
     leader.send_signal(signal.SIGSTOP)
     try:
-        work.more(20)  # others lead by then, or nobody could count
+        work.more(20)  # progress proves that another node leads
     finally:
         leader.send_signal(signal.SIGCONT)
 
@@ -114,7 +114,7 @@ def restart_all_in_turn(cluster: RunningCluster, work: Work) -> None:
 
 
 def restart_all_without_a_pause(cluster: RunningCluster, work: Work) -> None:
-    """Whoever leads has others beside it that have just started: they neither stand nor vote yet."""
+    """The leader's peers have just restarted, so they neither campaign nor vote yet."""
     for node in [*cluster.nodes.values()] * 2:
         node.stop()
         node.start()

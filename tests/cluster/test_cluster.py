@@ -1,4 +1,4 @@
-"""Three real nodes: they form a cluster, survive what they have to, and let in nobody whom they must not."""
+"""Three real nodes form a cluster, survive failures, and refuse foreign nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands for operators, on real nodes: they see what is there, and what they change is changed."""
+"""The operator commands on real nodes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.exhaustive, pytest.mark.node]
 ROOT = Path(__file__).resolve().parents[2]
 
 ELECTION_MS = 2_000
-"""On a busy machine nobody is to be elected but by what a test does."""
+"""Long enough that a busy machine causes no unplanned elections."""
 
 
 def run(name: str, *arguments: str) -> tuple[str, str | None]:
@@ -126,7 +126,7 @@ def test_cluster_lifecycle_through_commands() -> None:
         left = {"n1", "n2", "n3", "n4"} - {gone}
         assert set(members(cluster)) == left
 
-        # Without a majority nobody leads, nothing is changed, and it is said why.
+        # Without a majority there is no leader, nothing changes, and the command says why.
         for name in sorted(left - {"n4"}):
             cluster.nodes[name].kill()
         cluster.nodes[gone].kill()

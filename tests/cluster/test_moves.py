@@ -1,4 +1,4 @@
-"""Copies, twins and moves of real nodes. Every command that a message names is typed as it stands."""
+"""Copied, duplicated and moved data folders of real nodes. Every command that a message suggests is run verbatim."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def follower(cluster: RunningCluster) -> RunningNode:
 
 
 def elsewhere() -> str:
-    """An address on which nobody listens."""
+    """An unused address."""
     return f"127.0.0.1:{_free_ports(1)[0]}"
 
 
@@ -43,7 +43,7 @@ def at(address: str, data: Path, name: str, *flags: str) -> RunningNode:
 
 
 def typed(node: RunningNode, word: str) -> str:
-    """Type the command of a node's log that has a word, as it stands. Returns what it says."""
+    """Run the command in a node's log that contains a word, verbatim. Returns its output."""
     command = next(line.strip() for line in node.errors().splitlines() if line.startswith("  ") and f" {word} " in line)
     done = subprocess.run(command, shell=True, capture_output=True, text=True, stdin=subprocess.DEVNULL, timeout=60)
     assert done.returncode == 0, done.stderr
@@ -52,7 +52,7 @@ def typed(node: RunningNode, word: str) -> str:
 
 @contextlib.contextmanager
 def typed_node(node: RunningNode) -> Iterator[None]:
-    """Type the command of a node's log that starts it anew, and have that node run meanwhile."""
+    """Run the start command in a node's log, and keep that node running during the block."""
     command = next(line.strip() for line in node.errors().splitlines() if line.startswith("  ") and "--join" in line)
     process = subprocess.Popen(f"exec {command}", shell=True, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
     try:
@@ -77,7 +77,7 @@ def test_copied_folder_stays_out_until_the_operator_confirms_it(cluster: Running
     address = elsewhere()
     copy = at(address, tmp_path / "copy", name)
     try:
-        # The member itself does not run: also then its seat is not the copy's.
+        # The copy must not replace the member even while the member is down.
         copy.launch()
         assert copy.wait(30) == 2
         assert "was last used at an address other than" in copy.errors()
@@ -177,7 +177,7 @@ def test_a_whole_cluster_moves(cluster: RunningCluster, tmp_path: Path) -> None:
     for name in ("n1", "n2"):
         cluster.nodes[name].await_ready()
     cluster.leader()
-    cluster.nodes["n3"].start()  # late: the leader was told where it is
+    cluster.nodes["n3"].start()  # starts late: the leader already has its address
     put(cluster, "after", "x")
     await_copy(cluster, "n3", "after")
     assert has(cluster, "n3", "before")
@@ -203,7 +203,7 @@ def test_second_machine_with_a_members_name_is_refused(cluster: RunningCluster, 
         put(cluster, "after", "x")
         await_copy(cluster, name, "after")
         assert {row["role"] for row in cluster.ask(name, "members")["nodes"]} == {"voter"}
-        # Taking the seat over is a command.
+        # Replacing the member takes an explicit command.
         node.stop()
         typed(twin, "remove")
         twin.start()

@@ -1,4 +1,4 @@
-"""Trouble for real nodes, the short form: fixed seeds, the faults that matter most. ``python -m tests.cluster`` has more."""
+"""Short fault injection runs with fixed seeds and the main faults. ``python -m tests.cluster`` runs more."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def trouble(folder: Path, seed: int, faults: tuple[str, ...], disks: str = "", l
     assert set(result.faults) - {"lose_writes_and_recover"} == set(faults)
     assert result.patient["ok"] > 10 * len(faults)
     if TELLS.keys().isdisjoint(faults):
-        assert not result.errors  # whoever waits long enough is always answered
+        assert not result.errors  # a client that waits long enough always gets an answer
     assert result.checked.verdict == "right"
 
 
@@ -90,7 +90,7 @@ def test_answers_stay_correct_under_etcd_faults(tmp_path: Path) -> None:
 
 
 def test_a_clock_can_be_set(tmp_path: Path) -> None:
-    """Each way to ask for the time says the same, and the steady clock goes on."""
+    """All wall clock functions agree, and the monotonic clock is unaffected."""
     clocks = Clocks(tmp_path)
     script = "import time; print(*(int(t) for t in (time.time(), time.time_ns() / 1e9, time.clock_gettime(0), time.monotonic())))"
     for ahead_s in (0, 3600, -3600):
@@ -120,7 +120,7 @@ def test_answers_stay_correct_with_packet_loss() -> None:
     assert done.stdout.rstrip().endswith(": right")
 
 
-# --- That it would notice ---------------------------------------------------------------------------------------------
+# --- The checks detect faults -----------------------------------------------------------------------------------------
 
 
 class Records:

@@ -1,4 +1,4 @@
-"""A node that runs alone becomes a cluster of three, with its data, while a site uses it."""
+"""A standalone node grows into a cluster of three, with its data, while a site uses it."""
 
 from __future__ import annotations
 

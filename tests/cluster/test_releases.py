@@ -1,4 +1,4 @@
-"""Nodes and clients of different releases: a cluster is upgraded under its clients, and what cannot work says so."""
+"""Mixed releases: a rolling upgrade under load, and clear errors for incompatible versions."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def await_refusal(cluster: RunningCluster, name: str, call: tuple[Any, ...], wor
         except NotSupported as error:
             last.append(str(error))
             return words in str(error)
-        except TransportError:  # it leads no more
+        except TransportError:  # it is no longer the leader
             return False
         pytest.fail(last[-1])
 
@@ -80,16 +80,16 @@ def test_rolling_upgrade_is_transparent_and_downgrade_is_refused(next_release: P
         assert do(cluster, "exists", 0, b"number")
         assert "entries of version 3" not in "".join(node.errors() for node in cluster.nodes.values())
 
-        # Until then there is a way back.
+        # A downgrade is still possible.
         restart(cluster, leader, OURS)
         restart(cluster, leader, next_release)
 
         # The last one is upgraded.
         restart(cluster, second, next_release)
-        assert do_new(cluster, *double) in (6, 12)  # whoever loses his leader asks again
+        assert do_new(cluster, *double) in (6, 12)  # a client that loses its leader retries
         await_log(cluster, cluster.leader().node_id, "writes entries of version 3, which all members support")
 
-        # There is no way back for a node that has to read what it cannot.
+        # A downgraded node cannot read the new entries.
         leader = cluster.leader().node_id
         old = cluster.nodes[first if first != leader else second]
         assert old.stop() == 0

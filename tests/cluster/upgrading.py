@@ -56,7 +56,7 @@ def writing(location: str, **releases: Path) -> Iterator[dict[str, Writer]]:
 
 
 def restart(cluster: RunningCluster, name: str, release: Path) -> None:
-    """What whoever upgrades a node does."""
+    """Restart a node, as an operator does in an upgrade."""
     node = cluster.nodes[name]
     assert node.stop() == 0, node.errors()[-2000:]
     node.root = release

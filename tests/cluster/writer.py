@@ -1,6 +1,6 @@
 """A client process that counts all the time: ``python -P writer.py LOCATION SECRET KEY``, of whichever release is on its path.
 
-It says ``ready``, works until its standard input ends, and says what came of it, as JSON. It knows nothing but the package.
+It prints ``ready``, works until its standard input ends, and prints the result as JSON. It imports only the package.
 """
 
 from __future__ import annotations

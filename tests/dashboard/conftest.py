@@ -1,4 +1,4 @@
-"""The tests in ``pages.py`` need the settings beside them: see ``test_dashboard.py``."""
+"""The tests in ``pages.py`` need this folder's settings: see ``test_dashboard.py``."""
 
 from __future__ import annotations
 

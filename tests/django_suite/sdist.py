@@ -57,7 +57,7 @@ def django_tests_folder(cache_dir: Path = CACHE_DIR) -> Path:
                 sdist = _given_sdist() or _download(version, Path(scratch))
                 unpacked = Path(scratch) / "unpacked"
                 _unpack(sdist, version, unpacked)
-                # The rename is what makes it count: a process killed before leaves nothing that looks complete.
+                # The rename commits the download: a process killed earlier leaves nothing that looks complete.
                 unpacked.rename(home)
     return home / "tests"
 

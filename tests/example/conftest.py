@@ -25,7 +25,7 @@ COPIED = (
 
 # The site's packages are importable in its own processes because manage.py stands beside them.
 sys.path.insert(0, str(PROJECT))
-# Its settings would otherwise make a key file for whoever runs the tests.
+# Otherwise its settings would create a key file for the user who runs the tests.
 os.environ.setdefault("DEMO_SECRET_KEY", "only for the tests of the example site")
 
 

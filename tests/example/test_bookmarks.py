@@ -73,7 +73,7 @@ def test_a_module_is_bookmarked_once(browser):
     response = browser.post("/bookmarks/new/", fields())
     assert response.status_code == 422
     assert "already exists." in text_of(response)
-    add(Client())  # somebody else's is another one
+    add(Client())  # another visitor's bookmark is separate
     add(browser, module="stat")
     (path,) = re.findall(r'href="(/bookmarks/\d+/)">stat<', text_of(browser.get("/bookmarks/")))
     response = browser.post(path, fields(revision=revision_in(browser.get(path))))
@@ -125,7 +125,7 @@ def test_two_tabs_that_change_one_bookmark(browser):
     assert rows == [("Stars", "★★★★★", "★★★"), ("Note", "second", "first")]
     assert the_bookmark().note == "first"
 
-    # Somebody is faster once more: the question comes again, and then mine is stored.
+    # A second conflict: the form asks again, and then my version is stored.
     again = browser.get(path)
     assert browser.post(path, fields(note="third", revision=revision_in(again))).status_code == 302
     second_conflict = browser.post(path, fields(note="second", revision=revision_in(conflict)))

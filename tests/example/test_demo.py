@@ -157,7 +157,7 @@ def test_demo_exits_with_a_message_when_its_node_dies(tmp_path):
 
 
 class Visitor:
-    """Somebody with cookies who presses buttons of the status page."""
+    """A visitor with cookies who presses the buttons of the status page."""
 
     def __init__(self, address: str, logs: Path) -> None:
         self.logs = logs

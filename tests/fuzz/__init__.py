@@ -1,5 +1,5 @@
-"""Bytes that nobody would send, for everything that reads bytes of others.
+"""Fuzzing of everything that parses untrusted bytes.
 
-``targets.py`` has what is held against them, ``mutate.py`` changes known inputs, ``corpus/`` keeps inputs worth keeping.
-``python -m tests.fuzz`` looks for new ones, guided by coverage; ``test_fuzz.py`` is the short form.
+``targets.py`` has the targets, ``mutate.py`` mutates known inputs, and ``corpus/`` holds saved inputs.
+``python -m tests.fuzz`` searches for new ones, guided by coverage; ``test_fuzz.py`` is the short run.
 """

@@ -1,8 +1,8 @@
-"""``python -m tests.fuzz --seconds 60 --target connection``: look for inputs that upset what reads them.
+"""``python -m tests.fuzz --seconds 60 --target connection``: search for inputs that crash a parser.
 
 Guided by coverage, with atheris (``pip install atheris``); ``--without-atheris`` changes known inputs at random instead. An
 input that is found is saved in the folder for temporary files; put it into ``tests/fuzz/corpus/TARGET/``, where the tests
-hold it for ever.
+replay it from then on.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What is held against the protocols that a node speaks with clients of other servers."""
+"""Fuzz targets for the protocols of other servers that a node speaks."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ def _result(call: Call, store: Store) -> Any:
 
 
 def hold_tycoon(data: bytes, store: Store) -> None:
-    """Hold a stream against Kyoto Tycoon's protocol."""
+    """Feed a stream to Kyoto Tycoon's protocol."""
     whole, cut = (TycoonDialect(LIMITS, FRAME_BYTES_MAX) for _ in range(2))
     _hold(data, store, whole, cut, (b"HTTP/1.1 ", b"\xb4", b"\xb8", b"\xb9", b"\xba", b"\xbf"))
 
 
 def hold_tyrant(data: bytes, store: Store) -> None:
-    """Hold a stream against Tokyo Tyrant's protocol."""
+    """Feed a stream to Tokyo Tyrant's protocol."""
     whole, cut = (TyrantDialect(LIMITS, FRAME_BYTES_MAX) for _ in range(2))
     _hold(data, store, whole, cut, (b"\0", b"\1"))
 

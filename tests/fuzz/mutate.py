@@ -1,4 +1,4 @@
-"""Changes of an input that keep some of its sense: the frames of a stream stay frames now and then."""
+"""Mutates inputs while keeping some of their structure, such as frame boundaries."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def join_stream(bodies: list[bytes]) -> bytes:
 
 
 def change_frames(data: bytes, rng: random.Random, change: Change) -> bytes:
-    """Change one body of the stream, or their order, and have all lengths true again."""
+    """Mutate one body of the stream, or their order, and correct all lengths."""
     flags, bodies = data[:FLAG_BYTES], split_stream(data[FLAG_BYTES:])
     if not bodies:
         return change(data)

@@ -1,4 +1,4 @@
-"""Inputs that follow the protocol, for the fuzzer to begin with: made here, so that they follow it as it changes."""
+"""Valid inputs that seed the fuzzer. They are generated, so they stay current when the protocol changes."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ MEMORY USAGE k
 FLUSHALL
 RESET
 """.splitlines(keepends=True)
-"""What people type."""
+"""Inline commands, as typed by hand."""
 
 
 def _redis_array(line: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""The form of the fuzzer that needs nothing: changes of known inputs, by chance or by a seed."""
+"""A fuzzer without dependencies: mutates known inputs, at random or from a seed."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def inputs(target: str, rng: random.Random) -> Iterator[bytes]:
 
 
 def run(target: str, seed: int, *, count: int | None = None, seconds: float | None = None) -> int:
-    """Hold inputs against a target until their number or the time is over.
+    """Feed inputs to a target until their number or the time limit is reached.
 
     Returns:
         How many there were.

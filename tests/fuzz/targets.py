@@ -1,4 +1,4 @@
-"""What reads bytes of others, each as a function that takes any bytes and raises only if something is wrong.
+"""The fuzz targets. Each takes arbitrary bytes and raises only on a bug.
 
 The first two bytes of an input say how the rest, a stream, is used: the first is a set of flags, the second the size of the
 pieces in which it comes (0: in one piece).
@@ -57,7 +57,7 @@ ANSWER_BYTES_MAX = FRAME_BYTES_MAX + HEADER_BYTES
 
 
 class Finding(AssertionError):
-    """Something that must not happen has happened."""
+    """The fuzzer has found a bug."""
 
 
 def expect(holds: object, sentence: str) -> None:
@@ -116,7 +116,7 @@ def _bodies(parts: list[bytes]) -> tuple[list[bytes], bool]:
 
 
 def fuzz_hello(data: bytes) -> None:
-    """Whatever is said first is a hello, which says the same again, or a KeyspaceError."""
+    """The first message is either a hello that round-trips, or raises a KeyspaceError."""
     try:
         message = Decoder().decode(data[FLAG_BYTES:])
     except ProtocolError:
@@ -434,7 +434,7 @@ def fuzz_redis(data: bytes) -> None:
 
 
 def fuzz_kyoto(data: bytes) -> None:
-    """The same for clients of Kyoto Tycoon. Nor are their requests read otherwise when they come in pieces."""
+    """The same for clients of Kyoto Tycoon. Splitting a request into pieces must not change how it is parsed."""
     from .dialects import hold_tycoon
 
     hold_tycoon(data, _store()[0])

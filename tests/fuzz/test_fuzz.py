@@ -1,4 +1,4 @@
-"""The fuzzer's short form: every kept input, and a few hundred changes of known ones by a fixed seed."""
+"""A short fuzz run: every saved input, and a few hundred mutations from a fixed seed."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_saved_inputs_cause_no_crash(target: str) -> None:
 
 
 def test_the_seeds_reach_the_operations() -> None:
-    """A fuzzer whose requests are all refused at the door would find nothing behind it."""
+    """A fuzzer whose requests all fail validation would never reach the operations."""
     for call in CALLS:
         check_call(tuple(tuple(part) if isinstance(part, list) else part for part in call), LIMITS)
 

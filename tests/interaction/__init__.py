@@ -1,1 +1,1 @@
-"""Stories about consensus, as text: commands, and what came of them. See :mod:`.language`."""
+"""Scripted consensus scenarios: text files with commands and their output. See :mod:`.language`."""

@@ -84,7 +84,7 @@ def scripted(name: str, number: int) -> Scripted:
     return Scripted((int(name[1:]) - 1) * STAGGER_TICKS)
 
 
-# --- What it looks like -----------------------------------------------------------------------------------------------
+# --- Output -----------------------------------------------------------------------------------------------------------
 
 
 def show_entry(entry: Entry) -> str:
@@ -305,7 +305,7 @@ class Story:
     def do_transfer(self, name: str, target: str | None = None) -> list[str]:
         return [f"to {self.cluster[name].transfer(target)}"]
 
-    # --- Looking ------------------------------------------------------------------------------------------------------
+    # --- Inspection ---------------------------------------------------------------------------------------------------
 
     def do_status(self, *names: str) -> list[str]:
         nodes = self.cluster.nodes

@@ -1,4 +1,4 @@
-"""Plays every story and compares. `pytest tests/interaction --rewrite-interaction` writes what they answer now.
+"""Replays every scenario and compares the output. `pytest tests/interaction --rewrite-interaction` records it again.
 
 Read the difference before it is committed: each changed line is a changed behaviour.
 """

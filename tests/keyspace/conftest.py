@@ -19,7 +19,7 @@ __all__ = ["long_lived", "place"]
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """The table of expectations is held against three nodes as well."""
+    """Run the table of expectations on three nodes as well."""
     if metafunc.module.__name__.endswith(".test_expectations") and "place" in metafunc.fixturenames:
         wider = pytest.mark.parametrize("place", _params([*ENGINES, "cluster"]), indirect=True)
         metafunc.definition.add_marker(wider)

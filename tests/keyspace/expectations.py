@@ -1,4 +1,4 @@
-"""THE table of expectations: what Keyspace's documented calls do, row by row.
+"""The table of expectations: what Keyspace's documented calls do, row by row.
 
 Each row is run on every engine by ``test_expectations.py``. The numbers say what a row is about: 1 returns and statuses,
 2 ``add``, 3 listings, 4 expiry, 5 batches. Where the ancestor was broken, a row says what was meant.

@@ -1,4 +1,4 @@
-"""Bad input: None, API_ERROR and a clear sentence, and nothing is changed; or an error of the tree for a client that raises."""
+"""Bad input changes nothing. It gives None, API_ERROR and a clear message, or an exception if the client raises errors."""
 
 from __future__ import annotations
 
@@ -176,7 +176,7 @@ def test_a_folder_that_is_open_with_other_options(store_folder: Path) -> None:
     Client(store_folder, durability="interval").set("k", "v")
     with pytest.raises(ConfigurationError, match="different options"):
         Client(store_folder, durability="commit")
-    assert Client(store_folder).get("k") == "v"  # as it is open
+    assert Client(store_folder).get("k") == "v"  # uses the options of the open store
 
 
 def test_folder_defaults_to_commit_durability(store_folder: Path) -> None:

@@ -1,4 +1,4 @@
-"""Keyspace's expiry: it hangs on the name of a key. Each row: what is done, and which keys have how much time left then."""
+"""Keyspace's expiry belongs to the key's name. Each row has some calls and the remaining time of each key afterwards."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/keyspace-api.md: its examples run on every engine, and its tables name what there is."""
+"""docs/keyspace-api.md: its examples run on every engine, and its tables match the code."""
 
 from __future__ import annotations
 

@@ -95,7 +95,7 @@ def test_client_and_model_answer_alike(program: list[Any], place: Place) -> None
         assert client.get(key) == value
         left_ms = place.engine.execute("ttl", 0, key.encode())
         assert (left_ms > 0) if key in model.expiries else (left_ms == -1), key
-    # An expiry hangs on the name whether or not the key is there: make the others, and look.
+    # An expiry belongs to the name even if the key is missing: create the other keys and check.
     for key in model.expiries - set(model.values):
         client.set(key, "made")
         assert place.engine.execute("ttl", 0, key.encode()) > 0

@@ -1,4 +1,4 @@
-"""The four statuses in every situation that an engine can be in: each must be the truth."""
+"""The four statuses are correct in every state of an engine."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def shared_node() -> Iterator[RunningNode]:
 
 @pytest.fixture
 def free_address() -> Iterator[str]:
-    """An address that nobody listens at, nor can while the test runs."""
+    """An address that is reserved for the test and has no listener."""
     with socket.socket() as holder:
         holder.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{holder.getsockname()[1]}"
@@ -83,7 +83,7 @@ def free_address() -> Iterator[str]:
 
 @pytest.fixture
 def silent_address() -> Iterator[str]:
-    """An address that takes connections, and where nobody says anything: a node that is frozen."""
+    """An address that accepts connections and never replies, like a frozen node."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield f"127.0.0.1:{listener.getsockname()[1]}"
 
@@ -105,7 +105,7 @@ def test_healthy(client: Client, name: str) -> None:
     assert statuses(client) == HEALTHY
 
 
-# --- Nobody there
+# --- Unreachable nodes
 
 
 @pytest.mark.parametrize(
@@ -192,7 +192,7 @@ def test_the_connection_breaks_in_mid_call(proxy: Proxy, name: str) -> None:
     assert client.set("connect", "v") == 0
     proxy.arm("cut")
     assert CALLS[name](client) is None
-    # It is sent again until the master timeout, a write under the same number.
+    # The call is retried until the master timeout; a write keeps its sequence number.
     assert statuses(client) == NO_ANSWER_IN_MASTER_TIMEOUT
     error = client.result.error if client.result is not None else None
     assert isinstance(error, NoLeader if name in READS else UnknownOutcome)
@@ -352,7 +352,7 @@ def test_outages_are_raised_if_configured(
     assert client.result.transport_status() == -102
 
 
-# --- A node that wants to be shown a secret
+# --- A node that requires a secret --------
 
 
 @pytest.mark.slow

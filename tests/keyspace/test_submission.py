@@ -1,4 +1,4 @@
-"""How batches are cut into pieces, and what becomes of commands when a piece fails in one of the ways there are."""
+"""How batches are split into pieces, and the result of each command when a piece fails."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ DATABASES_USED = 4
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """The table of expectations is held against three nodes as well."""
+    """Run the table of expectations on three nodes as well."""
     if metafunc.module.__name__.endswith(".test_expectations") and "kept_place" in metafunc.fixturenames:
         wider = pytest.mark.parametrize("kept_place", _params([*ENGINES, "cluster"]), indirect=True, scope="module")
         metafunc.definition.add_marker(wider)

@@ -1,4 +1,4 @@
-"""THE table of what kt's clients answer: each row of the ancestors' documented surface, with what was observed of them.
+"""The table of what kt's clients answer: each row of the ancestors' documented surface, with what was observed of them.
 
 A row is a call and its answer, after some preparation, on an empty database. ``db`` is a KyotoTycoon, ``tt`` a TokyoTyrant.
 An answer that is a class of errors means that the call raises it and changes nothing. The number is the section of our notes

@@ -1,4 +1,4 @@
-"""What callers get wrong: a clear error of ours, and the data as it was. Rows about single calls are in expectations.py."""
+"""Bad input raises a clear error and changes nothing. Rows about single calls are in expectations.py."""
 
 from __future__ import annotations
 

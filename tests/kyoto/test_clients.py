@@ -1,4 +1,4 @@
-"""Clients as such: where they find their data, their secrets, their errors, threads, and nodes that are not there."""
+"""The clients: locations, secrets, errors, threads and unreachable nodes."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_a_node_by_host_and_port_and_by_url(long_lived: Callable[[str], Place]) 
 
 
 def test_it_works_without_settings_of_django(tmp_path: Path) -> None:
-    """And a pickle of anything else than plain data needs a secret then."""
+    """Pickling anything but plain data then needs a secret."""
     code = f"""
 import os; os.environ.pop("DJANGO_SETTINGS_MODULE", None)
 from django_keyspace.kyoto import *
@@ -213,7 +213,7 @@ def test_damaged_records_are_errors(store_folder: Path) -> None:
 def test_zero_seconds_expire_at_the_end_of_this_second(
     at_ms: int, left_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In all calls but those of ``set`` and its like, where they are none at all."""
+    """This applies to all calls but ``set`` and its variants, where zero means no expiry."""
     monkeypatch.setattr("django_keyspace.store.kyoto.expiry.time_ns", lambda: at_ms * 1_000_000 + 7)
     assert arguments.expire_of_call(0) == arguments.expire_of_call(0.9) == left_ms
     assert arguments.expire_of_set(0) is None and arguments.expire_of_call(None) is None

@@ -1,4 +1,4 @@
-"""Embedded servers: real node processes, their ends, and that none is left behind."""
+"""Embedded servers: real node processes start and stop, and none is left behind."""
 
 from __future__ import annotations
 
@@ -170,7 +170,7 @@ def test_a_server_that_dies_is_started_again(cls: Any, server: Make, caplog: pyt
 
 @pytest.mark.slow
 def test_a_run_right_after_a_stop_has_one_process(server: Make, caplog: pytest.LogCaptureFixture) -> None:
-    """The ancestor's old monitor woke up and started a second one, which nobody ever stopped."""
+    """The ancestor's old monitor woke up and started a second server, which was never stopped."""
     embedded = server()
     embedded.run()
     pids = [embedded.pid]

@@ -64,7 +64,7 @@ def test_row(row: Row, tycoon: Callable[..., Any], tyrant: Callable[..., Any]) -
 
 @pytest.mark.parametrize("row", DEAD, ids=name_of)
 def test_expired_key(row: Row, tycoon: Callable[..., Any], tyrant: Callable[..., Any]) -> None:
-    """The record lies in the store still, and nobody may see it."""
+    """The record is still in the store, but must be invisible."""
     names = Names(row.options, {"db": tycoon, "tt": tyrant})
     client = names["db"]
     expire = (1, 0, b"v")

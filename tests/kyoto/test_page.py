@@ -1,4 +1,4 @@
-"""docs/kyoto-api.md: its examples run on every engine, and its tables name what there is."""
+"""docs/kyoto-api.md: its examples run on every engine, and its tables match the code."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_documented_names_exist() -> None:
 
 
 def test_remaining_public_names_are_documented() -> None:
-    """What the classes have beyond the documented methods stands in the text."""
+    """The text mentions every public name that the tables do not list."""
     text = read(PAGE)
     for cls, documented in (
         (kyoto.KyotoTycoon, KYOTO),

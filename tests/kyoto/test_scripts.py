@@ -1,4 +1,4 @@
-"""Lua functions as kt's clients call them. What scripts may and may not do is tried in tests/scripting."""
+"""Lua functions as kt's clients call them. The sandbox is tested in tests/store/scripting."""
 
 from __future__ import annotations
 

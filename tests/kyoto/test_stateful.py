@@ -32,7 +32,7 @@ class Model:
         self.records: dict[Address, tuple[str, str, int, int]] = {}
         """Kind (text, int, float), text, own deadline, the deadline that counts; 0 for none."""
         self.names: dict[Address, int] = {}
-        """Deadlines that hang on names."""
+        """Expiries on key names."""
 
     def live(self, address: Address) -> tuple[str, str, int, int] | None:
         record = self.records.get(address)

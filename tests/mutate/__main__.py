@@ -48,7 +48,7 @@ def main() -> int:
 
 
 def try_runtime(names: list[str], seeds: int) -> int:
-    """Try the mutations of the runtime: with the seed that is named beside each, and if that says nothing, with others."""
+    """Try each mutation of the runtime with its recorded seed, then with others if that one detects nothing."""
     from .etcd import TABLE as ETCD_TABLE
     from .runtime import TABLE as RUNTIME_TABLE
     from .runtime import first_seed_of_cluster

@@ -1,4 +1,4 @@
-"""The table of nodes whose log is in etcd: what is changed in `node/etcd/`, and which seed of their simulation notices."""
+"""Mutations of `node/etcd/`, each with a simulator seed that detects it."""
 
 from __future__ import annotations
 
@@ -95,4 +95,4 @@ TABLE = [
         "etcd",
     ),
 ]
-"""Every one was noticed by its seed when it was written. A change of the package makes other runs of the same seeds."""
+"""Each seed detected its mutation when it was recorded. Changes to the package change what a seed does."""

@@ -1,4 +1,4 @@
-"""The table of the runtime: what is changed in the parts around the core, and which seed of the simulated cluster notices.
+"""Mutations of the runtime around the consensus core, each with a simulator seed that detects it.
 
 Each of these leaves the consensus core as it is. What is replaced gets the original first, as in `table.py`.
 """
@@ -485,7 +485,7 @@ TABLE = [
         "clocks",
     ),
 ]
-"""Every one was noticed by its seed when it was written. A change of the package makes other runs of the same seeds."""
+"""Each seed detected its mutation when it was recorded. Changes to the package change what a seed does."""
 
 
 def first_seed_of_cluster(mutation: RuntimeMutation, seeds: Iterable[int]) -> tuple[int, str] | None:

@@ -1,4 +1,4 @@
-"""Every mutation is noticed by the test that is named beside it; some also by random schedules."""
+"""Every mutation is detected by its named test, and some also by random schedules."""
 
 from __future__ import annotations
 

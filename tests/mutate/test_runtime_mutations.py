@@ -20,7 +20,7 @@ QUICK = [
 ]
 ALL = [*TABLE, *ETCD_TABLE]
 SEEDS = 20
-"""A change of the package makes other runs of the same seeds: so many are tried."""
+"""The number of seeds to try, since changes to the package change what a seed does."""
 
 
 @pytest.mark.timeout(300)

@@ -40,7 +40,7 @@ def _find_module(name: str) -> tuple[Any, str]:
 
 @contextmanager
 def applied(mutation: HasTarget, package: str = PACKAGE) -> Iterator[None]:
-    """The rule is off inside."""
+    """Disable the rule during the block."""
     owner, path = _find_module(f"{package}.{mutation.target}")
     if found := re.fullmatch(r"(\w+)\[(\w+)\]", path):
         table = getattr(owner, found[1])
@@ -76,7 +76,7 @@ def find_test(mutation: Mutation) -> Callable[[], None]:
 
 
 def complaint(check: Callable[[], object]) -> str:
-    """What a check complains of, in one line; empty if it is content."""
+    """The check's failure in one line; empty if it passes."""
     try:
         check()
     except BaseException as error:  # pytest's own failures are not Exceptions

@@ -70,7 +70,7 @@ class StoreFolder(StoreDisk):
     """The folder of a node's stores."""
 
     def lose(self) -> None:
-        """A power cut: nobody gets away with using what is left."""
+        """Simulate a power cut: any use of the remaining files must fail."""
         for data in Path(self.root).glob("store-*/data.mdb"):
             data.write_bytes(b"\xde\xad" * 2_048)
 
@@ -192,7 +192,7 @@ class Node:
         self.store_disk.cut_after = None
 
     def shut_down(self) -> None:
-        """End in good order."""
+        """Shut down cleanly."""
         assert self.life is not None
         self.runtime.stop()
         self.runtime.parts.writer.stop()
@@ -311,7 +311,7 @@ class Cluster:
             node.runtime.receive(sender, [frame])
 
     def cut(self, *names: str) -> None:
-        """From now on these nodes hear nobody and are heard by nobody; without a name, all are whole again."""
+        """Isolate these nodes. Without a name, heal all links."""
         self.drops = lambda sender, to, frame: sender in names or to in names
 
     def pause(self, node: Node) -> None:
@@ -320,7 +320,7 @@ class Cluster:
         node.life.paused = True
 
     def resume(self, node: Node, *, frames_first: bool = True) -> None:
-        """Let it go on: what has come from the network is looked at before the timers that ran out, or after them."""
+        """Resume the process. It handles waiting messages either before or after its expired timers."""
         assert node.life is not None
         events, node.life.deferred, node.life.paused = node.life.deferred, [], False
         for event in sorted(events, key=lambda event: (event.function == self.arrive) is not frames_first):

@@ -1,4 +1,4 @@
-"""What a node refuses before it opens anything, and whose its data folder is."""
+"""Validation of a node's configuration, and ownership of its data folder."""
 
 from __future__ import annotations
 
@@ -185,7 +185,7 @@ def test_folder_that_is_a_file(tmp_path: Path) -> None:
         DataFolder(str(tmp_path / "file"), "n1")
 
 
-# --- Where its words come from
+# --- Sources of options ------
 
 
 @pytest.fixture

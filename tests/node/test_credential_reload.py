@@ -110,7 +110,7 @@ def test_two_lines_are_two_secrets(content: bytes, number: int) -> None:
 
 
 def greet(dialler: bytes, acceptor: bytes) -> bool:
-    """Whether two nodes with these secrets take each other."""
+    """Whether two nodes with these secrets accept each other."""
     hellos = [PeerHello(f"{name}.00000001", "c1", ASK, "", 1, (16, 1000)) for name in "ab"]
     calls, called = OutgoingHandshake(hellos[0], dialler), IncomingHandshake(hellos[1], acceptor, lambda peer: None)
     messages: list[Any] = calls.first()

@@ -1,4 +1,4 @@
-"""Who writes alone: scripts that were overtaken again and again."""
+"""Exclusive writes for scripts that keep losing conflicts."""
 
 from __future__ import annotations
 
@@ -163,7 +163,7 @@ def test_a_turn_is_refused_and_its_writes_too_when_leadership_ends(cluster: Clus
 
 
 def test_turn_is_granted_after_a_failed_leadership_transfer(cluster: Cluster) -> None:
-    """Nothing is logged then that could say so. A script that waited for it kept everybody's writes waiting, too."""
+    """Nothing is logged when a transfer fails. A script that kept waiting would block all writes."""
     leader = cluster.leader()
     target, other = cluster.followers()
     cluster.settle()

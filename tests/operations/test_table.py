@@ -1,4 +1,4 @@
-"""The table of operations: what it accepts from outside, what it refuses, and the tables that hang on it."""
+"""The table of operations: validation of calls, and the tables derived from it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Long frames are taken apart while they come: the message is the same, and no step has more to do than the piece at hand."""
+"""Large frames are decoded as they arrive: the message is the same, and each step handles only the new piece."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_large_frame_header_arrives_bytewise() -> None:
 
 
 def test_large_value_is_not_copied() -> None:
-    """No piece has what came before copied, and neither has the decoding at the end."""
+    """Neither a new piece nor the final decoding copies the earlier data."""
     frame, reader, decode = Encoder(2**30).encode((1, "ok", LARGE * 9)), FrameReader(2**30), Decoder().decode
     tracemalloc.start()
     try:

@@ -323,9 +323,9 @@ def test_large_values_do_not_count_as_parts(monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="the peak of a process is read where Linux has it")
 def test_false_lengths_allocate_no_memory() -> None:
-    """Each head announces a million parts, and there are none: neither room is made for them nor anything kept."""
+    """Each header announces a million parts but has none. No memory is allocated or kept for them."""
     # The room would be the allocator's, so that only the process's own figure shows it: the peak of this program, and not
-    # the one of getrusage, which a process takes over from whoever has started it.
+    # that of getrusage, which a process inherits from its parent.
     script = (
         "import re\n"
         "from pathlib import Path\n"

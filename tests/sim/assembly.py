@@ -1,4 +1,4 @@
-"""How a node of a simulation is put together, and what of the package is replaced meanwhile: clocks, ids and one thread."""
+"""Assembles a simulated node, and patches the package's clocks, ids and one thread."""
 
 from __future__ import annotations
 

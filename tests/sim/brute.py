@@ -1,4 +1,4 @@
-"""All orders of a small history, tried one after the other: what the search is compared with."""
+"""Brute force over all orders of a small history, as a reference for the search."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What can be said of a call without a state: which keys it may touch, and what its arguments and its answer tell."""
+"""Stateless facts about a call: the keys that it may touch, and what its arguments and result imply."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Is a history right? Each level of consistency against its own promise.
+"""Checks a history against the guarantee of each consistency level.
 
 - *Safe* and *lease* reads, and all writes, have to be linearizable: there is one order in which each takes effect between its
   beginning and its answer, and which explains all answers. Keys that no call joins are checked apart (linearizability is local).
@@ -29,7 +29,7 @@ SHOWN_MAX = 25
 
 
 class BadHistory(AssertionError):
-    """A history that no correct store has."""
+    """A history that no correct store could produce."""
 
 
 @dataclass(frozen=True)
@@ -207,7 +207,7 @@ def _beginnings(events: Iterable[Event], slack_us: int) -> dict[tuple[str, int],
 
 
 def _written(events: Iterable[Event]) -> dict[model.Value, tuple[int, int]]:
-    """When somebody first began to write each value, without those that may have been made from others."""
+    """When the first write of each value began, except for values that may be derived from others."""
     first: dict[model.Value, tuple[int, int]] = {}
     made: set[int] = set()
     for event in events:
@@ -226,7 +226,7 @@ def _ops(events: Iterable[Event], begins: dict[tuple[str, int], tuple[int, int]]
     for event in events:
         op = Op(event, begins[event.client, event.call_id], _ended(event))
         if event.level in ("session", "dirty") and event.outcome == "ok":
-            # It cannot have seen a value before somebody began to write it: the search is shorter for it.
+            # It cannot have seen a value before the write of it began. This shortens the search.
             values = calls.values_of(event.call, model.seen(event.call, event.result))
             op.begins = max([op.begins, *(written.get(value, op.begins) for value in values)])
         if event.level == "session":

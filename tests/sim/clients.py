@@ -1,8 +1,8 @@
-"""Clients: processes with sessions, threads that call, attempts that follow hints, and a record of what was answered.
+"""Simulated clients: processes with sessions, calling threads, retries that follow hints, and a recorded history.
 
-What numbers the writes is the real client's (`client/deduplication.py`), with time and chance of the simulation. The rest of
-the real client is sockets; here it is: an attempt is sent to a node, an answer comes or not, and until the call's deadline the
-next attempt goes where the last answer pointed, or anywhere.
+Writes are numbered by the real client (`client/deduplication.py`), with the simulation's clock and randomness. The sockets are
+replaced: an attempt goes to a node and may get a reply. Until the deadline, the next attempt follows the last hint or goes to any
+node.
 """
 
 from __future__ import annotations

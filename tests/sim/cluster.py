@@ -1,4 +1,4 @@
-"""A whole cluster from one integer: nodes, network, clients, operator and evil spirit; then healing, and the last look."""
+"""A whole cluster from one seed: nodes, network, clients, operator and fault injector; then healing and the final checks."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ DEFERRED_MAX = 3_000
 HEAL_MS = 40_000
 """After everything is healed, so much time passes at most until the cluster is whole."""
 AGE_SLACK_US = 3_000_000
-"""By how much a copy may be older than its node says: a leader of yesterday finds out within an election timeout."""
+"""How much staler a replica may be than it reports: a deposed leader finds out within an election timeout."""
 PAUSE_SLACK_US = 1_500_000
-"""What a stopped process finds in its buffers was sent long ago, and it can only tell how long about."""
+"""A paused process can only estimate how long ago its buffered messages were sent."""
 FOLDER = "/dev/shm"
 REDIAL_US = 60_000
 """So long after a process has ended, its peers are refused a new connection."""
@@ -98,7 +98,7 @@ class SimCluster:
             shutil.rmtree(self.folder, ignore_errors=True)
 
     def begin(self) -> None:
-        """Nodes start, clients come, the spirit wakes up."""
+        """Start the nodes, the clients and the fault injector."""
         hosts = [f"n{number}" for number in range(1, self.plan.nodes + 1)]
         for host in hosts:
             self.nodes[host] = self.make_node(host)
@@ -111,7 +111,7 @@ class SimCluster:
             self.clients.append(SimClient(self, f"c{number}", threads, self.plan.think_ms))
         self.spirit = self.make_spirit()
 
-    # --- What another kind of log has others of -----------------------------------------------------------------------
+    # --- Hooks for other kinds of log ---------------------------------------------------------------------------------
 
     def make_node(self, host: str) -> SimNode:
         """A host that has no data yet."""
@@ -124,15 +124,15 @@ class SimCluster:
             node.bootstrap = consensus.bootstrap_snapshot(membership)
 
     def make_watch(self) -> Watch:
-        """Who looks whether everything holds."""
+        """Create the invariant checker."""
         return Watch(self)
 
     def make_operator(self) -> Any:
-        """Who changes the members."""
+        """Create the operator, which changes the membership."""
         return Operator(self)
 
     def make_spirit(self) -> Spirit:
-        """Who breaks things."""
+        """Create the fault injector."""
         return Spirit(self)
 
     # --- The end of a run ---------------------------------------------------------------------------------------------
@@ -186,7 +186,7 @@ class SimCluster:
         )
 
     def finish(self) -> None:
-        """The last look."""
+        """Run the final checks."""
         leader = self.newest_leader()
         assert leader is not None
         for member in leader.raft.membership.members:
@@ -210,13 +210,13 @@ class SimCluster:
     # --- Nodes --------------------------------------------------------------------------------------------------------
 
     def new_host(self) -> SimNode:
-        """A host more, whose node is no member yet."""
+        """Add a host whose node is not a member yet."""
         host = f"n{len(self.nodes) + 1}"
         self.nodes[host] = self.make_node(host)
         return self.nodes[host]
 
     def start_later(self, node: SimNode) -> None:
-        """Somebody starts the node again, after a while."""
+        """Restart the node after a delay."""
         delay_us = self.random.randint(50_000, self.random.choice((300_000, 3_000_000)))
         self.world.at(delay_us, None, self._start, node, node.id)
 
@@ -252,7 +252,7 @@ class SimCluster:
         for here, there in ((one, other), (other, one)):
             if here.life is not None:
                 delay_us = self.random.randrange(300, 50_000)
-                # Now and then it looks as if the other one had ended, and it has not.
+                # Sometimes a live peer is wrongly reported as dead.
                 self.world.at(delay_us, here.life, here.lost_peer, there.id, delay_us % 3 == 0)
 
     def host_of(self, node_id: str) -> str | None:
@@ -260,11 +260,11 @@ class SimCluster:
         return self.hosts_by_id.get(node_id)
 
     def member_hosts(self) -> list[str]:
-        """The hosts that clients know: those that were ever told to them, and are not laid to rest."""
+        """The hosts that clients have been told about, except for retired ones."""
         return [host for host, node in self.nodes.items() if not node.is_removed]
 
     def newest_leader(self) -> SimNode | None:
-        """Who leads in the highest term, of those who believe it."""
+        """The node that claims leadership in the highest term."""
         leaders = [node for node in self.nodes.values() if node.is_running and node.leads]
         return max(leaders, key=lambda node: node.raft.term) if leaders else None
 
@@ -319,7 +319,7 @@ class SimCluster:
     def _travel(
         self, client: str, host: str, arrived: Callable[[SimNode], None], refused: Callable[[], None] | None
     ) -> None:
-        """A request on its way; a host without the process says at once that nobody is there."""
+        """A request in flight. A host without the process refuses it at once."""
         if self._is_lost((client, host)):
             return
 

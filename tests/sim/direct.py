@@ -1,4 +1,4 @@
-"""Promises that can be checked without a search: a second opinion, on what matters most.
+"""Direct checks of the most important guarantees, independent of the search.
 
 Each check is a function from a history's events to complaints ``(kind, text, event)``. None of them alone is complete; each says
 only what is certainly wrong, whatever the order was.
@@ -43,7 +43,7 @@ def bounds(events: Sequence[Event]) -> Iterator[tuple[str, Event]]:
 
 
 def indexes(events: Sequence[Event]) -> Iterator[tuple[str, Event]]:
-    """The applied index of answers: a session's never goes back, and what is safe is behind nothing that anybody saw before."""
+    """A session's applied index never goes back, and a safe read is never behind an index that was seen before."""
     answered = sorted((e for e in events if e.outcome == "ok" and e.index is not None), key=lambda e: e.returned_us)
     times: list[int] = []
     highest: list[int] = []

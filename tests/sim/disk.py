@@ -1,4 +1,4 @@
-"""A disk that does what disks do at the worst moment, decided by one random source.
+"""A simulated disk with faults and power cuts, driven by one random source.
 
 Three layers of truth: what a program reads (the page cache), what is on its way to the medium, and what would survive a
 power cut. A write is on its way until the file is synced; a new, renamed or removed name until its folder is. At
@@ -33,7 +33,7 @@ class PowerCut(BaseException):
 
 @dataclass(frozen=True)
 class Faults:
-    """How often each operation goes wrong, as shares of one."""
+    """The probability that each operation fails."""
 
     eio_read: float = 0.0
     eio_write: float = 0.0
@@ -233,7 +233,7 @@ class SimDisk:
     def free_bytes(self) -> int:
         return max(0, self.capacity_bytes - self.used_bytes)
 
-    # ------------------------------------------------------------------------------------------------ trouble
+    # --- faults ---------------------------------------------------------------------------------------------
 
     def fail(self, kind: str, after: int = 0) -> None:
         """Let one operation fail: the first of that kind, such as ``eio_sync``, after so many."""
@@ -245,7 +245,7 @@ class SimDisk:
         self._cut_after = self.operations + operations
 
     def calm(self) -> None:
-        """Take back what was ordered and has not happened."""
+        """Cancel the scheduled faults that have not happened yet."""
         self._cut_after = None
         self._ordered.clear()
 
@@ -266,7 +266,7 @@ class SimDisk:
 
     @contextlib.contextmanager
     def untroubled(self) -> Iterator[None]:
-        """For a test that looks at what is there: nothing goes wrong meanwhile."""
+        """Suspend all faults, so that a test can inspect the disk."""
         trouble = self._cut_after, self._ordered, self.faults, self.operations
         self._cut_after, self._ordered, self.faults = None, {}, Faults()
         try:
@@ -302,7 +302,7 @@ class SimDisk:
         assert isinstance(file, _File)
         del file.live[size_bytes:], file.kept[size_bytes:]
 
-    # ------------------------------------------------------------------------------------------------ inside
+    # --- internals -----------------------------------------------------------------------------------------
 
     @property
     def used_bytes(self) -> int:

@@ -1,7 +1,7 @@
-"""A node's door for clients: what the server does with a request, without its sockets.
+"""Handles client requests as a node's server does, without sockets.
 
-Everything behind it is the runtime. Scripts are done in the way of ``node/server/scripts.py`` when they were overtaken: the log
-is held, what they read is read, and what they write is proposed as one atomic block with the answer.
+The runtime below is real. Scripts run as in ``node/server/scripts.py`` after conflicts: they hold the log, read, and propose
+their writes and result as one atomic block.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""The evil spirit: from time to time it does something to the network, a disk, a clock, a process, or to the members.
+"""The fault injector: disturbs the network, a disk, a clock, a process or the membership at random times.
 
-Each method does one thing, and returns False if it cannot be done now. What it breaks mends itself after a while, or at the end
-of the trouble. One rule keeps it honest: at most one disk at a time is lost or changed, until its node has been replaced,
-since nobody promises to survive more than that.
+Each method injects one fault, and returns False if that is not possible now. Faults heal after a while, or when injection ends.
+At most one disk at a time is lost or changed, until its node has been replaced: the cluster does not promise to survive more.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Spirit:
-    """Does one bad thing after the other.
+    """The fault injector: injects one fault after the other.
 
     Arguments:
         cluster: to whom.
@@ -36,12 +35,12 @@ class Spirit:
         self.wait()
 
     def wait(self) -> None:
-        """Until the next thing."""
+        """Schedule the next fault."""
         delay_us = int(self.random.expovariate(1.0) * self.profile.fault_every_ms * 1000)
         self.world.at(delay_us, None, self.act)
 
     def act(self) -> None:
-        """Do something."""
+        """Inject a fault."""
         if self.rests or not self.names:
             return
         name = self.random.choices(self.names, self.weights)[0]
@@ -50,10 +49,10 @@ class Spirit:
         self.wait()
 
     def later(self, least_ms: int, most_ms: int, function: object, *arguments: object) -> None:
-        """Have something mended after a time between two."""
+        """Schedule a repair after a random delay between two bounds."""
         self.world.at(self.random.randint(least_ms, most_ms) * 1000, None, function, *arguments)  # type: ignore[arg-type]
 
-    # --- Whom ---------------------------------------------------------------------------------------------------------
+    # --- Choosing victims ---------------------------------------------------------------------------------------------
 
     def running(self) -> list[SimNode]:
         return [node for node in self.cluster.nodes.values() if node.is_running and not node.is_removed]
@@ -64,7 +63,7 @@ class Spirit:
         return self.random.choice(nodes) if nodes else None
 
     def leader(self) -> SimNode | None:
-        """Who believes to lead."""
+        """A node that believes it leads."""
         nodes = [node for node in self.running() if node.leads]
         return self.random.choice(nodes) if nodes else None
 
@@ -97,7 +96,7 @@ class Spirit:
         self.cut({(a, b) for a in hosts[:middle] for b in hosts[middle:]}, "one-way partition")
 
     def partial(self) -> bool:
-        """Some pairs of nodes do not hear each other, but all hear somebody."""
+        """Cut some pairs of nodes, but leave each node at least one link."""
         nodes = list(self.cluster.nodes)
         if len(nodes) < 3:
             return False
@@ -261,7 +260,7 @@ class Spirit:
         return True
 
     def less_disk(self) -> bool:
-        """Somebody else fills a disk nearly, for a while."""
+        """Another program nearly fills a disk for a while."""
         node = self.some()
         if node is None:
             return False
@@ -341,7 +340,7 @@ class Spirit:
         return self._place("move")
 
     def _place(self, what: str) -> bool:
-        """Somebody copies or moves a node's data folder."""
+        """Copy or move a node's data folder."""
         node, places = self.some(), self.cluster.places
         if node is None or places is None or not self.cluster.may_lose(node):
             return False
@@ -384,7 +383,7 @@ class Spirit:
     # --- The end ------------------------------------------------------------------------------------------------------
 
     def rest(self) -> None:
-        """Mend everything, and do nothing any more."""
+        """Heal all faults and stop injecting."""
         self.rests = True
         self.cluster.network.heal()
         self.cluster.network.weather = Weather()

@@ -1,7 +1,7 @@
-"""What goes wrong in a bad store, one kind at a time, in the midst of a history that is right otherwise.
+"""Injects one kind of violation at a time into an otherwise valid history.
 
-``INCIDENTS[name](toy, at_us)`` makes the store go wrong and lets somebody see it. Each is certainly against a promise,
-whatever the calls around it do: they have other keys, or come before and after.
+``INCIDENTS[name](toy, at_us)`` makes the store misbehave and lets a client observe it. Each incident is a violation regardless
+of the surrounding calls, which use other keys or do not overlap it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def _tell(toy: Toy, client: str, call: tuple[Any, ...], at_us: int, result: Any,
 
 
 def _force(toy: Toy, key: bytes, value: model.Value | None) -> None:
-    """Change a record behind everybody's back."""
+    """Change a record without recording an event."""
     toy.cells = {**toy.cells, (0, key): model.Cell(value)}
     toy.past.append((0, toy.cells))
 

@@ -1,4 +1,4 @@
-"""What each operation does, written down a second time, for histories in which nobody knows the time or every outcome.
+"""An independent model of each operation, for histories in which times and some outcomes are unknown.
 
 A key's state is a :class:`Cell`. :func:`outcomes` carries a call out on some cells and gives every answer that would be right,
 with what becomes of the cells: mostly one. There are several where the history does not say what decides:

@@ -1,6 +1,6 @@
-"""A search that looks at little: mostly enough to find an order where there is one.
+"""A fast, incomplete search that usually finds a valid order if there is one.
 
-Whatever order it finds is one, so it may leave out what it likes. When it finds none, nothing is known.
+Any order that it finds is valid, so it may skip candidates freely. If it finds none, the result is inconclusive.
 """
 
 from __future__ import annotations

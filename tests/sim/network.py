@@ -1,4 +1,4 @@
-"""The network between nodes, and between clients and nodes: it loses, delays, doubles, overtakes and cuts.
+"""The simulated network between nodes and clients: it drops, delays, duplicates, reorders and partitions.
 
 Frames travel as bytes, so that two nodes never share an object; what arrives must be equal to what was sent, or else the
 frame was not made of plain values. A frame finds its receiver by its id when it arrives: if another node has taken that one's
@@ -21,7 +21,7 @@ SPIKE_US = 400_000
 
 @dataclass(frozen=True)
 class Weather:
-    """What the network does to each frame, as shares of one."""
+    """The probability of each network fault per frame."""
 
     loss: float = 0.0
     duplicate: float = 0.0

@@ -1,8 +1,8 @@
-"""A node of a simulation: a host with clocks and disks, and a process on it that comes and goes.
+"""A node of a simulation: a host with clocks and disks, and a process that can crash and restart.
 
 The process is the real one, as far as :func:`~django_keyspace.node.state.startup.open_runtime` makes it: journal and snapshots
 lie on a :class:`~tests.sim.disk.SimDisk`, the store on a folder in memory. A power cut gives the machine another boot id, loses
-what was not synced, and leaves rubbish in the store's file, so that nobody gets away with using it.
+what was not synced, and fills the store's file with garbage, so that any use of it fails.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ class SimNode:
         self.store_disk = StoreDisk(str(root))
 
     def _collect(self) -> None:
-        """Keep the counts of a disk that goes."""
+        """Keep the fault counts of a disk that is being replaced."""
         self.world.counts.update({f"disk:{kind}": count for kind, count in self.disk.counts.items()})
         self.disk.counts.clear()
 
@@ -248,7 +248,7 @@ class SimNode:
         return self.writer
 
     def gives_up(self, reason: str) -> None:
-        """The process ends because of itself."""
+        """The process exits on its own."""
         self.world.counts["gave_up"] += 1
         self.cluster.watch.gave_up(self, reason)
         self._end(f"gave up: {reason}")
@@ -368,7 +368,7 @@ class SimNode:
             delay_us += int(self.random.random() ** 2 * 500_000)
         return delay_us
 
-    # --- What comes ---------------------------------------------------------------------------------------------------
+    # --- Input --------------------------------------------------------------------------------------------------------
 
     def arrive(self, sender: str, frame: Any) -> None:
         """A frame of another node."""
@@ -381,7 +381,7 @@ class SimNode:
         """The connection to another node broke, or nobody is there any more, or so it seems."""
         self.runtime.peer_lost(peer, is_gone=is_gone)
 
-    # --- Looking ------------------------------------------------------------------------------------------------------
+    # --- Inspection ---------------------------------------------------------------------------------------------------
 
     @property
     def raft(self) -> Any:

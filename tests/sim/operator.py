@@ -25,7 +25,7 @@ DONE = {
 
 
 class Operator:
-    """Looks at the cluster from time to time, and does the next step of its task.
+    """Inspects the cluster periodically and takes the next step of its task.
 
     Arguments:
         cluster: whose.
@@ -79,7 +79,7 @@ class Operator:
         leader.runtime.change(change, answered)
 
     def finish(self) -> None:
-        """The task is done: who was removed rests after a while."""
+        """Complete the task. A removed node is retired after a while."""
         for change in self.task:
             if change.kind == REMOVE:
                 host = self.cluster.hosts_by_id[change.node]
@@ -119,7 +119,7 @@ class Operator:
         return Change(ADD, node.id, info)
 
     def grow(self) -> bool:
-        """A host more."""
+        """Add a host."""
         if self.task or len(self.cluster.nodes) >= HOSTS_MAX:
             return False
         resting = [node for node in self.cluster.nodes.values() if node.is_removed and not node.is_up]
@@ -135,7 +135,7 @@ class Operator:
         return True
 
     def shrink(self) -> bool:
-        """A voter less, perhaps the leader."""
+        """Remove a voter, possibly the leader."""
         leader = self.cluster.newest_leader()
         if self.task or leader is None:
             return False

@@ -59,7 +59,7 @@ class Places:
     # --- Starts -------------------------------------------------------------------------------------------------------
 
     def may_start(self, node: SimNode) -> bool:
-        """What a node finds out before it takes part. If it may not, somebody sees to it."""
+        """Run a node's startup checks. If they fail, the simulated operator intervenes."""
         fence = self.fences.setdefault(node.id, Fence(None, StartHistory(self.address_of(node))))
         others = self.reachable(node)
         assert fence.history is not None
@@ -127,7 +127,7 @@ class Places:
     # --- Faults -------------------------------------------------------------------------------------------------------
 
     def copy(self, node: SimNode) -> bool:
-        """Somebody puts a backup back that is older than the node's last start; or makes one, if there is none.
+        """Restore a backup that is older than the node's last start, or take one if there is none.
 
         One rule keeps it honest: all others have met the member since that start. Nobody else could tell.
         """

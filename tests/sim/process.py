@@ -1,4 +1,4 @@
-"""What the runtime is given in place of an event loop, threads and a disk thread: events of the world's heap."""
+"""Simulated replacements for the runtime's event loop, threads and disk thread."""
 
 from __future__ import annotations
 

@@ -120,7 +120,7 @@ def draw(random: Random, name: str | None = None, mixes: Sequence[tuple[float, P
     profiles = [profile for _, profile in mixes if name in (None, profile.name)]
     weights = [weight for weight, profile in mixes if profile in profiles]
     profile = random.choices(profiles, weights)[0]
-    if random.random() < 0.2:  # of some seeds, only some of the faults: what is rare in the mix comes together there
+    if random.random() < 0.2:  # some seeds enable only some faults, so that rare combinations occur
         chosen = {name: weight for name, weight in profile.faults.items() if random.random() < 0.4}
         profile = replace(profile, faults=chosen or profile.faults)
     tight = random.random() < 0.12 or profile.disk_bytes == SMALL_DISK_BYTES

@@ -33,7 +33,7 @@ KINDS = (
     "install", "digest", "sweep", "evict", "expire_sessions", "script_barrier",
     "members:add", "members:promote", "members:remove",
 )  # fmt: skip
-"""What has to have happened in a run of many seeds; otherwise it shows less than it says."""
+"""The events that must occur in a run of many seeds, or its coverage is incomplete."""
 LOGS: dict[str, tuple[type[SimCluster], tuple[str, ...]]] = {
     "bundled": (SimCluster, KINDS),
     "etcd": (EtcdCluster, etcd_profiles.KINDS),
@@ -88,7 +88,7 @@ class Totals:
         return [kind for kind in self.kinds if not self.counts[kind]]
 
     def lines(self) -> Iterator[str]:
-        """The totals, for people."""
+        """The totals as readable lines."""
         yield (
             f"{self.seeds:,} seeds, {self.virtual_us / 3.6e9:,.1f} virtual hours, {self.operations:,} operations of clients, "
             f"{self.cpu_s / max(self.seeds, 1):.2f} s of CPU per seed, {len(self.failures)} failures"

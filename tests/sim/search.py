@@ -387,7 +387,7 @@ class Search:
         """
         near, keys = [], set(op.places)
         candidates = [other for other in (*self._pending, *self._unknown) if other is not op]
-        # Who comes after another call waits for it, whatever keys that has.
+        # A call that follows another one waits for it, whatever its keys.
         needed = op.needs | op.waits
         grown = True
         while grown:

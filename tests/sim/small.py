@@ -1,4 +1,4 @@
-"""Small random histories, right ones and wrong ones, on keys that belong together."""
+"""Small random histories, valid and invalid, on related keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checker of histories is checked itself: against all orders of small histories, with bad stores, and by breaking it."""
+"""Tests of the history checker: against brute force, with faulty stores, and with mutations."""
 
 from __future__ import annotations
 
@@ -332,7 +332,7 @@ def test_files_of_several_processes(tmp_path: Path) -> None:
 
 
 def test_calls_of_one_recorder_are_ordered_within_a_microsecond() -> None:
-    """The answer that came before the next call was begun, came before it, though the clock says the same."""
+    """A reply that came before the next call began is ordered before it, even if their timestamps are equal."""
     history = History()
     first = history.begin("c", ("set", 0, b"a", (1, 0, b"x"), None, "always"), 5)
     history.finish(first, 5, True)

@@ -1,4 +1,4 @@
-"""The model of operations that histories are checked with: beside a store, call by call, and where it leaves things open."""
+"""The checker's model of operations: compared with a store call by call, and its nondeterministic cases."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def done(store: Store, call: tuple[Any, ...]) -> tuple[str, Any]:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_the_model_answers_like_a_store(store: Store, seed: int) -> None:
-    """Of the answers that the model allows one is the store's; without deadlines there is but one."""
+    """The store's result is among those that the model allows. Without deadlines, the model allows only one."""
     random = Random(seed)
     for _ in range(400 // 4):
         store.write("clear", 0, True)

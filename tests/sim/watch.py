@@ -1,4 +1,4 @@
-"""What must hold, looked at all the time: in each core's output, at each apply, with each answer, at each start and at the end.
+"""Invariants, checked at each core's output, each apply, each reply, each start and at the end.
 
 Election safety, log matching, leader completeness, one sequence of applied entries, equal results and equal stores at an equal
 index, log time that never goes back, what was durable before a crash, answers that are in the log, counters that are exact, and
@@ -33,7 +33,7 @@ PACE_SLACK_MS = 60_000
 
 
 class Watch:
-    """Looks at a cluster.
+    """Checks a cluster's invariants.
 
     Arguments:
         cluster: whose.
@@ -99,7 +99,7 @@ class Watch:
         self.durable[node.id] = (state.term, state.vote, last, journal.term(last))
 
     def gave_up(self, node: SimNode, reason: str) -> None:
-        """A process ends because of itself. There must be a reason for that, outside of it."""
+        """A process exits on its own. An injected fault must explain that."""
         if "simulated" not in reason and not (node.disk.counts["bit_flip"] and "changed" in reason):
             raise Violated(f"{node.id} gives up, and its disk is well: {reason}. {node.describe()}")
         if "no room" in reason:

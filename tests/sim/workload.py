@@ -1,4 +1,4 @@
-"""What clients ask for: operations of every kind over few keys, so that they meet.
+"""The clients' workload: operations of every kind on few keys, so that they conflict.
 
 Keys by their first letter: ``k`` and ``p`` anything, ``c`` counters (only ever added to), ``a`` an account of appended
 numbers (only ever appended to), ``t`` values with timeouts, ``e`` what may be evicted, ``n`` large values that may not,
@@ -29,7 +29,7 @@ LEVELS = ("safe", "safe", "lease", "session", "dirty")
 
 @dataclass(frozen=True)
 class Wish:
-    """What a client wants.
+    """A client's next request.
 
     Attributes:
         level: ``write``, ``script`` (a write that is done as a script does it), or that of a read.
@@ -41,7 +41,7 @@ class Wish:
 
 
 class Workload:
-    """Makes wishes.
+    """Generates requests.
 
     Arguments:
         random: decides.
@@ -69,7 +69,7 @@ class Workload:
         return self._random.choices(self._makers, self._weights)[0]()
 
     def value(self, size_bytes: int = 0) -> tuple[int, int, bytes]:
-        """A value that nobody has written before."""
+        """A value that has not been written before."""
         self._number += 1
         return (int(Tag.BYTES), 0, (b"v%d." % self._number).ljust(size_bytes, b"."))
 

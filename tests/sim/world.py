@@ -19,11 +19,11 @@ EVENTS_MAX = 400_000
 
 
 class Violated(BaseException):
-    """Something that the cluster promises does not hold. Not an Exception: nothing that is tested handles it."""
+    """A guarantee of the cluster was violated. Not an Exception, so that the code under test cannot catch it."""
 
 
 class Event:
-    """Something that will happen.
+    """A scheduled callback.
 
     Attributes:
         life: the process that it happens in; None for the world outside of all nodes.
@@ -38,7 +38,7 @@ class Event:
         self.arguments = arguments
 
     def cancel(self) -> None:
-        """Have it not happen."""
+        """Cancel the callback."""
         self.function = None
 
 
@@ -61,7 +61,7 @@ class Life:
 
 
 class World:
-    """Time, chance, and what was seen.
+    """Virtual time, randomness and the trace.
 
     Arguments:
         seed: decides everything.
@@ -85,38 +85,38 @@ class World:
         self._serial = 0
 
     def random(self, name: str) -> Random:
-        """A source of chance of its own."""
+        """Return an independent random source."""
         return Random(f"{self.seed}/{name}")
 
     @property
     def is_traced(self) -> bool:
-        """Whether anybody reads the trace; what is costly to put into words need not be, otherwise."""
+        """Whether tracing is on. Otherwise callers can skip costly formatting."""
         return self._say is not None
 
     def note(self, who: str, what: str) -> None:
-        """Something happened that a reader wants to know. It becomes a part of the digest."""
+        """Record an event in the trace and in the digest."""
         self.digest = crc32(f"{self.now_us} {who} {what}".encode(), self.digest)
         if self._say is not None:
             self._say(f"{self.now_us / 1e6:11.6f}  {who:<14} {what}")
 
     def tell(self, who: str, what: str) -> None:
-        """As :meth:`note`, for what follows from other things and is told only if somebody reads it."""
+        """Like :meth:`note`, for derived events that are recorded only while tracing."""
         if self._say is not None:
             self._say(f"{self.now_us / 1e6:11.6f}  {who:<14} {what}")
 
     def taste(self, data: bytes) -> None:
-        """Have bytes be a part of the digest."""
+        """Add bytes to the digest."""
         self.digest = crc32(data, self.digest)
 
     def at(self, delay_us: int, life: Life | None, function: Callable[..., Any], *arguments: Any) -> Event:
-        """Have something happen after so many microseconds; things of the same moment happen in the order of the calls."""
+        """Schedule a callback after that many microseconds. Callbacks for the same time run in the order of scheduling."""
         event = Event(life, function, arguments)
         self._serial += 1
         heappush(self._heap, (self.now_us + max(delay_us, 0), self._serial, event))
         return event
 
     def run_until(self, end_us: int) -> None:
-        """Let things happen until that time."""
+        """Run the callbacks that are due until that time."""
         heap = self._heap
         while heap and heap[0][0] <= end_us:
             moment, _, event = heappop(heap)
@@ -125,7 +125,7 @@ class World:
         self.now_us = max(self.now_us, end_us)
 
     def wake(self, life: Life, sort: Callable[[list[Event]], list[Event]]) -> None:
-        """A stopped process goes on: what waited for it happens now.
+        """Resume a paused process, and run the callbacks that waited for it.
 
         Arguments:
             sort: takes what waited, and gives what happens of it, in order.

@@ -1,4 +1,4 @@
-"""A process of a site that uses a folder: does what its parent asks, while signals raise and write in the middle of it.
+"""A site process that uses a folder: runs its parent's requests while signal handlers raise and write.
 
 Run as ``python -m tests.soak.child FOLDER``. Requests and answers are pickles on its standard input and output.
 """

@@ -116,7 +116,7 @@ class FolderReport:
     inner: int = 0
 
     def lines(self) -> list[str]:
-        """For people."""
+        """The report as readable lines."""
         faults = ", ".join(f"{name} {self.faults[name]}" for name in FAULTS)
         return [f"{sum(self.done.values()):,} operations in {self.seconds:.0f} s: {dict(self.done)}", faults]
 

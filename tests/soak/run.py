@@ -1,4 +1,4 @@
-"""One soak: a node, its workers, and somebody who kills it now and then."""
+"""One soak run: a node, its workers, and a killer that strikes at random times."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Report:
     memory_bytes: list[int] = field(default_factory=list)
 
     def lines(self) -> list[str]:
-        """For people."""
+        """The report as readable lines."""
         operations = sum(number for name, number in self.done.items() if name not in ("unknown outcome", "no answer"))
         mib = 2**20
         return [

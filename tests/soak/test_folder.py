@@ -1,4 +1,4 @@
-"""The short form of the soak of a folder, and that it would notice."""
+"""A short soak of a folder, and a test that it detects lost writes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The short form of the soak, and that it would notice."""
+"""A short soak run, and tests that it detects faults."""
 
 from __future__ import annotations
 

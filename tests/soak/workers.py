@@ -22,7 +22,7 @@ Possible = frozenset[bytes | None]
 
 
 class Broken(AssertionError):
-    """The node has not kept what it has acknowledged."""
+    """The node has lost an acknowledged write."""
 
 
 class Worker:
@@ -199,7 +199,7 @@ def asyncio_thread(
 
 
 def check_counters(workers: list[Worker], call: Callable[..., Any]) -> None:
-    """The shared counters, when everybody has stopped."""
+    """Check the shared counters after all workers have stopped."""
     for counter in range(SHARED_COUNTERS):
         record = call("get", 0, b"shared:%d" % counter)
         number = 0 if record is None else int(payload_of(record))

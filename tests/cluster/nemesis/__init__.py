@@ -1,7 +1,7 @@
-"""Trouble for real nodes: processes are killed, frozen, cut off and robbed of their disks while clients write down what they see.
+"""Fault injection for real nodes: kills, freezes, partitions and lost disks, while clients record their history.
 
-``run.py`` is one run, ``faults.py`` and ``scene.py`` what may happen in it, ``place.py`` the cluster that it happens to, what is
-between its nodes (``wires.py``, ``namespaces.py``) and below them (``disks.py``), and their releases (``../releases.py``),
-``client.py`` and ``recorder.py`` the client processes, ``verify.py`` what has to hold at the end.
-``python -m tests.cluster`` is the long form, ``test_nemesis.py`` the short one.
+``run.py`` is one run, and ``faults.py`` and ``scene.py`` are its faults. ``place.py`` is the cluster, with its network
+(``wires.py``, ``namespaces.py``), disks (``disks.py``) and releases (``../releases.py``). ``client.py`` and ``recorder.py`` are
+the client processes, and ``verify.py`` has the final checks.
+``python -m tests.cluster`` is the long run, ``test_nemesis.py`` the short one.
 """

@@ -21,13 +21,13 @@ from tests.sim.history import History, now_us
 
 LEVELS = ("safe", "lease", "session", "dirty")
 EPOCH_US = 1_500_000
-"""So long the workers use the same keys: the search for an order takes longer the more calls there are on a key."""
+"""How long the workers keep the same keys. The checker's search slows down with more calls per key."""
 PAUSE_S = 0.02
 
 
 @dataclass(frozen=True)
 class Orders:
-    """What a client process is told.
+    """The configuration of a client process.
 
     Attributes:
         name: of the client.
@@ -170,14 +170,14 @@ def configure(orders: Orders) -> Any:
 
     from .recorder import RecordingEngine
 
-    # Whoever asks for the engine of a location from now on gets one that writes down what it does.
+    # From now on, every engine for a location records its calls.
     transport.RemoteEngine = RecordingEngine  # type: ignore[misc]
     backend = {
         "BACKEND": "django_keyspace.backend.KeyspaceCache",
         "LOCATION": orders.location,
         "KEY_FUNCTION": "tests.cluster.nemesis.client.plain_key",
     }
-    # Without a time for the leader, a call to a cluster none of whose processes is there is given up after a few tries.
+    # Without a leader timeout, a call gives up after a few attempts when all nodes are down.
     times = {"timeout_ms": orders.timeout_ms, "leader_timeout_ms": orders.timeout_ms}
     secret = {"secret": orders.secret} if orders.secret else {}
     caches = {

@@ -1,6 +1,6 @@
-"""A wall clock of its own for each node, which somebody can set. The machine's clock stays, and so do the steady ones.
+"""An adjustable wall clock for each node. The machine's clock and the monotonic clocks are unaffected.
 
-The nodes are Python processes: each starts with a module that adds to every answer of the wall clock what stands in a file.
+Each node starts with a module that adds an offset, read from a file, to the wall clock.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Clocks:
         (folder / "sitecustomize.py").write_text(_MODULE)
 
     def within(self, name: str) -> list[str]:
-        """Words before the command of a node: its clock is right until it is set."""
+        """The command prefix for a node. Its clock is correct until it is set."""
         if not self._file(name).exists():
             self.set(name, 0)
         words = f'PYTHONPATH="$0:$PYTHONPATH" KEYSPACE_TEST_CLOCK="$0/{name}" exec "$@"'

@@ -1,4 +1,4 @@
-"""Disks of their own for nodes: small ones, and ones that can be made to hang. Only root may mount them."""
+"""A separate disk for each node, which can be small or made to hang. Mounting needs root."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class SmallDisk:
         _run("mount", "-t", "tmpfs", "-o", f"size={SMALL_BYTES}", "tmpfs", str(folder))
 
     def close(self) -> None:
-        """Unmount it. Nobody may use it any more."""
+        """Unmount the disk. It must not be in use."""
         _unmount(self.folder)
 
 
@@ -68,13 +68,13 @@ class HangingDisk:
 
     @contextlib.contextmanager
     def hanging(self) -> Iterator[None]:
-        """Nothing gets to the disk meanwhile. It goes on even if this process is killed."""
+        """Block all writes to the disk during the block. The disk resumes even if this process is killed."""
         with self._frozen(self._below):
             yield
 
     @contextlib.contextmanager
     def frozen(self) -> Iterator[None]:
-        """Whoever writes waits, not only who wants it on the disk: as while somebody takes a snapshot of it."""
+        """Block every write, not only syncs, as during a volume snapshot."""
         with self._frozen(self.folder):
             yield
 
@@ -93,7 +93,7 @@ class HangingDisk:
             raise RuntimeError("The disk does not go on.")
 
     def close(self) -> None:
-        """Unmount it. Nobody may use it any more."""
+        """Unmount the disk. It must not be in use."""
         while self._mounted:
             _unmount(self._mounted.pop())
 

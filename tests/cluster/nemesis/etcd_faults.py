@@ -1,4 +1,4 @@
-"""What may happen to the etcd that orders the writes of a cluster. Each fault leaves a whole one behind."""
+"""Faults for the etcd that orders a cluster's writes. Each fault ends with a healthy etcd."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def freeze_leader_of_etcd(scene: Scene) -> None:
 
 
 def freeze_etcd(scene: Scene) -> None:
-    """For longer than a lease lives: who led must not go on as if nothing had happened."""
+    """Freeze etcd for longer than a lease lasts. The old leader must not continue as before."""
     servers = scene.etcd.servers
     numbers = range(len(scene.etcd.names))
     for number in numbers:
@@ -62,7 +62,7 @@ def freeze_etcd(scene: Scene) -> None:
 
 
 def lose_lease(scene: Scene) -> None:
-    """Somebody else may lead at once, while the former leader does not know it yet."""
+    """Another node may lead at once, before the former leader notices."""
     for _ in range(3):
         scene.etcd.revoke_leadership()
         scene.linger(0.0, 0.3)
@@ -70,7 +70,7 @@ def lose_lease(scene: Scene) -> None:
 
 
 def compact_under_a_frozen_follower(scene: Scene) -> None:
-    """What it would have been told is not known any more when it wakes up."""
+    """The events that the follower missed are compacted when it wakes up."""
     with scene.frozen(scene.others(scene.leader())[0]):
         scene.linger(0.5, 1.5)
         scene.writes()

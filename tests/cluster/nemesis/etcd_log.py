@@ -1,4 +1,4 @@
-"""An etcd for the nodes of a run, with something between each node and each of its members that can be cut."""
+"""An etcd for the nodes of a run. Each link between a node and an etcd member can be cut."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class EtcdLog:
                     raise
 
     def compact(self) -> None:
-        """Have it forget all that is no more."""
+        """Compact etcd's history up to the current revision."""
         self.servers.control("compact", "--physical", str(self._get("none")["header"]["revision"]))
 
     def fill(self) -> None:
@@ -80,7 +80,7 @@ class EtcdLog:
         raise RuntimeError("The quota of etcd is never used up.")
 
     def make_room(self) -> None:
-        """What its operator does then."""
+        """Free the quota, as etcd's operator would."""
         self.servers.control("del", "--prefix", _FILLER)
         self.compact()
         self.servers.control("defrag", "--cluster")

@@ -1,4 +1,4 @@
-"""What may happen to a cluster. Each fault makes its trouble, waits for its effect, and leaves a whole cluster behind."""
+"""Faults for a cluster. Each one is injected, waits for its effect, and ends with a healthy cluster."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def both(one: str, other: str) -> list[tuple[str, str]]:
     return [(one, other), (other, one)]
 
 
-# --- Ends of processes
+# --- Process exits ---
 
 
 def kill_leader(scene: Scene) -> None:
@@ -63,7 +63,7 @@ def kill_all(scene: Scene) -> None:
 
 
 def restart_each(scene: Scene) -> None:
-    """What an upgrade does. It shows in no answer: `test_nemesis.py` holds clients against that."""
+    """A rolling restart, as in an upgrade. `test_nemesis.py` checks that clients see no errors."""
     for name in scene.others(""):
         _restart(scene, name)
 
@@ -76,7 +76,7 @@ def _restart(scene: Scene, name: str) -> None:
 
 
 def upgrade_one(scene: Scene) -> None:
-    """What comes after it happens to nodes of two releases, unless it was the last one."""
+    """Later faults hit a cluster of mixed releases, unless this was the last node."""
     older = [name for name in scene.others("") if name not in scene.place.upgraded]
     for name in older[:1]:
         scene.place.upgrade(name)
@@ -90,7 +90,7 @@ def upgrade_each(scene: Scene) -> None:
 
 
 def _caught_up(scene: Scene, name: str) -> None:
-    """Wait until a node has about what the leader has, as whoever upgrades a cluster has to."""
+    """Wait until a node has nearly caught up with the leader, as an operator must during an upgrade."""
 
     def look() -> bool | None:
         leader = scene.place.status(scene.leader())
@@ -105,7 +105,7 @@ def _caught_up(scene: Scene, name: str) -> None:
 
 def hand_over(scene: Scene) -> None:
     name = scene.leader()
-    with contextlib.suppress(KeyspaceError):  # nobody may be near enough just now
+    with contextlib.suppress(KeyspaceError):  # no node may be sufficiently caught up
         scene.place.ask(name, "transfer_leadership", None)
 
 
@@ -141,7 +141,7 @@ def freeze_all(scene: Scene) -> None:
 
 
 def cut_off_leader(scene: Scene) -> None:
-    """From those who order the writes; clients still reach it."""
+    """Cut the leader off from the servers that order writes. Clients still reach it."""
     name = scene.leader()
     with scene.cut(*(way for other in scene.peers(name) for way in both(name, other))):
         scene.successor(name)
@@ -179,7 +179,7 @@ def deafen_follower(scene: Scene) -> None:
 
 
 def cut_one_pair(scene: Scene) -> None:
-    """Leader and one peer do not reach each other, and everybody else reaches both."""
+    """Cut the link between the leader and one peer. All other nodes reach both."""
     name = scene.leader()
     with scene.cut(*both(name, scene.peers(name)[0])):
         scene.linger(1.0, 2.0)
@@ -192,7 +192,7 @@ def cut_everywhere(scene: Scene) -> None:
 
 
 def unplug_leader(scene: Scene) -> None:
-    """Its own network card knows that there is nobody."""
+    """Take the leader's network link down."""
     name = scene.leader()
     with scene.unplugged(name):
         scene.successor(name)
@@ -288,7 +288,7 @@ def fill_disks_of_most(scene: Scene) -> None:
 
 
 def hang_disk_of_leader(scene: Scene) -> None:
-    """Another one leads after an election timeout. It may be silent itself: its file system may keep whoever writes waiting."""
+    """Another node leads after an election timeout. The old leader may go silent, since its file system can block writes."""
     name = scene.leader()
     with scene.hanging(name):
         scene.successor(name)
@@ -298,7 +298,7 @@ def hang_disk_of_leader(scene: Scene) -> None:
 
 
 def hang_disk_of_follower(scene: Scene) -> None:
-    """It holds up nothing: others answer writes and reads."""
+    """Nothing is blocked: the other nodes serve writes and reads."""
     name = scene.others(scene.leader())[0]
     with scene.hanging(name):
         scene.linger(0.5, 1.0)
@@ -320,7 +320,7 @@ def hang_disks_of_most(scene: Scene) -> None:
 
 
 def kill_leader_with_hanging_disk(scene: Scene) -> None:
-    """What it has told its disk and its disk has not done is not lost: nobody was told that it was done."""
+    """Its unsynced writes were never acknowledged, so nothing is lost."""
     name = scene.leader()
     with scene.hanging(name):
         scene.linger(0.1, 0.5)
@@ -331,7 +331,7 @@ def kill_leader_with_hanging_disk(scene: Scene) -> None:
 
 
 def freeze_files_of_leader(scene: Scene) -> None:
-    """As somebody does who takes a snapshot of its volume: it is silent meanwhile."""
+    """Freeze the leader's file system, as for a volume snapshot. The leader is silent meanwhile."""
     name = scene.leader()
     with scene.without_writes(name):
         scene.successor(name)

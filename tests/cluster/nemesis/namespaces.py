@@ -1,10 +1,10 @@
-"""A network of its own for each node, in the kernel, with a bridge between them: what is cut there is dropped without a word.
+"""A network namespace for each node, joined by a bridge. A partition drops packets silently.
 
-No connection is refused or reset, and no listener stands between: packets get lost, in one direction or in both, acknowledgements
-among them. Who sends is made to send to a card that nobody has.
+No connection is refused or reset, and there is no proxy. Packets are lost in one direction or both, acknowledgements included:
+the sender is pointed at a hardware address that does not exist.
 
-All of it is in namespaces that have no names. They are gone with the processes in them, however those end; and the bridge
-and the clients are in that of this process, which :func:`command_within` starts in one of its own. No other network is touched.
+The namespaces are anonymous, so they vanish with their processes. The bridge and the clients are in this process's namespace,
+which :func:`command_within` creates. No other network is touched.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class Namespaces:
         return f"{host.address}:{PORT}"
 
     def within(self, name: str) -> list[str]:
-        """Words before a command that is to run at a host."""
+        """The command prefix that runs a command on a host."""
         return list(self._hosts[name].within)
 
     def hold(self, directions: Iterable[Direction]) -> None:
@@ -124,12 +124,12 @@ class Namespaces:
         source.configure(f"neigh replace {to.address} lladdr {card_address} dev {source.card} nud permanent")
 
     def plug(self, name: str, is_in: bool) -> None:
-        """Put the cable of a host in, or pull it: then its own card knows that nobody is there."""
+        """Bring a host's network link up or down."""
         self._hosts[CLIENTS].configure(f"link set {_port_of(self._hosts[name])} {'up' if is_in else 'down'}")
 
     def close(self) -> None:
         """Let go of the namespaces. Whatever runs there has to have ended."""
-        # The kernel takes away what was in a namespace some time after its end: the names are needed before that.
+        # The kernel cleans up a namespace with a delay, but the names are needed again sooner.
         devices = [_port_of(host) for host in self._hosts.values() if host.holder is not None]
         try:
             self._hosts[CLIENTS].configure(*(f"link del {device}" for device in (*devices, _BRIDGE)))

@@ -1,4 +1,4 @@
-"""The cluster of a run: real node processes with something between them that can be cut, on disks that can be in trouble."""
+"""The cluster of a run: real node processes, with links that can be cut and disks that can fail."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from .wires import Wires
 
 SECRET = "whoever listens on more than loopback has one"
 LITTLE_LOG = ("--snapshot-entries=500",)
-"""Who was away for a while finds that entries are gone."""
+"""Small enough that a node that was down for a while finds entries compacted."""
 _ATTEMPTS = 5
 
 
 class Place(RunningCluster):
-    """A cluster between whose nodes and clients something can be cut, and whose disks may be in trouble.
+    """A cluster whose links can be cut and whose disks can fail.
 
     Arguments:
         folder: for the data folders.
@@ -71,7 +71,7 @@ class Place(RunningCluster):
         node = self._node_at_net(name, flags)
         node.within = [*node.within, *self.clocks.within(name)]
         self.nodes[name] = node
-        if self.upgraded:  # whoever joins during an upgrade joins with the newer release
+        if self.upgraded:  # a node that joins during an upgrade runs the newer release
             self.upgrade(name)
         return node
 
@@ -159,7 +159,7 @@ def running_place(
                     for name in place.nodes if disks else ():
                         place.give_disk(name, disks)
                     place.start()
-                except (NodeDidNotStart, OSError) as error:  # somebody has taken one of the ports meanwhile
+                except (NodeDidNotStart, OSError) as error:  # another process took one of the ports
                     if attempt == _ATTEMPTS - 1 or not (isinstance(error, OSError) or "Another program" in str(error)):
                         raise
                 else:

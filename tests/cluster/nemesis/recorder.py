@@ -1,4 +1,4 @@
-"""Between Django's cache backend and the engine of a cluster: it writes down what is called and what is answered."""
+"""Records the calls and replies between Django's cache backend and the cluster engine."""
 
 from __future__ import annotations
 

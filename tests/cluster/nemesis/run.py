@@ -52,7 +52,7 @@ class Result:
     checked: Report = field(default_factory=Report)
 
     def lines(self) -> list[str]:
-        """For people."""
+        """The result as readable lines."""
         return [
             f"faults: {', '.join(f'{name} {count}' for name, count in sorted(self.faults.items()))}",
             f"patient clients: {dict(self.patient)}, errors {dict(self.errors)}; impatient: {dict(self.impatient)}",
@@ -84,7 +84,7 @@ def run(
         for name in faults:
             say(f"{monotonic() - began_s:6.1f} s  {name}")
             FAULTS[name](scene)
-            place.start()  # whoever was left behind
+            place.start()  # any node that is still down
             for each in place.nodes:
                 scene.knows_leader(each)
                 scene.catches_up(each)

@@ -1,4 +1,4 @@
-"""What faults have at hand: the cluster, who leads in it, and trouble that ends with a block."""
+"""Helpers for faults: the cluster, its leader, and context managers that inject a fault for one block."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Scene:
     random: Random
 
     def leader(self) -> str:
-        """Who leads."""
+        """The current leader."""
         return self.place.leader_name()
 
     def others(self, name: str) -> list[str]:
@@ -65,7 +65,7 @@ class Scene:
         return self.place.nodes[name]
 
     def linger(self, least_s: float = 0.1, most_s: float = 0.6) -> None:
-        """Let it be like that for a moment: how long the trouble lasts is part of it."""
+        """Let the fault last for a moment."""
         time.sleep(self.random.uniform(least_s, most_s))
 
     def successor(self, name: str) -> str:
@@ -149,7 +149,7 @@ class Scene:
             raise Broken(f"A record of one second is there after {time.monotonic() - began_s:.0f} s.")
 
     def _do(self, *call: Any) -> Any:
-        """Do a call at whoever leads, as soon as somebody does."""
+        """Run a call on the leader, once there is one."""
 
         def look() -> tuple[Any] | None:
             with contextlib.suppress(KeyspaceError):

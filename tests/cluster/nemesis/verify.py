@@ -1,4 +1,4 @@
-"""What has to hold when the trouble is over."""
+"""The checks that run after the last fault."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SETTLED_TIMEOUT_S = 60.0
 
 
 class Broken(AssertionError):
-    """The cluster has not kept what it has promised."""
+    """The cluster has violated a guarantee."""
 
 
 def outcomes(events: Iterable[Event]) -> Counter[str]:

@@ -1,7 +1,7 @@
-"""The wires between nodes, in this process: each node is reached through a listener here, which can hold back what passes.
+"""In-process proxies between nodes, which can hold back traffic.
 
-What is held back is not lost and no connection breaks: it is as on a network that drops packets, where both ends go on to send
-them. Who has opened a connection is in its first frame, so that directions and pairs can be cut apart from others.
+Held data is not lost and no connection breaks, as with TCP retransmission on a network that drops packets. The first frame names
+the sender, so each direction of each pair can be cut separately.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from django_keyspace.node.cluster.handshake import PeerHello, is_peer_hello
 from django_keyspace.protocol.frames import HELLO_BYTES_MAX, Decoder, FrameReader
 
 CLIENTS = "clients"
-"""Who opens a connection and is no node."""
+"""The source of connections that do not come from a node."""
 Direction = tuple[str, str]
-"""From whom to whom."""
+"""A sender and a receiver."""
 _CHUNK_BYTES = 65_536
 
 
@@ -36,7 +36,7 @@ class Wires:
         self._thread.start()
 
     def add(self, name: str, address: str, target: str, source: str = "") -> None:
-        """Listen at one address for a server that listens at another. Raises OSError if somebody else does.
+        """Listen at one address on behalf of a server at another. Raises OSError if the address is in use.
 
         Arguments:
             name: of the server.
@@ -117,7 +117,7 @@ class Wires:
             writer.transport.abort()
 
     async def _pass(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str, to: str) -> None:
-        """Hand on what comes, and that the end has come."""
+        """Forward data and the end of the stream."""
         while data := await reader.read(_CHUNK_BYTES):
             await self._gate(source, to)
             writer.write(data)

@@ -24,7 +24,7 @@ IDS = {"a": "a.00000001", "b": "b.00000002", "c": "c.00000003"}
 
 
 class FakeRuntime:
-    """Remembers what came."""
+    """Records what it receives."""
 
     def __init__(self) -> None:
         self.received: list[tuple[str, Any]] = []

@@ -1,4 +1,4 @@
-"""How nodes come to a cluster: who draws its id, what a crash leaves, who is sent away, and how one joins later."""
+"""Forming and joining a cluster: choosing its id, crashes, refused nodes and later joins."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_lowest_name_generates_the_cluster_id_when_all_peers_are_empty() -> None
         ("n2", {"n1": empty("n1"), "n3": empty("n3")}, "node n1 to create the cluster"),
         ("n1", {"n2": empty("n2", names=("n1", "n2")), "n3": empty("n3")}, "was started with the members n1, n2,"),
         ("n1", {"n2": empty("n2", node="n5.bbbbbbbb"), "n3": empty("n3")}, "given for node n2 belongs to node n5"),
-        # Those who know a cluster, but not how it began: one that joined later, also under the name of a first member.
+        # Nodes that know a cluster but not its founding members: later joiners, even under a founder's name.
         ("n3", {"n1": member("n1", first=Membership()), "n2": AWAY}, "knows the initial members"),
         ("n3", {"n1": member("n1", first=Membership(), now=Membership()), "n2": AWAY}, "knows the initial members"),
     ],
@@ -102,7 +102,7 @@ def test_listed_node_adopts_the_existing_cluster_identity(answers: dict[str, Any
 
 
 def test_lowest_name_prefers_an_existing_identity_to_a_new_one() -> None:
-    """It had drawn before, and its own file was not written: there is no such state. Another one's list counts."""
+    """Even the node that would generate the id adopts another node's identity."""
     assert decided("n1", n2=member("n2"), n3=AWAY).cluster == "c1"
 
 
@@ -128,7 +128,7 @@ def test_peers_from_two_clusters_are_refused() -> None:
 
 
 class Founder:
-    """A node that founds, and may crash."""
+    """A node that bootstraps a cluster, and may crash."""
 
     def __init__(self, name: str) -> None:
         self.written: list[Identity] = []
@@ -213,14 +213,14 @@ async def test_crash_before_saving_the_identity_leaves_no_cluster(founders: list
     with pytest.raises(Crash):
         await first.found(founders)
     assert not any(founder.written for founder in founders)
-    # It starts again with the same folder: another id is drawn, and nobody has seen the first one.
+    # It restarts with the same folder and generates another id; no node has seen the first one.
     first.store = first.written.append
     await all_of(*works, first.found(founders))
     assert len({founder.written[0].cluster for founder in founders}) == 1
 
 
 async def test_identity_saved_before_a_crash_is_learned_from_any_peer(founders: list[Founder]) -> None:
-    """The second has taken it over, the first is gone, the third asks: one list is enough."""
+    """The second node has adopted the identity and the first is gone. The third needs only one reply."""
     first, second, third = founders
     works = [asyncio.ensure_future(founder.found(founders)) for founder in (first, second)]
     third.store = crash
@@ -361,7 +361,7 @@ async def test_learner_must_have_the_same_store_options() -> None:
         await joined(members, node)
 
 
-# --- What lies in the folder
+# --- The data folder -------
 
 
 def test_folder_persists_the_node_identity(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""What a node can be told about its cluster: flags, TOML, settings, and what is refused before anything is opened."""
+"""A node's cluster options in flags, TOML and settings, and their validation."""
 
 from __future__ import annotations
 

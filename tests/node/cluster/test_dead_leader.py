@@ -1,4 +1,4 @@
-"""A leader whose process has ended is not waited for, as long as it has nobody's promise to wait."""
+"""Followers replace a dead leader without waiting for the election timeout, unless it may hold a lease."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_dead_leader_is_replaced_before_the_election_timeout(cluster: Cluster) -
     leader.write(incr())
     leader.end()
     report(cluster, leader.id)
-    report(cluster, leader.id)  # as often as somebody is refused a connection
+    report(cluster, leader.id)  # reported once per refused connection
     began_ms = cluster.now_ms
     successor = cluster.leader(leader)
     assert cluster.now_ms - began_ms < ELECTION_MS

@@ -1,4 +1,4 @@
-"""A new cluster from what one node of an old one has: nothing is lost, nobody votes again, the old folder stays."""
+"""Recovering a new cluster from one node's folder: nothing is lost, all ids are new, and the old folder is unchanged."""
 
 from __future__ import annotations
 
@@ -187,7 +187,7 @@ def test_unrecoverable_folders_are_refused(tmp_path: Path) -> None:
     shutil.rmtree(old / "journal")
     with pytest.raises(DamagedJournal, match="recover from the folder of another node"):
         Recovery(str(old))
-    DataFolder(str(old), "n1").release()  # it was let go of
+    DataFolder(str(old), "n1").release()  # the lock was released
 
 
 def test_existing_target_is_not_overwritten(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""What the log says of a disk that does not answer."""
+"""Log messages about a stalled disk."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Copies of a data folder: who is the member, who is an older copy, who is there twice."""
+"""Fencing of copied data folders: stale copies and duplicate members."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_duplicate_member_is_reported_while_it_lasts(monkeypatch: pytest.MonkeyP
     doubles = DuplicateMembers()
     doubles.note("n1.a", "10.0.0.1:1", "one")
     doubles.note("n2.a", "10.0.0.2:1", "", is_sure=True)
-    assert doubles.recent() == {"n2.a": "10.0.0.2:1"}  # the first process of n1 may just have ended without a word
+    assert doubles.recent() == {"n2.a": "10.0.0.2:1"}  # the first process of n1 may just have crashed
     now[0] += 5
     doubles.note("n1.a", "10.0.0.1:1", "one")
     assert doubles.recent() == {"n1.a": "10.0.0.1:1 on one", "n2.a": "10.0.0.2:1"}
@@ -129,7 +129,7 @@ async def test_stale_copy_is_notified_and_its_start_is_not_recorded(started: Any
 
 
 async def test_rejoined_node_is_not_mistaken_for_a_stale_copy(started: Any, caplog: pytest.LogCaptureFixture) -> None:
-    """Somebody who has not heard of the change yet still calls the member that lost its data."""
+    """A node that has not heard of the change still dials the member that lost its data."""
     a = Node("a")
     a.peers.fence.met("b.00000002", "3.before")
     new, told = entered(Node("b", node="b.00000003"), StartHistory("b:1", "", ("1.aa",))), []
@@ -159,6 +159,6 @@ async def test_moved_member_announces_its_new_address(started: Any) -> None:
     await started(a, b, membership=make_membership(info, info=info))
     await until(lambda: a.peers.relocated() == {b.node: b.address})
     assert b.peers.relocated() == {b.node: b.address}
-    # The cluster was told another address meanwhile: that one holds.
+    # The cluster has recorded another address meanwhile, which wins.
     a.peers.set_membership(make_membership(info, info=info | {b.node: member_info("b", "127.0.0.1:2")}))
     assert a.peers.relocated() == {}

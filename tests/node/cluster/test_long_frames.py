@@ -1,4 +1,4 @@
-"""Frames with a large entry are what an encoder makes, in slices; a large write that moves is no disk that is stuck."""
+"""Frames with large entries are encoded in slices, and a long write that makes progress is not a stuck disk."""
 
 from __future__ import annotations
 

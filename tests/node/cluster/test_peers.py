@@ -1,4 +1,4 @@
-"""Links between nodes, over real sockets in one process: who is taken, what gets through, and what happens when it does not."""
+"""Links between nodes over real sockets in one process: admission, delivery and failures."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "REDIAL_MAX_S", 0.1)
 
 
-# --- What gets through
+# --- Delivery --------
 
 
 async def test_frames_arrive_in_order_with_their_sender(started: Any) -> None:
@@ -78,7 +78,7 @@ async def test_a_heartbeat_overtakes_large_appends_and_snapshots(started: Any) -
 
 
 async def test_socket_receive_buffers_are_small(started: Any) -> None:
-    """What the system would keep by itself, up to 32 MB, no heartbeat could overtake."""
+    """A heartbeat could not overtake the up to 32 MB that the kernel would buffer by default."""
     a, b = Node("a"), Node("b")
     await started(a, b)
     await until_linked(a, b)
@@ -113,7 +113,7 @@ async def test_send_queue_is_bounded_but_admits_heartbeats(started: Any, monkeyp
     assert link.send(append(100_000))
 
 
-# --- Coming and going
+# --- Connecting and disconnecting
 
 
 async def test_broken_link_reconnects(started: Any) -> None:
@@ -129,7 +129,7 @@ async def test_broken_link_reconnects(started: Any) -> None:
     assert not a.runtime.lost
     await b.end()
     await until(lambda: a.runtime.lost == [b.node])
-    # Nobody listens there any more.
+    # Nothing listens there any more.
     await until(lambda: b.node in a.runtime.gone)
 
 
@@ -152,7 +152,7 @@ async def test_a_silent_link_is_closed(started: Any, monkeypatch: pytest.MonkeyP
     await started(a, b)
     await until_linked(a, b)
     silent = b.peers._accepted[a.node]
-    # Half open: the other side neither says nor hears anything any more.
+    # Half open: the other side neither sends nor receives.
     monkeypatch.setattr(peers, "IDLE_S", 0.3)
     b.peers._watch.cancel()
     await until(lambda: silent.refusal is not None or b.node in a.runtime.lost)
@@ -198,7 +198,7 @@ async def test_new_members_are_dialled_and_former_ones_are_not(started: Any) -> 
     assert not a.peers.connected()
 
 
-# --- Who is not taken
+# --- Rejected peers -
 
 
 @pytest.mark.parametrize(
@@ -303,7 +303,7 @@ async def test_a_frame_above_the_limit_closes_the_link(started: Any, caplog: pyt
     assert not b.runtime.received
 
 
-# --- Questions of nodes without a cluster
+# --- Requests from nodes without a cluster
 
 
 async def test_peer_requests_are_answered_or_refused(started: Any) -> None:
@@ -353,7 +353,7 @@ async def test_untrusted_or_missing_certificate_is_refused(
     await started(a, membership=members_of(a, stranger))
     await started(stranger, membership=members_of(a, stranger))
     await until(lambda: "certificate is not accepted" in caplog.text)
-    # It trusts the right authority and shows nothing itself.
+    # It trusts the right CA but presents no certificate.
     import ssl
 
     context = ssl.create_default_context(cafile=certificates.ca)

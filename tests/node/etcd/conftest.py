@@ -22,7 +22,7 @@ WAIT_S = 30
 
 
 class Heard:
-    """What a watch, or any other callback, was told."""
+    """Records the calls of a watch or another callback."""
 
     def __init__(self) -> None:
         self.news: list[Any] = []

@@ -1,4 +1,4 @@
-"""A fake etcd for tests: the client's protocol over a scheduler, with faults. One source of chance decides everything."""
+"""A fake etcd with faults that implements the client's protocol on a scheduler. One random source decides everything."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Saved = tuple[Model, dict[int, int]]
 
 @dataclass
 class Faults:
-    """What goes wrong. The caller changes it whenever it likes; shares are parts of one.
+    """The fault rates, as probabilities. The caller may change them at any time.
 
     Attributes:
         lost_request: share of requests that are not carried out, and end as unknown.
@@ -80,7 +80,7 @@ class FakeEtcd:
         """Return a client whose callbacks come by a scheduler: that of the process that it belongs to."""
         return FakeClient(self, scheduler)
 
-    # --- What a caller does to it -------------------------------------------------------------------------------------
+    # --- Controls for tests -------------------------------------------------------------------------------------------
 
     def silence(self) -> None:
         """No member answers from now on."""
@@ -96,7 +96,7 @@ class FakeEtcd:
             watch.look()
 
     def lose_lease(self, lease: int) -> None:
-        """End a lease that its owner believes to have."""
+        """Expire a lease without telling its owner."""
         if lease in self.model.leases:
             self.counts["lost_lease"] += 1
             self.end_lease(lease)
@@ -221,7 +221,7 @@ class FakeClient:
         self._etcd.counts["cut"] += 1
 
     def mend(self) -> None:
-        """It does again."""
+        """Restore the connection."""
         self.is_cut = False
         for watch in self._watches:
             watch.look()
@@ -316,7 +316,7 @@ class FakeClient:
             self._scheduler.call_soon(self.deliver, done, answer)
 
     def deliver(self, done: Callable[[Any], None], answer: Any) -> None:
-        """An answer is there. The simulator knows by this method's name what a process finds that was stopped."""
+        """Deliver a reply. The simulator recognizes this method by name when a paused process resumes."""
         done(answer)
 
 
@@ -354,7 +354,7 @@ class FakeWatch:
             self.look()
 
     def look(self) -> None:
-        """Something has happened: the watch hears of it after a while."""
+        """Notify the watch of new events after a delay."""
         if self._is_looking or not self.is_open:
             return
         self._is_looking = True

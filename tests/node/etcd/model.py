@@ -187,7 +187,7 @@ class Model:
         return [KeyValue(name, b"", 0, revision) for name in names]
 
     def _let_go(self, key: bytes) -> None:
-        """A key is under no lease any more."""
+        """Detach a key from its lease."""
         lease = self._lease_of.pop(key, 0)
         if lease:
             self.leases[lease].discard(key)

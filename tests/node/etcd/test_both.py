@@ -1,4 +1,4 @@
-"""What the fake etcd and a real one have in common: all that a node relies on."""
+"""Behavior that nodes rely on, tested on both the fake etcd and a real one."""
 
 from __future__ import annotations
 

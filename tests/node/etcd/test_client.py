@@ -80,7 +80,7 @@ async def add(client: Etcd, count: int) -> int:
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 @pytest.mark.exhaustive
 async def test_etcd_members_that_die_or_hang(three: RealEtcd, client_of: Connect, fault: str) -> None:
-    """Each member in turn fails, the leader among them: writes and watches go on, and nothing is lost or told twice."""
+    """Each member fails in turn, including the leader. Writes and watches continue without loss or duplicates."""
     client = client_of(three.address())
     first = await ask(client.transact, [], [Put(b"n", b"-1")], [])
     heard, count = Heard(), 0

@@ -1,4 +1,4 @@
-"""What nodes, their probes and ``keyspace_status`` say when etcd is away or full."""
+"""What nodes, their probes and ``keyspace_status`` report when etcd is down or full."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The runtime of nodes whose log is in etcd: who leads, what is acknowledged, what reads see, and how a node catches up."""
+"""The runtime of nodes whose log is in etcd: leadership, acknowledged writes, reads and catching up."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_oversized_entry_is_refused_with_a_clear_error(fleet: Fleet) -> None:
 
 
 def test_the_log_clock_is_not_written_with_each_entry(fleet: Fleet) -> None:
-    """Every node hears of it each time."""
+    """Every write of the clock is sent to every node."""
     leader, model = fleet.leader(), fleet.etcd.model
     first = model.revision + 1
     for _ in range(50):
@@ -79,7 +79,7 @@ def test_write_with_a_lost_reply_is_applied_once(fleet: Fleet) -> None:
     fleet.settle()
 
 
-# --- Who leads --------------------------------------------------------------------------------------------------------
+# --- Leadership -------------------------------------------------------------------------------------------------------
 
 
 def test_another_node_leads_when_the_leader_is_killed(fleet: Fleet) -> None:
@@ -134,7 +134,7 @@ def test_no_leader_while_etcd_is_unresponsive(fleet: Fleet) -> None:
 
 
 def test_starting_node_serves_no_reads_until_it_has_read_the_log(fleet: Fleet) -> None:
-    """Its store may be behind what it showed before."""
+    """Its store may be older than what it served before the restart."""
     fleet.leader().write(incr())
     fleet.settle()
     node = fleet.followers()[0]
@@ -256,7 +256,7 @@ def test_log_keeps_entries_covered_by_only_one_nodes_snapshot(make: Make) -> Non
 
 
 def test_etcd_history_is_compacted_after_many_writes(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Others may use the same etcd, and miss it."""
+    """Other users of the same etcd may need that history."""
     monkeypatch.setattr(pruning, "COMPACT_BYTES", 50_000)
     fleet = make(count=1)
     leader = fleet.start()

@@ -1,4 +1,4 @@
-"""Real nodes whose log is in a real etcd: whoever is killed, frozen or cut short, each acknowledged write is there, once."""
+"""Real nodes with a real etcd: each acknowledged write is applied once, despite kills, freezes and partitions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The connection to etcd below its requests: messages, flow control, when it is read, and answers that make no sense."""
+"""The HTTP/2 connection to etcd: messages, flow control, paused reading and malformed replies."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Wire(asyncio.Transport):
         self.is_paused = False
 
     def give(self, sizes: Sequence[int] = ()) -> None:
-        """Have what the server says come, in reads of these sizes, and the rest in one."""
+        """Deliver the server's output in reads of these sizes, and the rest in one."""
         data = self.server.data_to_send()
         for size in sizes:
             self.connection.data_received(data[:size])

@@ -1,4 +1,4 @@
-"""How the client goes on when a member refuses or fails, with members that do what the test says."""
+"""Failover between scripted etcd members that refuse or fail."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ async def test_status_probe_is_skipped_while_a_watch_gets_events(one_server: Rea
     while not heard.changed:
         assert isinstance(await ask(client.transact, [], [Put(b"busy", b"v")], []), Done)
     member = client._members._member  # type: ignore[attr-defined]
-    while not member.can_skip_probe():  # the client has just looked
+    while not member.can_skip_probe():  # the client has just probed
         assert isinstance(await ask(client.transact, [], [Put(b"busy", b"v")], []), Done)
     assert not member.can_skip_probe(), "nothing was heard since then"
     member.has_news, member.waiting = True, 1

@@ -1,4 +1,4 @@
-"""Node processes with ``--log``: their flags, what they refuse, how they join, and the ways to and from them."""
+"""Node processes with ``--log``: flags, refusals, joining, and migration from and to a bundled cluster."""
 
 from __future__ import annotations
 

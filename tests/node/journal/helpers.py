@@ -1,4 +1,4 @@
-"""Short words for the tests of the journal."""
+"""Helpers for the tests of the journal."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def append(journal: Journal, first: int, count: int, term: int = 1, commit: int 
 
 
 def compact(journal: Journal, index: int) -> None:
-    """Forget, for those who read and on the disk."""
+    """Compact the log, both for readers and on disk."""
     journal.forget(index)
     journal.compact()
 

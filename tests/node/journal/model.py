@@ -1,4 +1,4 @@
-"""A journal on the simulated disk beside a model of what it has promised.
+"""A journal on the simulated disk, compared with a model of its guarantees.
 
 :class:`Ordeal` does one thing after the other to a journal, among them crashes in the middle of anything, and checks after
 each that it is what it promised to be. Hypothesis drives it in ``test_stateful.py``, seeds in ``test_mutations.py``.
@@ -47,7 +47,7 @@ class Promise:
 
 
 class Broken(AssertionError):
-    """The journal is not what it promised to be."""
+    """The journal has violated a guarantee."""
 
 
 def _check(holds: bool, sentence: str) -> None:
@@ -56,7 +56,7 @@ def _check(holds: bool, sentence: str) -> None:
 
 
 class Ordeal:
-    """A journal that has a hard time.
+    """A journal under fault injection.
 
     Attributes:
         promise: what it acknowledged.
@@ -72,7 +72,7 @@ class Ordeal:
         self.journal = open_journal(self.disk)
         self.refused = 0
 
-    # ------------------------------------------------------------------------------------------------ good times
+    # --- normal operation --------------------------------------------------------------------------------------
 
     def append(self, count: int, back: int, data: int, raise_term: bool, commit: int) -> None:
         """Append entries, perhaps over the last ones, perhaps in a new term, and commit some."""
@@ -127,7 +127,7 @@ class Ordeal:
         if p.term >= term:
             self._do(after, lambda: self.journal.restore(after.snapshot))
 
-    # ------------------------------------------------------------------------------------------------ bad times
+    # --- faults -----------------------------------------------------------------------------------------------
 
     def close(self) -> None:
         """A clean end and a new start."""
@@ -149,11 +149,11 @@ class Ordeal:
         self._start()
 
     def cut_power_in(self, operations: int) -> None:
-        """Let the power go out in the course of what comes next."""
+        """Schedule a power cut during the next action."""
         self.disk.cut_power_after(operations)
 
     def order_fault(self, kind: str, after: int) -> None:
-        """Let an operation of what comes next fail."""
+        """Schedule a failing disk operation during the next action."""
         self.disk.fail(kind, after)
 
     def flip(self) -> None:
@@ -177,7 +177,7 @@ class Ordeal:
         self.random = before.random
         self._start()
 
-    # ------------------------------------------------------------------------------------------------ inside
+    # --- internals -----------------------------------------------------------------------------------------
 
     def _do(self, after: Promise, call: Callable[[], None], *, leaves_open: bool = True) -> None:
         self.attempt = after

@@ -1,4 +1,4 @@
-"""A store takes the place of another one: aside, durable, at once, and with a mark for those who still read the old one."""
+"""Replacing a store: the new one is built aside and swapped in atomically, and the old one is marked for its readers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ OPTIONS = StoreOptions(durability="none", databases=2, map_bytes=64 * 2**20)
 
 
 class Shelf:
-    """The generations on a disk, and who was retired."""
+    """The generations on a disk, and those that were retired."""
 
     def __init__(self, disk: Any) -> None:
         self.retired: list[str] = []
@@ -180,7 +180,7 @@ def node_with_a_store(disk: SimDisk) -> tuple[Any, SnapshotStore, Generations]:
 @pytest.mark.slow
 @pytest.mark.parametrize("received", [snapshot(50, 3), snapshot(12, 1)], ids=["beyond the log", "within the log"])
 def test_rule_35_install_survives_a_power_cut_at_any_step(received: Snapshot) -> None:
-    """Received, made the store, and made the beginning of the log, in this order: at each step the node can go on."""
+    """The snapshot is received, becomes the store, then starts the log. The node can recover after each step."""
     operation, done = 0, False
     while not done:
         disk = sim_disk(operation)
@@ -284,7 +284,7 @@ def test_installed_store_opens_without_more_disk_space(real: Any) -> None:
 
 
 def test_store_stays_usable_during_a_copy(real: Any) -> None:
-    """And the facts that are read with the copy are true of it, whatever is written meanwhile."""
+    """The metadata read with the copy matches it, despite concurrent writes."""
     disk, snapshots, open_in = real
     store = open_in("old")
     put(store, b"count", b"0")

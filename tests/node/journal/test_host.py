@@ -1,4 +1,4 @@
-"""The real disk in our words, the clocks, and the simulated ones that stand in for them."""
+"""The real disk and clocks, and their simulated counterparts."""
 
 from __future__ import annotations
 

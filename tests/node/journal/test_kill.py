@@ -1,4 +1,4 @@
-"""A real process on a real disk, killed in the middle: what it had acknowledged is there."""
+"""A real process on a real disk is killed while writing, and loses nothing that it acknowledged."""
 
 from __future__ import annotations
 

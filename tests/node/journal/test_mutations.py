@@ -1,6 +1,6 @@
-"""That the ordeal notices: with one rule of the journal switched off, one of its first seeds fails.
+"""Mutation tests of the journal: with one rule disabled, one of the first seeds fails.
 
-Each case names the rule of consensus that the switched-off line keeps.
+Each case names the consensus rule that the disabled line enforces.
 """
 
 from __future__ import annotations

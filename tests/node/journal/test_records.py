@@ -1,4 +1,4 @@
-"""The bytes of the journal: what of a file is used."""
+"""Finding the used part of a journal file."""
 
 from __future__ import annotations
 

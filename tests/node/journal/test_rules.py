@@ -146,7 +146,7 @@ def journal_of_three_files() -> SimDisk:
 def test_rule_45_a_missing_file_is_damage(number: int) -> None:
     disk = journal_of_three_files()
     disk.remove(f"journal/{number:010d}.segment")
-    if number == 3:  # the newest: only what others know can tell
+    if number == 3:  # the newest file: only other nodes could notice
         with pytest.raises(DamagedJournal, match="entry 15 was applied"):
             reopen(disk).require_reaches(15)
     else:
@@ -178,7 +178,7 @@ def test_rule_45_torn_end_of_an_earlier_file_is_damage() -> None:
 
 
 def test_rule_45_outdated_file_is_detected() -> None:
-    """A write that the disk has acknowledged and forgotten: the next file does not follow what is there."""
+    """The disk acknowledged a write and lost it, so the next file does not continue this one."""
     disk = sim_disk()
     journal = open_journal(disk, segment_bytes=1024)
     states = []

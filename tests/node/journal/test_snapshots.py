@@ -1,4 +1,4 @@
-"""Snapshots as files: whole or not there, kept for as long as the rule says, and never believed when they were changed."""
+"""Snapshot files: atomic creation, retention and detection of corruption."""
 
 from __future__ import annotations
 

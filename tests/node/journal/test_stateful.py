@@ -66,7 +66,7 @@ TestJournal.settings = settings(max_examples=60, stateful_step_count=30, deadlin
 
 @pytest.mark.slow
 def test_rule_16_and_45_over_many_seeds() -> None:
-    """And every kind of fault came up that the ordeal orders."""
+    """Also checks that every kind of fault occurred."""
     counts: Counter[str] = Counter()
     refused = 0
     for seed in range(1000, 1050):
@@ -80,7 +80,7 @@ def test_rule_16_and_45_over_many_seeds() -> None:
 
 @pytest.mark.parametrize("operation", range(40))
 def test_rule_1_power_cut_at_any_step(operation: int) -> None:
-    """The same story with a cut in each of its operations on the disk."""
+    """The same scenario, with a power cut at each disk operation in turn."""
     for seed in range(5):
         ordeal = Ordeal(seed)
         ordeal.append(3, 0, 3, False, 0)

@@ -1,4 +1,4 @@
-"""A snapshot on its way to a peer: over links that lose, double and reorder, and to a disk that is full."""
+"""Snapshot transfer over links that drop, duplicate and reorder, and to a full disk."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_snapshot_arrives_intact() -> None:
 
 
 def test_existing_later_snapshot_satisfies_the_transfer() -> None:
-    """It came for an earlier leader, and was not installed: the next one's is older, and would not be kept."""
+    """It came from an earlier leader and was not installed. The new leader's snapshot is older and would be dropped."""
     pair = Pair()
     later = build(pair.follower, 30, size=50_000)
     pair.run(pair.sender)

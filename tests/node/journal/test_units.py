@@ -1,4 +1,4 @@
-"""The journal in good times, on the simulated disk and on a real one."""
+"""The journal without faults, on the simulated disk and on a real one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The disk thread: groups, order, trouble, and that nobody waits for it who only reads."""
+"""The journal's writer thread: grouping, order, failures, and reads that do not wait for it."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_concurrent_batches_share_a_sync(desk: Desk, monkeypatch: pytest.MonkeyP
 
 
 def test_rule_47_reading_does_not_wait_for_a_hanging_disk(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And whoever leads can see that it hangs."""
+    """The leader can also see that the disk hangs."""
     desk.submit(1, batch(1, 3))
     desk.wait(1)
     await_condition(lambda: desk.writer.busy_since_s is None, 30)

@@ -101,7 +101,7 @@ def test_noreply_write_is_visible_to_a_later_read_on_another_connection(node: Ru
 
 
 def test_noreply_write_is_visible_whichever_socket_is_polled_first(node: RunningNode) -> None:
-    """Both requests may wait when the node looks: the system tells of the sockets in any order."""
+    """Both requests may be pending when the node polls, and the kernel reports the sockets in any order."""
     with (
         socket.create_connection(place(node), timeout=20) as writer,
         socket.create_connection(place(node), timeout=20) as reader,

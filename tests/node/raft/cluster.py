@@ -1,4 +1,4 @@
-"""A small cluster in one thread: cores, their disks, the messages under way, and what must hold after every step.
+"""A small cluster in one thread: cores, their disks, messages in flight, and the invariants checked after every step.
 
 Nothing happens by itself: a test, an interaction file or a random schedule ticks, delivers, writes and crashes.
 """
@@ -60,7 +60,7 @@ class Node:
 
 @dataclass
 class Letter:
-    """A message under way, and the bytes of a snapshot that travel with it."""
+    """A message in flight, with the bytes of its snapshot, if any."""
 
     message: Message
     payload: Store | None = None
@@ -92,7 +92,7 @@ class Cluster:
         self.leaders: dict[int, str] = {}
         self.committed: dict[int, Entry] = {}
         self.committed_in: dict[int, int] = {}
-        """By index: a term in which it is committed, perhaps since an earlier one."""
+        """By index: a term in which the entry was known to be committed."""
         self.delivered = 0
         names = list(names)
         for name in names:
@@ -299,7 +299,7 @@ class Cluster:
         """Mend all links."""
         self.cut = set()
 
-    # --- What must hold -----------------------------------------------------------------------------------------------
+    # --- Invariants ---------------------------------------------------------------------------------------------------
 
     def check_leader(self, node: Node) -> None:
         """Election safety, leader completeness, and a lease that is not the one of a moment ago."""

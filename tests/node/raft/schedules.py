@@ -101,7 +101,7 @@ class Schedule:
         return node.up and not node.paused
 
     def some_leader(self) -> str | None:
-        """Mostly somebody who believes to lead."""
+        """Usually a node that believes it leads."""
         leaders = [name for name in self.cluster.nodes if self.running(name) and self.cluster[name].role is Role.LEADER]
         return self.random.choice(leaders) if leaders else None
 
@@ -210,7 +210,7 @@ class Schedule:
         return True
 
     def bustle(self) -> None:
-        """Everybody works, and what is under way arrives, in any order, but for one message in twenty."""
+        """Let all nodes work, and deliver the messages in flight in any order, except for one in twenty."""
         for name in self.shuffled():
             for _ in range(20):
                 if self.cluster.work(name) is None:

@@ -1,4 +1,4 @@
-"""Wire form: whatever is sent arrives as it was, and what is not a message is refused and changes nothing (rule 51)."""
+"""The wire format: messages round-trip, and invalid ones are refused without effect (rule 51)."""
 
 from __future__ import annotations
 

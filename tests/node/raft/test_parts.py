@@ -372,12 +372,12 @@ def test_refused_elections() -> None:
     assert bench.raft.role.value == "follower"
 
 
-# --- When to look again -----------------------------------------------------------------------------------------------
+# --- Polling ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_settled_core_has_no_ready(seed: int) -> None:
-    """Without an input there is nothing new: a core that is made to look all the same finds nothing."""
+    """Without new input, even a forced check finds no work."""
     luck = random.Random(seed)
     bench = Bench(seed=seed, apply_bytes_max=luck.choice((60, 10**6)), inflight_messages_max=luck.choice((1, 64)))
     bench.lead_settled()

@@ -44,7 +44,7 @@ def test_rule_01_vote_is_sent_only_when_durable() -> None:
     assert bench.of(VoteResponse, bench.take()) == []
     bench.write()
     assert bench.of(VoteResponse, bench.take()) == [VoteResponse("n2", "n1", 1, True, 0)]
-    # A crash between writing and sending: the vote is known, and nobody else gets it.
+    # A crash between writing and sending: the vote is remembered, and no other candidate gets it.
     bench.restart()
     bench.raft._state.ticks = 10
     bench.raft.step(VoteRequest("n1", "n3", 1, 9, 1, False))
@@ -72,7 +72,7 @@ def test_rule_01_a_leaders_own_log_counts_when_it_is_durable() -> None:
 
 
 def test_rule_01_all_nodes_restart_at_once() -> None:
-    """Nobody forgets a vote or a term, whatever was written when the power went."""
+    """No node forgets a vote or a term, whatever was being written at the power cut."""
     cluster = Cluster(seed=3)
     for turn in range(12):
         cluster.run(7 + turn % 3)
@@ -89,7 +89,7 @@ def test_rule_01_all_nodes_restart_at_once() -> None:
 
 
 def old_messages(to: str, sender: str) -> list[Message]:
-    """One message of each kind, of term 1, from a time when the world was different."""
+    """One stale message of each kind, from term 1."""
     meta = SnapshotMeta(9, 1, Membership(("n1", "n2", "n3")))
     return [
         PreVoteResponse(to, sender, 1, 1, True),
@@ -156,7 +156,7 @@ def test_rule_03_votes_of_an_earlier_term_do_not_count() -> None:
     bench.work()
     bench.raft.step(VoteResponse("n1", "n2", 1, True, 0))
     assert bench.role is Role.CANDIDATE
-    # Nor do votes for somebody who is no candidate any more.
+    # Nor do votes for a node that is no longer a candidate.
     bench.heartbeat()
     bench.raft.step(VoteResponse("n1", "n2", 2, True, 0))
     assert bench.role is Role.FOLLOWER
@@ -260,7 +260,7 @@ def test_rule_07_a_longer_log_with_a_lower_term_catches_up() -> None:
     assert bench.of(VoteResponse) == [VoteResponse("n2", "n1", 3, False, 0)]
     bench.heartbeat(term=1)
     assert [message.term for message in bench.of(AppendResponse)] == [3]
-    # Even when it hears a leader itself: the asker has to hear of that leader's term.
+    # Even a node with a live leader answers: the sender must learn that leader's term.
     bench.heartbeat(term=3)
     bench.raft.step(PreVoteRequest("n1", "n2", 1, 2, 5, 1, 78))
     assert bench.of(PreVoteResponse) == [PreVoteResponse("n2", "n1", 3, 78, False)]
@@ -318,7 +318,7 @@ def test_rule_08_split_votes_are_tried_again_soon() -> None:
 
 
 def test_rule_08_core_has_no_clock_or_global_randomness() -> None:
-    """What is not imported cannot be asked: the only source of time is `tick`, the only luck is what is passed in."""
+    """Checks the imports: `tick` is the only source of time, and randomness is passed in."""
     for path in Path(package.__file__).parent.glob("*.py"):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             names = {alias.name for alias in getattr(node, "names", ())} if isinstance(node, ast.Import) else set()

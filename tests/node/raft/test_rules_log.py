@@ -57,14 +57,14 @@ def test_rule_12_committed_entries_are_never_truncated() -> None:
 
 
 def test_rule_13_follower_acknowledges_only_the_matched_prefix() -> None:
-    """The follower has more, of another leader: what it acknowledges is what this message proves."""
+    """The follower has further entries from another leader. It acknowledges only those that this message matches."""
     bench = Bench(terms=[1, 1, 1, 1], commit=1)
     bench.append((2, 1), [], term=2)
     assert [message.index for message in bench.of(AppendResponse)] == [2]
 
 
 def test_rule_14_figure_8() -> None:
-    """An entry of an old term on a majority is not committed by that; it is by an entry of this term behind it."""
+    """An entry of an old term is not committed by reaching a majority, only by a later entry of the current term."""
     bench = Bench(voters=["n1", "n2", "n3", "n4", "n5"], terms=[1, 2], commit=1)
     bench.lead()
     bench.work()
@@ -285,7 +285,7 @@ def test_rule_36_failed_snapshot_is_resent() -> None:
 
 
 def test_rule_36_peer_that_lost_its_snapshot_is_detected_while_idle() -> None:
-    """It said that it had it, and crashed before it was its log; nobody writes, so there is nothing to append."""
+    """The peer acknowledged the snapshot and crashed before installing it. Without writes, there is nothing to append."""
     bench = leader_with_snapshot()
     bench.work()
     bench.raft.applied(6)

@@ -349,7 +349,7 @@ def test_rule_52_a_broken_invariant_stops_the_core_and_says_where() -> None:
         bench.heartbeat(term=1, leader="n2")
     with pytest.raises(Stopped, match=r"n1 leader term=1 vote=n1 .* last=1"):
         bench.raft.ready()
-    # Whatever goes wrong inside counts, since half of something may have happened.
+    # Any internal error stops the core, since a step may be half done.
     bench = Bench()
     bench.lead_settled(["n2"])
     bench.storage.entries = None  # type: ignore[method-assign,assignment]

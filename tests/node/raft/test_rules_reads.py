@@ -1,4 +1,4 @@
-"""Rules 19 to 23, and 49: what a read may rest on, also after a pause."""
+"""Rules 19 to 23, and 49: reads and leases, also after a pause."""
 
 from __future__ import annotations
 
@@ -300,7 +300,7 @@ def test_rule_21_a_lone_voter_waits_for_a_leader_with_a_lease() -> None:
 
 
 def test_rule_22_nodes_report_staleness() -> None:
-    """What a dirty read says of itself: node, applied index, and how long ago the leader was heard."""
+    """A dirty read reports the node, the applied index, and the time since the last leader contact."""
     bench = Bench(terms=[1], commit=1)
     assert bench.raft.status().leader_contact_ticks is None
     bench.heartbeat()

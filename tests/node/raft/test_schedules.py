@@ -1,4 +1,4 @@
-"""Random schedules, some fixed and some of the day; see :mod:`.schedules` for what they do and :mod:`.cluster` for what holds."""
+"""Random schedules with fixed and fresh seeds. See :mod:`.schedules` for the faults and :mod:`.cluster` for the invariants."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From committed entries to results: groups, the thread beside the loop, a full disk, and what ends a node."""
+"""Applying committed entries: batching, the apply thread, a full disk and fatal errors."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.node.replicas import Cluster, incr, put
 
 
 class Bench:
-    """An applier whose machine, threads and timers a test plays."""
+    """An applier whose machine, threads and timers the test controls."""
 
     def __init__(self, here_bytes_max: int = 1_000) -> None:
         self.trouble: deque[Exception] = deque()

@@ -111,7 +111,7 @@ def test_member_without_valid_info_has_no_address(make_cluster: Make) -> None:
 
 
 def test_rule_53_leadership_is_transferred_before_shutdown(cluster: Cluster) -> None:
-    """Nothing that was accepted is lost, and nobody waits for an election."""
+    """No accepted write is lost, and no client waits for an election."""
     leader = cluster.leader()
     results = leader.propose(incr())
     cluster.run(0.1)
@@ -130,7 +130,7 @@ def test_rule_53_leadership_is_transferred_before_shutdown(cluster: Cluster) -> 
 
 @pytest.mark.parametrize("is_named", [True, False])
 def test_rule_53_leader_stays_until_a_successor_is_ready(cluster: Cluster, is_named: bool) -> None:
-    """Nodes that have just started neither stand nor vote. Until one of them does, everything goes on."""
+    """Nodes that have just started neither campaign nor vote. The leader keeps serving until one of them can."""
     leader = cluster.leader()
     first, second = cluster.followers()
     for node in (first, second):
@@ -342,7 +342,7 @@ def test_unexpected_error_stops_the_node_for_good(cluster: Cluster, monkeypatch:
     assert "division" in follower.reason and runtime.is_over
     runtime.fail(BrokenInvariant("again"))
     assert "division" in follower.reason, "it ends once"
-    runtime.receive("n9.1", [("nonsense",)])  # nobody listens any more
+    runtime.receive("n9.1", [("nonsense",)])  # the node has stopped
     runtime.peer_lost("n9.1")
     runtime.stop()
 
@@ -395,7 +395,7 @@ def test_rule_53_a_rolling_restart_loses_nothing(cluster: Cluster) -> None:
         node.shut_down()
         assert cluster.leader().write(once(session, done, incr())) == [done]
         node.start()
-        cluster.run(ELECTION_MS)  # who has just started grants no vote
+        cluster.run(ELECTION_MS)  # a node that has just started grants no vote
         cluster.settle()
     assert cluster.leader().get(b"n") == b"3"
 

@@ -1,4 +1,4 @@
-"""Exactly once in a cluster: a write that is sent again, to whichever node leads, happens once."""
+"""Exactly-once writes in a cluster: a retry at any leader is applied once."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.node.replicas import Cluster, Node, delete, entries_of, incr, once, p
 
 
 def lose_the_answer(cluster: Cluster, leader: Node, *calls: Any) -> None:
-    """Have writes committed whose leader hears nothing of it and loses its leadership."""
+    """Commit writes whose leader never learns of the commit and loses its leadership."""
     cluster.drops = lambda sender, to, frame: to == leader.name
     results = leader.propose(*calls)
     cluster.until(lambda: bool(results))
@@ -61,7 +61,7 @@ def test_rule_24_two_copies_of_a_write_in_one_entry_happen_once(cluster: Cluster
 
 
 def test_rule_24_deduplication_survives_a_snapshot_install(cluster: Cluster) -> None:
-    """The kept answers are in the store, so they are in its snapshots and outlive a restart of everybody."""
+    """The stored results are in the store, so they are in its snapshots and survive a full restart."""
     leader = cluster.leader()
     session = session_of(leader.runtime.log_time_ms())
     assert leader.write(once(session, 1, incr())) == [1]
@@ -91,7 +91,7 @@ def test_stale_sequence_number_is_refused(cluster: Cluster) -> None:
 
 
 def test_rule_26_unknown_outcome_is_reported(cluster: Cluster) -> None:
-    """Both outcomes exist: the one that reached a majority happened, the one that reached nobody did not."""
+    """Both outcomes occur: the write that reached a majority is applied, the one that reached no follower is not."""
     leader = cluster.leader()
     cluster.cut(leader.name)
     nowhere = leader.propose(incr(b"nowhere"))
@@ -106,7 +106,7 @@ def test_rule_26_unknown_outcome_is_reported(cluster: Cluster) -> None:
 
 
 def test_rule_28_leader_hint_never_names_the_node_itself(cluster: Cluster) -> None:
-    """Who follows hints never comes back to the node that gave them for that node's own name."""
+    """A client that follows hints is never sent back to the node that gave the hint."""
     old = cluster.leader()
     cluster.cut(old.name)
     cluster.until(lambda: not old.leads)
@@ -119,7 +119,7 @@ def test_rule_28_leader_hint_never_names_the_node_itself(cluster: Cluster) -> No
 
 
 def test_rule_31_script_is_logged_as_its_writes_and_result(cluster: Cluster) -> None:
-    """It ran on the leader. The others, and whoever asks again, have its writes and its answer, and nothing to run."""
+    """The script ran on the leader. Followers and retries get its writes and its result, and run nothing."""
     leader = cluster.leader()
     leader.write(put(b"k", b"1"))
     session = session_of(leader.runtime.log_time_ms())
@@ -128,7 +128,7 @@ def test_rule_31_script_is_logged_as_its_writes_and_result(cluster: Cluster) -> 
     new = cluster.leader()
     logged = [call for entry in entries_of(new) for call in logged_calls(entry).calls]
     assert [call[0] for call in logged] == ["set", "once"] and logged[-1][5][0] == "atomic"
-    # Its conditions do not hold any more, and nobody looks at them again.
+    # Its conditions no longer hold, but they are not checked again.
     assert new.write(once(session, 1, wrote, again=True, answer=b"another run")) == [b"it said 7"]
     assert new.write(once(session, 2, wrote, answer=b"a later one")) == [None], "it was overtaken, and runs again"
     cluster.settle()

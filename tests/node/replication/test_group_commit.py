@@ -1,4 +1,4 @@
-"""When an entry is made of what waits: together with those who come back, and never late."""
+"""Group commit: when queued writes are proposed, and when they wait for more."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.node.replicas import Cluster, put
 
 
 class Bench:
-    """Proposals, and a timer that a test plays."""
+    """Proposals, and a timer that the test controls."""
 
     def __init__(self) -> None:
         self.proposals = Proposals(RuntimeSettings())
@@ -37,7 +37,7 @@ class Bench:
             self.proposals.put(Proposal([put(b"k", b"v")], size_bytes, lambda results: None))
 
     def pack(self, index: int) -> int:
-        """Make an entry. Returns: of how many."""
+        """Propose the queued writes. Returns their number."""
         group = self.proposals.take()
         self.proposals.under_way(index, 1, Group(group))
         return len(group)
@@ -64,7 +64,7 @@ class Timer:
 
 
 def together(count: int) -> Bench:
-    """So many were answered with the last entry."""
+    """Return a bench whose last entry answered that many clients."""
     bench = Bench()
     bench.come(count)
     assert bench.pack(1) == count

@@ -1,4 +1,4 @@
-"""What a node says that has no room, and of whom."""
+"""Log messages and leader hints of a node whose disk is full."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the core wants to be durable: batches held back behind a snapshot, and what becomes of them when something fails."""
+"""Persisting the core's state: batches queued behind a snapshot, and disk failures."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MEMBERS = Membership(("n1",))
 
 
 class Bench:
-    """A core, a disk thread and an applier's thread that a test plays."""
+    """A core, a disk thread and an apply thread that the test controls."""
 
     def __init__(self, *places: int) -> None:
         self.kept = [SimpleNamespace(last_index=place) for place in places]
@@ -110,7 +110,7 @@ def test_batches_go_to_the_disk_with_the_latest_state() -> None:
 
 
 def test_completion_during_a_callback_is_reported_afterwards() -> None:
-    """Before it takes what was written, the core may do other things, which may look what has been written."""
+    """While handling one completion, the core may do other work that polls for further ones."""
     bench = Bench()
     for number in (1, 2, 3):
         bench.take(number)

@@ -1,4 +1,4 @@
-"""Writes on their way through the log: what is packed together, whose result is whose, and what is refused."""
+"""Proposals: batching writes into entries, routing results to callers, and refusals."""
 
 from __future__ import annotations
 
@@ -263,7 +263,7 @@ def test_a_lost_write_may_have_happened(cluster: Cluster) -> None:
 
 
 def test_planning_error_fails_every_queued_write(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The store cannot be read for a moment: nothing was done, everybody is told, and nothing stays counted."""
+    """The store is briefly unreadable: nothing is applied, every caller gets the error, and nothing stays pending."""
     leader = cluster.leader()
 
     def plan(calls: Any, log_ms: int) -> Any:
@@ -282,7 +282,7 @@ def test_planning_error_fails_every_queued_write(cluster: Cluster, monkeypatch: 
 
 
 def test_proposals_in_one_entry_keep_their_own_values(cluster: Cluster) -> None:
-    """Two proposals of one turn do not share what they are."""
+    """Two proposals of one loop iteration share no state."""
     leader = cluster.leader()
     answers = [
         leader.propose(put(b"a", b"1")),

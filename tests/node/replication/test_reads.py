@@ -1,4 +1,4 @@
-"""Reads of a replicated node: whom each level waits for, and what it then sees."""
+"""Reads on a replicated node: what each consistency level waits for and sees."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_reads_wait_for_both_the_majority_and_the_store() -> None:
     assert answers.told == []
     answers.reads.confirmed(2, 11)
     answers.reads.confirmed(1, 10)
-    answers.reads.confirmed(7, 1)  # of somebody else's
+    answers.reads.confirmed(7, 1)  # another caller's read
     answers.reads.applied(10)
     assert answers.told == [("view", "one")]
     answers.reads.applied(12)
@@ -216,7 +216,7 @@ def test_rule_21_lease_reads_skip_the_majority_until_the_lease_expires(make_clus
 
 
 def test_rule_30_lease_read_expires_records_by_a_time_the_majority_knows(make_cluster: Make) -> None:
-    """What it saw expire must not come back under the next leader, which begins from what a majority has heard."""
+    """A record seen expired must not return under the next leader, which starts from the time that a majority knows."""
     cluster = make_cluster(raft_lease_drift_max=0.1)
     leader = cluster.start()
     leader.write(put(b"k", b"1"))
@@ -231,8 +231,7 @@ def test_rule_30_lease_read_expires_records_by_a_time_the_majority_knows(make_cl
 
 
 def test_rule_30_log_time_includes_the_time_since_restart(cluster: Cluster) -> None:
-    """Wall clocks that were set back say nothing, and what heartbeats had told is forgotten. What a read has seen expire shortly
-    before the power went off must not come back."""
+    """After a power cut, the wall clocks are behind and the heartbeats forgotten. Expired records must not return."""
     leader = cluster.leader()
     leader.write(put(b"k", b"1"))
     cluster.settle()
@@ -259,7 +258,7 @@ def test_rule_49_lease_is_invalid_after_a_pause(make_cluster: Make) -> None:
     cluster.until(lambda: new.runtime.raft.has_applied_all)
     new.write(put(b"k", b"new"))
     cluster.resume(old)
-    found = old.ask("lease")  # before its timer has said anything
+    found = old.ask("lease")  # before its timer has fired
     cluster.until(lambda: bool(found))
     assert isinstance(found[0], NotLeader)
 
@@ -308,7 +307,7 @@ def test_abandoned_reads_are_discarded(cluster: Cluster) -> None:
 
 
 def test_follower_read_sees_its_known_commits(cluster: Cluster) -> None:
-    """While entries come in, a follower applies later what is committed; but not later than somebody looks."""
+    """A busy follower defers applying committed entries, but applies them before a read."""
     leader, follower = cluster.leader(), cluster.followers()[0]
     applied = follower.runtime.applied_index
     for number in range(200):
@@ -359,7 +358,7 @@ def test_rule_22_staleness_is_unknown_before_leader_contact(make_cluster: Make) 
 
 
 def test_old_leaders_heartbeat_does_not_reduce_staleness(cluster: Cluster) -> None:
-    """Its heartbeats are of a lower term: what it says of itself is not what counts."""
+    """Its heartbeats have a lower term, so they are ignored."""
     old, (new, other) = cluster.leader(), cluster.followers()
     beats = [frame for to, frame in old.sent if to == other.id and isinstance(from_wire(frame[1:]), Heartbeat)]
     cluster.elect(new)

@@ -1,4 +1,4 @@
-"""A node's snapshots while it runs: made, compacted behind, sent to those who are far behind, and installed."""
+"""Snapshots of a running node: creation, log compaction, transfer to lagging followers, and installation."""
 
 from __future__ import annotations
 
@@ -367,7 +367,7 @@ def test_rule_43_snapshot_waits_for_disk_space(small: Cluster, after: int) -> No
 
 @pytest.mark.parametrize("creations", range(5))
 def test_rule_43_install_is_abandoned_until_the_store_has_space(small: Cluster, creations: int) -> None:
-    """The data, the readers' table, the lock, the state, and last the pointer: whichever finds no room, the old store counts."""
+    """The data, reader table, lock, state and pointer are written in turn. If any fails, the old store stays current."""
     leader, follower = small.leader(), small.followers()[0]
     leader.write(put(b"old", b"kept"))
     small.settle()
@@ -393,7 +393,7 @@ def test_rule_43_install_is_abandoned_until_the_store_has_space(small: Cluster, 
 def test_rule_43_full_disk_during_an_install_does_not_stop_the_node(
     small: Cluster, monkeypatch: pytest.MonkeyPatch, restores_at_once: bool
 ) -> None:
-    """What was refused was on its way to the disk before the snapshot. The core begins again from store and journal, both new."""
+    """The refused batch was submitted before the snapshot. The core restarts from the new store and journal."""
     leader, follower = small.leader(), small.followers()[0]
     leave_behind(small, follower)
     install, full = follower.machine.install, NoSpace("simulated: no room")

@@ -1,4 +1,4 @@
-"""How old a copy says that it is (rule 22)."""
+"""The staleness that a replica reports (rule 22)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from django_keyspace.node.replication.reading.staleness import NOTES_MAX, Freshn
 
 
 class Clock:
-    """Stands until it is told otherwise."""
+    """A clock that moves only when the test advances it."""
 
     now_ms = 5_000
 

@@ -1,4 +1,4 @@
-"""What operators ask of a node: what it says of itself, and the changes that it makes or refuses."""
+"""Administrative requests: a node's status, and the changes that it makes or refuses."""
 
 from __future__ import annotations
 

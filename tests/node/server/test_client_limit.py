@@ -1,4 +1,4 @@
-"""A process may have so many files open and no more: a crowd of clients must not take those that the store needs."""
+"""Clients must not use up the file descriptors that the store needs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server in the test's own process, over a log and a store that do what the test wants."""
+"""A server in the test's own process, with a scripted log and store."""
 
 from __future__ import annotations
 

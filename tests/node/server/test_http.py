@@ -1,4 +1,4 @@
-"""What operators see: the four pages, who may see which, and requests that are none."""
+"""The four HTTP pages for operators, their access control, and invalid requests."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_a_port_in_use_is_named(node: RunningNode, tmp_path: Path) -> None:
         pass
 
 
-# --- Who may see the figures
+# --- Access to the metrics -
 
 
 @pytest.mark.parametrize(

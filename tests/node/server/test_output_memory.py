@@ -1,4 +1,4 @@
-"""Answers that nobody takes, and connections that never say who they are: what others have is not used up by them."""
+"""Unread replies and unauthenticated connections cannot exhaust a node's memory or connections."""
 
 from __future__ import annotations
 

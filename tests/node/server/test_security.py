@@ -1,4 +1,4 @@
-"""Who is let in and who is not: the shared secret and TLS, with both drivers and with clients that cheat."""
+"""Authentication by shared secret and TLS, with both drivers and with misbehaving clients."""
 
 from __future__ import annotations
 
@@ -268,7 +268,7 @@ def test_sighup_reads_the_certificate_again(certificates: Certificates, tmp_path
         node.send_signal(signal.SIGHUP)
         await_condition(lambda: "Keeping the previous" in node.errors(), 30)
         assert serial_number(node, own.ca) == second
-        assert not found.execute("exists", 0, b"no")  # the connection of before goes on
+        assert not found.execute("exists", 0, b"no")  # the existing connection keeps working
         found.close()
 
 

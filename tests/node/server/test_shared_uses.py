@@ -1,4 +1,4 @@
-"""What one node tells another of its reads."""
+"""A follower reports its reads to the leader."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Trouble from outside: crowds, clients that dawdle or vanish, full disks. See the limits in ``docs/node.md``."""
+"""Many clients, slow or vanishing clients, and full disks. See the limits in ``docs/node.md``."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ VALUE = (1, 0, b"v")
 
 
 def full_house(number: int) -> None:
-    """As many connections as the node takes: all are served, the next one is refused, and room is made by who goes."""
+    """Open as many connections as the node allows. All are served, and another is refused until one closes."""
     with running_node(connections_max=number) as node, crowd(node.address, number) as clients:
         write_with_each(clients)
         engine = engine_for(node)
@@ -87,7 +87,7 @@ def test_ten_thousand_connections() -> None:
         full_house(limit - 500 - in_use)
 
 
-# --- Clients that dawdle or vanish
+# --- Slow and vanishing clients --
 
 
 @pytest.fixture(scope="module")
@@ -146,7 +146,7 @@ def test_slow_handshake_times_out_and_blocks_no_other_client(
 
 
 class Valve:
-    """Passes bytes between clients and a node until it is shut: then it drops them, and nobody hears of it."""
+    """Forwards bytes between clients and a node until it is shut, then drops them silently."""
 
     def __init__(self, address: str) -> None:
         host, _, port = address.rpartition(":")

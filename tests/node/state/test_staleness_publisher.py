@@ -1,4 +1,4 @@
-"""What a node tells those who read its store beside it: the file of freshness, and the answer to ``node_store``."""
+"""What a node publishes for local readers of its store: the freshness file and the reply to ``node_store``."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class Turns:
 
 
 class Node:
-    """A node whose store is as of whatever the test says."""
+    """A node whose store position the test sets."""
 
     def __init__(self, folder: Path, interval_ms: int = 40, group: int | None = None) -> None:
         self.turns = Turns()

@@ -267,7 +267,7 @@ def test_rule_35_journal_adopts_an_installed_snapshot_after_a_kill(host: Host, d
 
 
 def test_rule_35_journal_adopts_an_installed_snapshot_after_a_power_cut(host: Host, donor: Host) -> None:
-    """Its store is not believed, and made again from the same snapshot."""
+    """Its store is not trusted, and is rebuilt from the same snapshot."""
     machine, _, _ = host.start()
     host.write(3)
     host.apply(3)
@@ -316,7 +316,7 @@ def test_a_full_disk_at_the_start_says_so_and_changes_nothing(host: Host, donor:
     assert (machine.applied_index, journal.last_index()) == (0, 3)
 
 
-# --- Power goes out ---------------------------------------------------------------------------------------------------
+# --- Power cuts -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("on_stores", [False, True])
@@ -363,7 +363,7 @@ def test_all_nodes_lose_their_power_at_once(make_cluster: Make) -> None:
     for _ in range(6):
         for _ in range(13):
             (done,) = leader.write(incr())
-        leader.propose(incr())  # nobody hears of this one
+        leader.propose(incr())  # this write is never acknowledged
         cluster.run(1.5)
         for node in cluster:
             node.end(power_cut=True)

@@ -1,4 +1,4 @@
-"""The state machine of a node: which store counts, what may be trusted, and how a snapshot's store takes its place."""
+"""A node's state machine: choosing and trusting the current store, and replacing it from a snapshot."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ LARGE_VALUES_REQUEST_BYTES = 20_000
 
 
 class NoOperator:
-    """Nobody changes the members: nodes come and go by themselves."""
+    """Leaves the membership alone: nodes join and leave by themselves."""
 
     is_idle = True
     task = ()
@@ -113,7 +113,7 @@ class EtcdCluster(SimCluster):
         if not isinstance(self.watch, RestoreWatch):
             super().check()
 
-    # --- Looking ------------------------------------------------------------------------------------------------------
+    # --- Inspection ---------------------------------------------------------------------------------------------------
 
     def newest_leader(self) -> EtcdNode | None:
         leaders = [node for node in self.nodes.values() if node.is_running and node.leads]

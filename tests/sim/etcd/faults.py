@@ -1,4 +1,4 @@
-"""The evil spirit of nodes whose log is in etcd: it also troubles etcd, and the way there."""
+"""The fault injector for nodes whose log is in etcd. It adds faults of etcd and of the links to it."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class EtcdSpirit(Spirit):
         return True
 
     def compact(self) -> None:
-        """Somebody has etcd forget everything but the newest revision."""
+        """Compact etcd's history up to the newest revision, as an operator might."""
         self.cluster.etcd.compact()
 
     def use_up_quota(self) -> bool:
@@ -112,7 +112,7 @@ class EtcdSpirit(Spirit):
         self.cluster.watch.restore()
         return True
 
-    # --- The way there ------------------------------------------------------------------------------------------------
+    # --- Links to etcd ------------------------------------------------------------------------------------------------
 
     def cut_off(self) -> bool:
         return self._cut_off(self.some())
@@ -139,7 +139,7 @@ class EtcdSpirit(Spirit):
         return True
 
     def grow(self) -> bool:
-        """A node more: it only has to start."""
+        """Add a node. It only has to start."""
         if len(self.cluster.members()) >= HOSTS_MAX:
             return False
         self.cluster.start_later(self.cluster.new_host())

@@ -152,7 +152,7 @@ class EtcdNode(SimNode):
             self.world.counts["copied"] += 1
         return crc32(data).to_bytes(4, "big") + data if data else b""
 
-    # --- Looking ------------------------------------------------------------------------------------------------------
+    # --- Inspection ---------------------------------------------------------------------------------------------------
 
     @property
     def leads(self) -> bool:

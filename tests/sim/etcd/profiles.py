@@ -40,4 +40,4 @@ KINDS = (
     "resend", "late_answer", "logged_twice", "power_cut", "gave_up", "install", "copied", "fetched", "digest", "sweep",
     "script_barrier", "leader", "pruned", "in_pieces", "diverged:ahead", "diverged:other_entry", "read_after_restore",
 )  # fmt: skip
-"""What has to have happened in a run of many seeds; otherwise it shows less than it says."""
+"""The events that must occur in a run of many seeds, or its coverage is incomplete."""

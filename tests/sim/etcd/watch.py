@@ -1,4 +1,4 @@
-"""What must hold of a log in etcd, looked at with each transaction and each apply."""
+"""Invariants of a log in etcd, checked at each transaction and each apply."""
 
 from __future__ import annotations
 
