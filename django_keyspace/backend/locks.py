@@ -17,9 +17,10 @@ from itertools import repeat
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from django_keyspace.backend.effects import Sleep
 from django_keyspace.backend.planner import latest_records
 from django_keyspace.backend.twins import twins
-from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, PAUSE, Waiting, pauses_s, seconds
+from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, Waiting, pauses_s, seconds
 from django_keyspace.exceptions import KeyspaceError, LockLost, LockNotAcquired, UnknownOutcome
 from django_keyspace.operations import DEADLINE_MS_MAX, MODELS_BASE, Call, Value, ops
 from django_keyspace.operations.steps import Steps
@@ -169,7 +170,7 @@ class BaseLock(Lease):
                 return False
             pause_s = min(next(lengths_s), wait_s)
             wait_s -= pause_s  # ends the wait even if a test has frozen the clock
-            yield PAUSE, pause_s
+            yield Sleep(pause_s)
             # A read needs neither the writer lock nor the log, so waiters do not slow the holder down.
             level = self._cache._alias_state.config.node_level
             is_free = (yield from latest_records(self._cache._database, [self._full], level)) == [None]

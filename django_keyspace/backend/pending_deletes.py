@@ -19,14 +19,15 @@ from weakref import ref
 
 from django_keyspace._utils.process_id import process_id
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
+from django_keyspace.backend.effects import EffectRunner, Sleep
 from django_keyspace.backend.late_deletes import Failure, LateDeletes
-from django_keyspace.backend.waiting_steps import PAUSE, apause, pauses_s
+from django_keyspace.backend.waiting_steps import pauses_s
 from django_keyspace.client.embedded import Engine
 from django_keyspace.conf import Config
 from django_keyspace.exceptions import KeyspaceError, LocalError, NoConnection, UnknownOutcome
 from django_keyspace.operations import BLOCKS, Call, named_keys, ops, presence_of, unwrap
 from django_keyspace.operations.range_scans import SLICE_KEYS
-from django_keyspace.operations.steps import Steppable, Steps
+from django_keyspace.operations.steps import Steps
 from django_keyspace.store.clock import boot_ms
 from django_keyspace.store.tag_records import LOG_KEY, RESERVED_PREFIX
 
@@ -56,7 +57,7 @@ class _Claim:
         self.patient_until_s = monotonic() + _PATIENCE_S
 
 
-class InvalidatingEngine(Steppable):
+class InvalidatingEngine(EffectRunner):
     """Wraps an engine, and sends the pending deletes before the calls that they affect.
 
     It has no lock, because a signal handler or the garbage collector may use the cache at any line.
@@ -69,6 +70,7 @@ class InvalidatingEngine(Steppable):
         self.engine = engine
         self.write = self.execute
         self.close = engine.close
+        self._send_operation, self._asend_operation = engine.execute, engine.aexecute
         self._config = config
         self._remote = remote
         # An entry with another failure was added again while it was being sent.
@@ -204,7 +206,7 @@ class InvalidatingEngine(Steppable):
             holder = self._claims.setdefault(self._pid, ref(claim))()
             if holder is claim:
                 try:
-                    return (yield from self._limited(self._send()) if is_limited else self._send())
+                    return (yield from self._limited(self._send_deletes()) if is_limited else self._send_deletes())
                 finally:
                     self._claims.pop(self._pid, None)
             if holder is None:  # its call was interrupted
@@ -212,7 +214,7 @@ class InvalidatingEngine(Steppable):
             elif monotonic() > holder.patient_until_s or (pause_s := next(pauses, None)) is None:
                 return None
             else:
-                yield PAUSE, pause_s
+                yield Sleep(pause_s)
 
     def _limited(self, steps: Steps[None]) -> Steps[None]:
         with contextlib.suppress(StopIteration):
@@ -227,7 +229,7 @@ class InvalidatingEngine(Steppable):
             self._is_backlog_long = True
             self._start_thread()
 
-    def _send(self) -> Steps[None]:
+    def _send_deletes(self) -> Steps[None]:
         deletes = LateDeletes(self._config)
         size = 8  # small at first, since every call tries this during an outage
         ranges: list[Call] = []
@@ -269,12 +271,6 @@ class InvalidatingEngine(Steppable):
                 self._releases.pop(release, None)
             else:
                 self._releases[release] = attempts - 1
-
-    def _execute(self, call: Call) -> Any:
-        return sleep(call[1]) if call[0] == PAUSE else self.engine.execute(*call)
-
-    async def _aexecute(self, call: Call) -> Any:
-        return await (apause(call[1]) if call[0] == PAUSE else self.engine.aexecute(*call))
 
 
 def _retry(reference: ref[InvalidatingEngine]) -> None:

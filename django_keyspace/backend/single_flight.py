@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
+from django_keyspace.backend.effects import Compute, Encode, Sleep
 from django_keyspace.backend.fallbacks import OUTAGES
 from django_keyspace.backend.former_bases import FlightMethods as FlightMethods
 from django_keyspace.backend.locks import Lease, lease_ms, owned_by
@@ -26,7 +27,7 @@ from django_keyspace.backend.planner import latest_records
 from django_keyspace.backend.tagging import tag_store
 from django_keyspace.backend.tagging.computations import Computation
 from django_keyspace.backend.values.codec import Unreadable
-from django_keyspace.backend.waiting_steps import ENCODE, MAKE, PAUSE, pauses_s
+from django_keyspace.backend.waiting_steps import pauses_s
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import Call, Expire, Value, ops
 from django_keyspace.operations.steps import Steps
@@ -109,7 +110,7 @@ class Flight(Lease):
         if value is not _MISSING:  # perhaps a stale one
             return value
         computation.begin()
-        return (yield MAKE, self._default)
+        return (yield Compute(self._default))
 
     def _first_read(self) -> Steps[tuple[Any, bytes | None, bool]]:
         """Return the value, its record, and whether it is fresh. Only this read counts in the hit ratio."""
@@ -148,7 +149,7 @@ class Flight(Lease):
                     or (pause_s := next(pauses, None)) is None
                 ):
                     return False, value
-                yield PAUSE, pause_s
+                yield Sleep(pause_s)
                 keys, level = [self._value_key, self._full], cache._alias_state.config.node_level
                 record, lease = yield from latest_records(cache._database, keys, level)
                 value = self._value_of(record)
@@ -178,9 +179,11 @@ class Flight(Lease):
                     yield from self._try(("cas", database, unchanged(key, record), marker, self._placeholder_ms))
                 yield from self._cache._read_start(self._computation)
                 self._computation.begin()
-                value = yield MAKE, self._default
-                if guard is not None and (yield from self._store(owner, guard, (yield ENCODE, value))):
-                    return value
+                value = yield Compute(self._default)
+                if guard is not None:
+                    encoded = yield Encode(self._cache._encode, value)
+                    if (yield from self._store(owner, guard, encoded)):
+                        return value
         except BaseException:
             yield from self._abandon(owner, placeholder)
             raise

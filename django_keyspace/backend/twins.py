@@ -18,8 +18,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from asgiref.sync import sync_to_async
-from django.core.exceptions import SynchronousOnlyOperation
 
+from django_keyspace.backend.effects import needs_thread
 from django_keyspace.exceptions import CannotSerialize
 from django_keyspace.operations.steps import Steppable, Steps
 
@@ -40,29 +40,30 @@ def twins(
         ``(method, amethod)`` with the names, arguments and docstring of ``steps``.
     """
 
-    @functools.wraps(steps)
     def method(self: Self_, /, *args: P.args, **kwargs: P.kwargs) -> R:
         return self._run(steps(self, *args, **kwargs))
 
-    @functools.wraps(steps)
     async def amethod(self: Self_, /, *args: P.args, **kwargs: P.kwargs) -> R:
         try:
             return await self._arun(steps(self, *args, **kwargs))
         except CannotSerialize as error:
-            if not isinstance(error.__cause__, SynchronousOnlyOperation):
+            if not needs_thread(error):
                 raise
         # The value asks the database while it is pickled (a lazy queryset), which a loop's thread must not do. Values are
         # encoded before the first operation, so nothing was done yet: run that part again, in a thread.
         again = steps(self, *args, **kwargs)
         return await self._arun_from(await sync_to_async(next)(again), again)
 
-    signature = inspect.signature(steps)
-    answer = str(signature.return_annotation).removeprefix("Steps[").removesuffix("]")
-    both: tuple[Any, ...] = (method, amethod)
-    for twin in both:  # what help() shows: the answer, not the steps to it
-        twin.__signature__ = signature.replace(return_annotation=answer)
-    name = name or steps.__name__.removeprefix("_")
-    method.__name__, amethod.__name__ = name, f"a{name}"
-    owner = steps.__qualname__.rpartition(".")[0]
-    method.__qualname__, amethod.__qualname__ = f"{owner}.{name}", f"{owner}.a{name}"
+    describe_twins(steps, name or steps.__name__.removeprefix("_"), method, amethod)
     return method, amethod
+
+
+def describe_twins(steps: Callable[..., Any], name: str, method: Any, amethod: Any) -> None:
+    """Give two methods their names, and the arguments, docstring and result of their steps, as ``help()`` shows them."""
+    signature = inspect.signature(steps)
+    result = str(signature.return_annotation).removeprefix("Steps[").removesuffix("]")
+    owner = steps.__qualname__.rpartition(".")[0]
+    for twin, twin_name in ((method, name), (amethod, f"a{name}")):
+        functools.update_wrapper(twin, steps)
+        twin.__name__, twin.__qualname__ = twin_name, f"{owner}.{twin_name}"
+        twin.__signature__ = signature.replace(return_annotation=result)

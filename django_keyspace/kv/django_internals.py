@@ -25,9 +25,9 @@ from django.utils.encoding import force_str
 from django.utils.hashable import make_hashable
 from django.utils.text import capfirst
 
+from django_keyspace.backend.effects import CallBlocking, RunOn
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kv.errors import NotSupported, QueryError
-from django_keyspace.kv.steps import BLOCKING, ELSEWHERE
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
@@ -148,9 +148,9 @@ def subquery_reader(queryset: Any, single: bool) -> Callable[[], Steps[list[Any]
 
 def _read_values(queryset: Any) -> Steps[list[Any]]:
     if issubclass(type(queryset), QuerySetBase):
-        values = yield ELSEWHERE, queryset._own_storage(), queryset._all()
+        values = yield RunOn(queryset._own_storage(), queryset._all())
     else:
-        values = yield BLOCKING, functools.partial(list, queryset.all())
+        values = yield CallBlocking(functools.partial(list, queryset.all()))
     return list(values)
 
 

@@ -14,6 +14,7 @@ from django.db.models import Q
 from django.db.models.signals import post_init, pre_init
 
 from django_keyspace._utils.quoting import shown
+from django_keyspace.backend.effects import CallMethod
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv import loading
 from django_keyspace.kv.django_internals import ModelHooks, send_to_own_receivers
@@ -26,7 +27,7 @@ from django_keyspace.kv.persistence.indexed_writes import UNSET
 from django_keyspace.kv.persistence.storage import PARTIAL_SAVE, Storage, storage_of
 from django_keyspace.kv.queryset import QuerySet
 from django_keyspace.kv.records import Data, ModelState
-from django_keyspace.kv.steps import CALL, twins
+from django_keyspace.kv.twins import model_twins
 from django_keyspace.operations import ops
 from django_keyspace.operations.steps import Steps
 
@@ -181,7 +182,7 @@ class Model(ModelHooks, metaclass=ModelBase):
             self, force=force, insert=force_insert, update=force_update, update_fields=names, timeout=timeout
         )
 
-    save, asave = twins(_save, alters_data=True)
+    save, asave = model_twins(_save, alters_data=True)
 
     def _delete(self, using: str | None = None, keep_parents: bool = False) -> Steps[tuple[int, dict[str, int]]]:
         """Delete the object, even if it was changed since it was read. ``keep_parents`` has no effect.
@@ -195,7 +196,7 @@ class Model(ModelHooks, metaclass=ModelBase):
         deleted = int((yield from storage.delete(self, self)))
         return deleted, {self._meta.label: deleted} if deleted else {}
 
-    delete, adelete = twins(_delete, alters_data=True)
+    delete, adelete = model_twins(_delete, alters_data=True)
 
     def _refresh(self, fields: Collection[str] | None = None, *, using: str | None = None) -> Steps[Self]:
         """Read the object again.
@@ -210,7 +211,7 @@ class Model(ModelHooks, metaclass=ModelBase):
         yield from self.__reload(using, fields)
         return self
 
-    refresh, arefresh = twins(_refresh)
+    refresh, arefresh = model_twins(_refresh)
 
     def _refresh_from_db(
         self, using: str | None = None, fields: Collection[str] | None = None, from_queryset: Any = None
@@ -218,11 +219,11 @@ class Model(ModelHooks, metaclass=ModelBase):
         """Like :meth:`refresh`, with Django's arguments. The object must be in ``from_queryset``, if that is given."""
         # An override of refresh() applies here, too. A site's own method of that name, such as that of a token, does not.
         if from_queryset is None and _takes_fields(type(self).refresh):
-            yield CALL, self, "refresh", {"fields": fields, "using": using}
+            yield CallMethod(self, "refresh", {"fields": fields, "using": using})
         else:
             yield from self.__reload(using, fields, from_queryset)
 
-    refresh_from_db, arefresh_from_db = twins(_refresh_from_db)
+    refresh_from_db, arefresh_from_db = model_twins(_refresh_from_db)
 
     def __reload(self, using: str | None, fields: Collection[str] | None, from_queryset: Any = None) -> Steps[None]:
         meta, storage, state = self._meta, self.__storage_for(using), self._state
@@ -231,7 +232,7 @@ class Model(ModelHooks, metaclass=ModelBase):
             return
         if from_queryset is not None:
             source = from_queryset.using(using) if using else from_queryset
-            fresh = yield CALL, source if fields is None else source.only(*fields), "get", {"pk": self.pk}
+            fresh = yield CallMethod(source if fields is None else source.only(*fields), "get", {"pk": self.pk})
         elif not self._is_pk_set() or (fresh := (yield from storage.load(self.key_bytes()))) is None:
             raise self.DoesNotExist(f"{self!r} was deleted, or has expired.")
         plans = [plan for plan in plans if plan.attname in vars(fresh)]
@@ -255,7 +256,7 @@ class Model(ModelHooks, metaclass=ModelBase):
         yield from self._update(**{field: F(field) + delta})
         return getattr(self, field)
 
-    incr, aincr = twins(_incr, alters_data=True)
+    incr, aincr = model_twins(_incr, alters_data=True)
 
     def _update(self, /, **changes: Any) -> Steps[Self]:
         """Write some fields in the store, however old the object in memory is: ``obj.update(visits=F("visits") + 1)``.
@@ -273,7 +274,7 @@ class Model(ModelHooks, metaclass=ModelBase):
             raise self.DoesNotExist(f"{self!r} was deleted, or has expired.")
         return self
 
-    update, aupdate = twins(_update, alters_data=True)
+    update, aupdate = model_twins(_update, alters_data=True)
 
     def _touch(self, timeout: Any = UNSET) -> Steps[bool]:
         """Give the object another timeout, from now on.
@@ -288,7 +289,7 @@ class Model(ModelHooks, metaclass=ModelBase):
         storage = self._own_storage()
         return (yield from storage.change(self, {}, self._meta.timeout if timeout is UNSET else timeout))
 
-    touch, atouch = twins(_touch, alters_data=True)
+    touch, atouch = model_twins(_touch, alters_data=True)
 
     def _ttl(self) -> Steps[float | None]:
         """Seconds that the object has left; None if it never expires.
@@ -303,7 +304,7 @@ class Model(ModelHooks, metaclass=ModelBase):
             raise self.DoesNotExist(f"{self!r} was deleted, or has expired.")
         return None if left_ms < 0 else left_ms / 1000
 
-    ttl, attl = twins(_ttl)
+    ttl, attl = model_twins(_ttl)
 
     @classmethod
     def upgrade(cls, data: Data, version: int) -> Data:

@@ -13,6 +13,7 @@ from django.db.models import Q
 from django.db.models.functions import Trunc
 
 from django_keyspace._utils.units import checked_integer
+from django_keyspace.backend.effects import CallMethod
 from django_keyspace.kv.django_internals import QuerySetBase
 from django_keyspace.kv.errors import Conflict, DuplicateValue, QueryError, warn_if_database
 from django_keyspace.kv.persistence import bulk_writes
@@ -24,7 +25,7 @@ from django_keyspace.kv.queries.query import Query
 from django_keyspace.kv.queries.results import Results
 from django_keyspace.kv.queries.terms import Function
 from django_keyspace.kv.signals import post_delete, pre_delete
-from django_keyspace.kv.steps import CALL, twins
+from django_keyspace.kv.twins import model_twins
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steppable, Steps
 
@@ -380,7 +381,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
             raise self.model.MultipleObjectsReturned(f"More than one {self.model._meta.label} matches {condition}.")
         raise self.model.DoesNotExist(f"No {self.model._meta.label} matches {condition}.")
 
-    get, aget = twins(_get)
+    get, aget = model_twins(_get)
 
     def _first(self) -> Steps[T | None]:
         """Return the first result, or None. Without an order, the first by key."""
@@ -388,13 +389,13 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
             return next(iter(self._answers), None)
         return next(iter((yield from self._all(self.__in_order("first")._query.sliced(0, 1)))), None)
 
-    first, afirst = twins(_first)
+    first, afirst = model_twins(_first)
 
     def _last(self) -> Steps[T | None]:
         """Return the last result, or None. Without an order, the last by key."""
         return (yield from self.__in_order("last").reverse()._first())
 
-    last, alast = twins(_last)
+    last, alast = model_twins(_last)
 
     def __in_order(self, method: str) -> Self:
         if self.ordered:
@@ -411,13 +412,13 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
             raise QueryError("earliest() and latest() need the name of a field, or Meta.get_latest_by.")
         return (yield from self.order_by(*([order] if isinstance(order, str) else order))[:1]._get())
 
-    earliest, aearliest = twins(_earliest)
+    earliest, aearliest = model_twins(_earliest)
 
     def _latest(self, *names: Any) -> Steps[T]:
         """Return the last object by some fields. See :meth:`earliest`."""
         return (yield from self.reverse()._earliest(*names))
 
-    latest, alatest = twins(_latest)
+    latest, alatest = model_twins(_latest)
 
     def _count(self) -> Steps[int]:
         """Return the number of results."""
@@ -425,7 +426,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
             return len(self._answers)
         return (yield from (yield from self.__start(self._query.unordered())).count())
 
-    count, acount = twins(_count)
+    count, acount = model_twins(_count)
 
     def _exists(self) -> Steps[bool]:
         """Return True if there are results."""
@@ -433,7 +434,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
             return bool(self._answers)
         return bool((yield from self._with(self._query.unordered().sliced(0, 1))._count()))
 
-    exists, aexists = twins(_exists)
+    exists, aexists = model_twins(_exists)
 
     def _contains(self, obj: Model) -> Steps[bool]:
         """Return True if an object is among the results."""
@@ -448,14 +449,14 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
             return obj in self._answers
         return (yield from self.filter(**{name: getattr(obj, name) for name in obj._meta.key_names})._exists())
 
-    contains, acontains = twins(_contains)
+    contains, acontains = model_twins(_contains)
 
     def _aggregate(self, /, *aggregates: Any, **named: Any) -> Steps[dict[str, Any]]:
         """Compute aggregates over all results: ``aggregate(Max("born"), total=Sum("visits"))``."""
         results = yield from self.__start(self._query.unordered())
         return (yield from results.aggregate(_by_name("aggregate", aggregates, named)))
 
-    aggregate, aaggregate = twins(_aggregate)
+    aggregate, aaggregate = model_twins(_aggregate)
 
     def _in_bulk(
         self, ids: Iterable[Any] | None = None, *, field_name: str = "pk", id_list: Iterable[Any] | None = None
@@ -474,23 +475,23 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         wanted = self if ids is None else self.filter(**{f"{field_name}__in": ids})
         return {getattr(obj, field_name): obj for obj in (yield from wanted._all())}
 
-    in_bulk, ain_bulk = twins(_in_bulk)
+    in_bulk, ain_bulk = model_twins(_in_bulk)
 
     def _explain(self) -> Steps[str]:
         """Describe how the objects are found: by keys, by a range of the key or of an index, or by a scan."""
         return str((yield from (yield from self.__start(self._query)).cursor.plan()))
 
-    explain, aexplain = twins(_explain)
+    explain, aexplain = model_twins(_explain)
 
     # ------------------------------------------------------------------------------------------- writes
 
     def _create(self, /, **values: Any) -> Steps[T]:
         """Store a new object and return it. Raises DuplicateValue if its key or a unique value is taken."""
         made = self.model(**values)
-        yield CALL, made, "save", {"force_insert": True, "using": self.db}
+        yield CallMethod(made, "save", {"force_insert": True, "using": self.db})
         return cast(T, made)
 
-    create, acreate = twins(_create, alters_data=True)
+    create, acreate = model_twins(_create, alters_data=True)
 
     def _get_or_create(self, /, defaults: Mapping[str, Any] | None = None, **keywords: Any) -> Steps[tuple[T, bool]]:
         """Return the object that matches or a new one, and whether it is new.
@@ -501,7 +502,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
             defaults: further values of a new object; callables are called.
         """
         with contextlib.suppress(self.model.DoesNotExist):
-            return (yield CALL, self._objects(), "get", keywords), False
+            return (yield CallMethod(self._objects(), "get", keywords)), False
         given = {name.removesuffix("__exact"): value for name, value in keywords.items()}
         values = {name: value for name, value in given.items() if SEPARATOR not in name} | dict(defaults or {})
         for name in values:
@@ -510,14 +511,14 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         values = _called(values)
         try:
             with written_models() as written:
-                return (yield CALL, self, "create", values), True
+                return (yield CallMethod(self, "create", values)), True
         except DuplicateValue:
             if self.model not in written:  # otherwise the object is stored, and the error is a receiver's
                 with contextlib.suppress(self.model.DoesNotExist):
-                    return (yield CALL, self._objects(), "get", keywords), False
+                    return (yield CallMethod(self._objects(), "get", keywords)), False
             raise
 
-    get_or_create, aget_or_create = twins(_get_or_create, alters_data=True)
+    get_or_create, aget_or_create = model_twins(_get_or_create, alters_data=True)
 
     def _update_or_create(
         self,
@@ -533,7 +534,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         """
         initial = defaults if create_defaults is None else create_defaults
         for _ in attempts(self._own_storage()):
-            obj, is_new = yield CALL, self, "get_or_create", {"defaults": initial, **keywords}
+            obj, is_new = yield CallMethod(self, "get_or_create", {"defaults": initial, **keywords})
             if is_new:
                 break
             for name, value in _called(defaults or {}).items():
@@ -541,7 +542,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
             vars(obj)[PARTIAL_SAVE] = PartialSave(forced=frozenset(defaults or ()))
             try:
                 with written_models() as written:
-                    yield CALL, obj, "save", {"using": self.db}
+                    yield CallMethod(obj, "save", {"using": self.db})
                 break
             except Conflict as conflict:
                 if conflict.mine is not obj or written:
@@ -550,7 +551,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
                 vars(obj).pop(PARTIAL_SAVE, None)
         return obj, is_new
 
-    update_or_create, aupdate_or_create = twins(_update_or_create, alters_data=True)
+    update_or_create, aupdate_or_create = model_twins(_update_or_create, alters_data=True)
 
     def _bulk_create(
         self, objs: Iterable[T], batch_size: int | None = None, ignore_conflicts: bool = False, *, timeout: Any = UNSET
@@ -566,7 +567,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         yield from bulk_writes.create(self._own_storage(), checked, size, ignore_conflicts, timeout)
         return checked
 
-    bulk_create, abulk_create = twins(_bulk_create, alters_data=True)
+    bulk_create, abulk_create = model_twins(_bulk_create, alters_data=True)
 
     def _bulk_update(self, objs: Iterable[T], fields: Collection[str], batch_size: int | None = None) -> Steps[int]:
         """Store some fields of many objects. Returns how many of them exist and match this query set."""
@@ -577,7 +578,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         where = yield from self.__to_write("update").where.bound()
         return (yield from bulk_writes.update_objects(storage, self.__own(objs), names, where, size))
 
-    bulk_update, abulk_update = twins(_bulk_update, alters_data=True)
+    bulk_update, abulk_update = model_twins(_bulk_update, alters_data=True)
 
     def __own(self, objs: Iterable[T]) -> list[Any]:
         objs = list(objs)
@@ -604,7 +605,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         self._answers = None
         return (yield from bulk_writes.change_found(storage, found, results.where, checked))
 
-    update, aupdate = twins(_update, alters_data=True)
+    update, aupdate = model_twins(_update, alters_data=True)
 
     def _delete(self) -> Steps[tuple[int, dict[str, int]]]:
         """Delete all objects, with signals but without calling their ``delete``. Returns ``(number, {label: number})``."""
@@ -622,7 +623,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
                 number += yield from bulk_writes.delete_found(storage, found, results.where)
         return number, {self.model._meta.label: number} if number else {}
 
-    delete, adelete = twins(_delete, alters_data=True)
+    delete, adelete = model_twins(_delete, alters_data=True)
 
 
 def _called(values: Mapping[str, Any]) -> dict[str, Any]:

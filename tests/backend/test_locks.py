@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.backend import KeyspaceCache, waiting_steps
+from django_keyspace.backend import KeyspaceCache, effects
 from django_keyspace.backend.waiting_steps import pauses_s
 from django_keyspace.exceptions import LockLost, LockNotAcquired, StorageError, UnknownOutcome
 from tests.multiprocess.fleet import Fleet
@@ -151,7 +151,7 @@ def test_a_block_that_is_cancelled_releases_its_lock(cache: KeyspaceCache) -> No
 def test_waiting_tasks_do_not_hold_up_their_loop(cache: KeyspaceCache, monkeypatch: pytest.MonkeyPatch) -> None:
     """The loop that they wait on releases the lock, which it could not do if one of them held it up."""
     monkeypatch.setattr(
-        waiting_steps,
+        effects,
         "time",
         SimpleNamespace(monotonic=time.monotonic, sleep=lambda seconds: pytest.fail("the loop sleeps")),
     )
@@ -225,7 +225,7 @@ def test_ctrl_c_while_waiting_and_while_holding_leaves_nothing(
 
     with cache.lock("job"):
         with monkeypatch.context() as patch:  # of this module alone: others sleep, too
-            patch.setattr(waiting_steps, "time", SimpleNamespace(**{**vars(time), "sleep": interrupt}))
+            patch.setattr(effects, "time", SimpleNamespace(**{**vars(time), "sleep": interrupt}))
             with pytest.raises(KeyboardInterrupt):
                 cache.lock("job").acquire()
     with pytest.raises(KeyboardInterrupt), cache.lock("job"):

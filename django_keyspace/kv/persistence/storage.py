@@ -11,13 +11,13 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgpack
-from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.core.cache import InvalidCacheBackendError, caches
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.alias import AliasState
 from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.backend.effects import CallMethod, EffectRunner
 from django_keyspace.backend.timeouts import make_expire
 from django_keyspace.exceptions import ConfigurationError, DamagedStore, InvalidArgument, NoSpace
 from django_keyspace.kv import signals
@@ -34,10 +34,9 @@ from django_keyspace.kv.persistence.ordered_encoding import read_ordered
 from django_keyspace.kv.queries.resolver import Resolver
 from django_keyspace.kv.queries.terms import Row, Term, fields_of
 from django_keyspace.kv.records import Data, Found, ModelState
-from django_keyspace.kv.steps import BLOCKING, CALL, ELSEWHERE
-from django_keyspace.operations import AFTER, MODELS_BASE, Call, Expire, ops, value_too_large
+from django_keyspace.operations import AFTER, MODELS_BASE, Expire, ops, value_too_large
 from django_keyspace.operations.range_scans import RangeCount
-from django_keyspace.operations.steps import Steppable, Steps
+from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import HEADER_BYTES, Tag, deadline_of, payload_of, unchanged
 
 if TYPE_CHECKING:
@@ -62,7 +61,7 @@ class PartialSave(NamedTuple):
     forced: frozenset[str] = frozenset()
 
 
-class Storage(Steppable):
+class Storage(EffectRunner):
     """One model on one alias.
 
     Attributes:
@@ -82,22 +81,6 @@ class Storage(Steppable):
         self._loading = Loading(model)
         self._names = frozenset(self.meta.plans)
         self._loaders = [(plan.name, plan.attname, plan.plain, plan.loaded) for plan in self.meta.plans.values()]
-
-    def _execute(self, call: Call) -> Any:
-        name, target, *rest = call
-        if name == CALL:
-            return getattr(target, rest[0])(**rest[1])
-        if name == ELSEWHERE:
-            return target._run(*rest)
-        return target() if name == BLOCKING else self._send_operation(*call)
-
-    async def _aexecute(self, call: Call) -> Any:
-        name, target, *rest = call
-        if name == CALL:
-            return await getattr(target, f"a{rest[0]}")(**rest[1])
-        if name == ELSEWHERE:
-            return await target._arun(*rest)
-        return await (sync_to_async(target)() if name == BLOCKING else self._asend_operation(*call))
 
     # ------------------------------------------------------------------------------------------- from records
 
@@ -376,7 +359,7 @@ class Storage(Steppable):
         """Store an object, and send signals. See :meth:`Model.save`; ``raw`` is for objects from a dump."""
         sent = {"sender": self.model, "instance": obj, "raw": raw, "using": self.alias, "update_fields": update_fields}
         if signals.pre_save.has_listeners(self.model):
-            yield CALL, signals.pre_save, "send", sent
+            yield CallMethod(signals.pre_save, "send", sent)
         created = False
         if update_fields is not None or update:
             if not (yield from self.change(obj, self._values(obj, update_fields), timeout)):
@@ -390,7 +373,7 @@ class Storage(Steppable):
             created = True
         vars(obj).pop(PARTIAL_SAVE, None)
         if signals.post_save.has_listeners(self.model):
-            yield CALL, signals.post_save, "send", {**sent, "created": created}
+            yield CallMethod(signals.post_save, "send", {**sent, "created": created})
 
     def own_key(self, obj: Model) -> bytes | None:
         """Return an object's key if it was read from this alias and still has that key."""
@@ -504,12 +487,12 @@ class Storage(Steppable):
         """Delete an object, and send signals. Returns False if it was gone already."""
         sent = {"sender": self.model, "instance": obj, "using": self.alias, "origin": origin}
         if signals.pre_delete.has_listeners(self.model):
-            yield CALL, signals.pre_delete, "send", sent
+            yield CallMethod(signals.pre_delete, "send", sent)
         writer = Writer(self, lambda key, old, data: None if old is None else DELETE, lambda key: UNSET)
         existed = yield from self._write_one(obj.key_bytes(), writer)
         obj._state.adding, obj._state.record = True, b""
         if signals.post_delete.has_listeners(self.model):
-            yield CALL, signals.post_delete, "send", sent
+            yield CallMethod(signals.post_delete, "send", sent)
         return existed
 
     def _write_one(self, key: bytes, writer: Writer) -> Steps[bool]:

@@ -1,0 +1,126 @@
+"""Effects: what steps (``operations/steps.py``) may yield besides operations, such as a sleep or a call of user code.
+
+An effect has a sync and an async form, so the steps that yield it are written once for threads and for event loops.
+Only an :class:`EffectRunner` accepts effects. The steps of cache methods yield none, because batches run those too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final, NamedTuple
+
+from asgiref.sync import sync_to_async
+from django.core.exceptions import SynchronousOnlyOperation
+
+from django_keyspace.exceptions import CannotSerialize
+from django_keyspace.operations import Value
+from django_keyspace.operations.steps import Steppable, Steps
+
+
+class Sleep(NamedTuple):
+    """Sleeps, without blocking an event loop."""
+
+    seconds: float
+
+    def perform(self) -> None:
+        time.sleep(self.seconds)
+
+    async def aperform(self) -> None:
+        if inspect.isbuiltin(time.monotonic):
+            await asyncio.sleep(self.seconds)
+        else:  # a test has replaced the clock, so the loop's timers may never fire
+            await asyncio.to_thread(time.sleep, self.seconds)
+
+
+class Compute(NamedTuple):
+    """Evaluates the ``default`` of ``get_or_set``: a value, a function or, on an event loop, a coroutine function."""
+
+    default: Any
+
+    def perform(self) -> Any:
+        return self.default() if callable(self.default) else self.default
+
+    async def aperform(self) -> Any:
+        value = self.default() if callable(self.default) else self.default
+        return await value if inspect.isawaitable(value) else value
+
+
+class Encode(NamedTuple):
+    """Converts a value to its stored form, in a thread if that needs the database."""
+
+    encode: Callable[[Any], Value]
+    value: Any
+
+    def perform(self) -> Value:
+        return self.encode(self.value)
+
+    async def aperform(self) -> Value:
+        try:
+            return self.encode(self.value)
+        except CannotSerialize as error:
+            if not needs_thread(error):
+                raise
+        return await sync_to_async(self.encode)(self.value)
+
+
+class CallMethod(NamedTuple):
+    """Calls an object's public method or its async version, so that overrides run."""
+
+    target: object
+    name: str
+    keywords: Mapping[str, Any]
+
+    def perform(self) -> Any:
+        return getattr(self.target, self.name)(**self.keywords)
+
+    async def aperform(self) -> Any:
+        return await getattr(self.target, f"a{self.name}")(**self.keywords)
+
+
+class CallBlocking(NamedTuple):
+    """Calls a function, in a thread if the steps run on an event loop."""
+
+    function: Callable[[], Any]
+
+    def perform(self) -> Any:
+        return self.function()
+
+    async def aperform(self) -> Any:
+        return await sync_to_async(self.function)()
+
+
+class RunOn(NamedTuple):
+    """Runs steps on another runner, such as the storage of another model."""
+
+    runner: Steppable
+    steps: Steps[Any]
+
+    def perform(self) -> Any:
+        return self.runner._run(self.steps)
+
+    async def aperform(self) -> Any:
+        return await self.runner._arun(self.steps)
+
+
+_EFFECTS: Final = frozenset({Sleep, Compute, Encode, CallMethod, CallBlocking, RunOn})
+
+
+class EffectRunner(Steppable):
+    """Base class that runs steps with effects. A subclass provides the two functions that send an operation."""
+
+    _send_operation: Callable[..., Any]
+    _asend_operation: Callable[..., Awaitable[Any]]
+
+    def _execute(self, call: Any) -> Any:
+        return call.perform() if type(call) in _EFFECTS else self._send_operation(*call)
+
+    async def _aexecute(self, call: Any) -> Any:
+        return await (call.aperform() if type(call) in _EFFECTS else self._asend_operation(*call))
+
+
+def needs_thread(error: CannotSerialize) -> bool:
+    """Return whether pickling failed because it queried the database on an event loop, as a lazy queryset does."""
+    return isinstance(error.__cause__, SynchronousOnlyOperation)

@@ -1,0 +1,54 @@
+"""The sync and async methods of models and query sets: see ``backend/twins.py``."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Coroutine
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from asgiref.sync import sync_to_async
+
+from django_keyspace.backend.twins import describe_twins
+from django_keyspace.operations.steps import Steps
+
+P = ParamSpec("P")
+R = TypeVar("R")
+S = TypeVar("S")
+
+
+def model_twins(
+    steps: Callable[Concatenate[S, P], Steps[R]], alters_data: bool = False
+) -> tuple[Callable[Concatenate[S, P], R], Callable[Concatenate[S, P], Coroutine[Any, Any, R]]]:
+    """Make the sync and the async method of a model or a query set from its generator method ``_name``.
+
+    Unlike the cache's twins, these run on the storage that ``using`` names, and never run steps twice: steps call user code.
+    If a class overrides only the sync method, the async one calls that in a thread, as in Django. Each call checks for this,
+    because tests patch methods after their class was created.
+
+    Arguments:
+        alters_data: templates must not call the methods.
+    """
+    name = steps.__name__.removeprefix("_")
+    parameters = list(inspect.signature(steps).parameters)[1:]
+
+    def alias_in(args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+        if "using" not in parameters:
+            return None
+        return args[0] if args and parameters[0] == "using" else kwargs.get("using")
+
+    def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return self._own_storage(alias_in(args, kwargs))._run(steps(self, *args, **kwargs))
+
+    async def amethod(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if getattr(type(self), name) is not method and _lacks_async_version(type(self), name):
+            return await sync_to_async(getattr(self, name))(*args, **kwargs)
+        return await self._own_storage(alias_in(args, kwargs))._arun(steps(self, *args, **kwargs))
+
+    describe_twins(steps, name, method, amethod)
+    for twin in (method, amethod):
+        vars(twin)["alters_data"] = alters_data
+    return method, amethod
+
+
+def _lacks_async_version(cls: type, name: str) -> bool:
+    return any(name in vars(ancestor) and f"a{name}" not in vars(ancestor) for ancestor in cls.__mro__)
