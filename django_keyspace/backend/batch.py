@@ -119,18 +119,20 @@ class Batch:
         except StopIteration as stop:  # nothing to do: an empty get_many
             reply._result, reply.status = stop.value, Status.SUCCESS
         else:
-            if call[0] == "cas" and call[2][0] == "equal":
-                raise NotSupported(
-                    "cas() cannot compare serialized values inside a batch. Pass a revision instead. Nothing was sent."
-                )
-            if call[0] == "delete_range":
-                if call[4] is False:
+            match call:
+                case "cas", _, ("equal", _, _), _, _:
                     raise NotSupported(
-                        "prune is always atomic in a batch. Leave out atomic=False, or call it on the cache."
+                        "cas() cannot compare serialized values inside a batch. Pass a revision instead. "
+                        "Nothing was sent."
                     )
-                call = ("prune", *call[1:3])
-            if call[0] == "at":  # a batch as a whole is as fresh as its strictest part
-                call, reply._has_level = call[4], True
+                case "delete_range", database, prefix, _, atomic:
+                    if atomic is False:
+                        raise NotSupported(
+                            "prune is always atomic in a batch. Leave out atomic=False, or call it on the cache."
+                        )
+                    call = ("prune", database, prefix)
+                case "at", _, _, _, read:  # a batch as a whole is as fresh as its strictest part
+                    call, reply._has_level = read, True
             self._calls.append(call)
             self._sent.append(reply)
         self.replies.append(reply)

@@ -29,10 +29,10 @@ def _missing(arguments: tuple[Any, ...], error: KeyspaceError) -> Any:
 
 
 def _at(arguments: tuple[Any, ...], error: KeyspaceError) -> Any:
-    call = arguments[3]
-    if call[0] not in MISS_ANSWERS:
+    _, _, _, (name, *inner) = arguments
+    if name not in MISS_ANSWERS:
         raise error
-    return MISS_ANSWERS[call[0]](call[1:], error), 0, None, ""
+    return MISS_ANSWERS[name](tuple(inner), error), 0, None, ""
 
 
 def _answer(value: Any) -> Callable[[tuple[Any, ...], KeyspaceError], Any]:

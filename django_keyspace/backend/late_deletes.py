@@ -54,10 +54,10 @@ class LateDeletes:
 
     def delete_range(self, call: Call, failure: Failure) -> Steps[None]:
         """Carry out a ``delete_range``."""
+        _, database, prefix, matches, atomic = call
         if not (yield from self._needs_care()):
-            yield from delete_range(*call[1:])
+            yield from delete_range(database, prefix, matches, atomic)
             return
-        _, database, prefix, matches, _ = call
         scan = RangeScan(database, prefix, page_rows=SLICE_KEYS)
         for page in scan:
             keys = list(filter(matches, scan.take((yield page))))

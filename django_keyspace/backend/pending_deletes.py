@@ -25,7 +25,7 @@ from django_keyspace.backend.waiting_steps import pauses_s
 from django_keyspace.client.embedded import Engine
 from django_keyspace.conf import Config
 from django_keyspace.exceptions import KeyspaceError, LocalError, NoConnection, UnknownOutcome
-from django_keyspace.operations import BLOCKS, Call, named_keys, ops, presence_of, unwrap
+from django_keyspace.operations import Call, named_keys, ops
 from django_keyspace.operations.range_scans import SLICE_KEYS
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.clock import boot_ms
@@ -172,7 +172,9 @@ class InvalidatingEngine(EffectRunner):
     def _catch_up(self, call: Call) -> Steps[None]:
         """Send pending deletes before a call. Raises KeyspaceError if some that affect the call are left."""
         self._check_fork()
-        level, call = call[1] if call[0] == "at" else self._config.consistency, unwrap(call)
+        level = self._config.consistency
+        if call[0] == "at":
+            _, level, _, _, call = call
         is_read = call[0] in _READS
         if self._affects(call):
             if not (is_read and self._is_backlog_long):
@@ -302,30 +304,39 @@ def _outdated_by(call: Call, evictable: bool) -> Iterator[bytes | Call]:
     A non-evictable record may be the only copy, so it goes only if the call deletes its key unconditionally. A failed ``touch``
     or ``incr`` outdates nothing: deleting the key would free a lock or reset a rate limit.
     """
-    name = call[0]
-    if name in BLOCKS:
-        for inner in call[-1] if evictable or name == "batch" else ():
-            yield from _outdated_by(inner, evictable)
-    elif presence_of(call) == "absent" or (name == "cas" and call[2][0] == "absent"):
-        return  # it would not have changed an existing value, which may be another process's lock
-    elif name in ("delete", "remove") or (name == "set" and call[4] == 0) or (name == "touch" and call[3] == 0):
-        yield call[2]
-    elif name == "invalidate":
-        yield from call[2]
-    elif name == "delete_many" or (name == "set_many" and call[3] == 0):
-        yield from named_keys(call) or ()
-    elif not evictable or _renews(call):
-        return
-    elif name in ("set", "set_many", "append", "cas", "rename") or (name == "set_expiry" and call[3] == 0):
-        yield from named_keys(call) or ()
-    elif name in ("prune", "delete_range"):
-        yield "delete_range", call[1], call[2], call[3] if name == "delete_range" else None, None
-    elif name == "clear":
-        yield "clear", call[1], False
+    match call:
+        case ("batch" | "atomic") as name, *_, calls:
+            for inner in calls if evictable or name == "batch" else ():
+                yield from _outdated_by(inner, evictable)
+        case ("set", _, _, _, _, "absent", *_) | ("cas", _, ("absent", _), _, _):
+            pass  # it would not have changed an existing value, which may be another process's lock
+        case "invalidate", _, tag_keys:
+            yield from tag_keys
+        case _ if _deletes(call):
+            yield from named_keys(call) or ()
+        case _ if not evictable or _renews(call):
+            pass
+        case (("set" | "set_many" | "append" | "cas" | "rename"), *_) | ("set_expiry", _, _, 0):
+            yield from named_keys(call) or ()
+        case "prune", database, prefix:
+            yield "delete_range", database, prefix, None, None
+        case "delete_range", database, prefix, matches, _:
+            yield "delete_range", database, prefix, matches, None
+        case "clear", database, _:
+            yield "clear", database, False
+
+
+def _deletes(call: Call) -> bool:
+    """Return whether a call deletes its keys, if only by a timeout of 0."""
+    match call:
+        case ("set", _, _, _, expire, _, *_) | ("set_many", _, _, expire, *_) | ("touch", _, _, expire):
+            return bool(expire == 0)
+    return call[0] in ("delete", "remove", "delete_many")
 
 
 def _renews(call: Call) -> bool:
     """Return whether a call is a ``cas`` that only gives a value another timeout, as the holder of a lock does."""
-    if call[0] != "cas" or call[2][0] != "value" or call[3] is None or call[4] == 0:
-        return False
-    return bool(call[2][2:] == (call[3][0], call[3][2]))
+    match call:
+        case "cas", _, ("value", _, old_tag, old_payload), (tag, _, payload), expire:
+            return bool(expire != 0 and (old_tag, old_payload) == (tag, payload))
+    return False

@@ -10,6 +10,7 @@ For tags it accepts ``("invalidate", database, tag_keys)``, and ``Dependencies``
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from operator import itemgetter
@@ -40,8 +41,12 @@ _UNUSED_KEY: Final = b"\xff"
 
 _Expansion = tuple[list[Call], Callable[[list[Any]], Any]]
 """The operations for one call of a block, and the function that makes the call's answer from theirs."""
-_Forms = dict[object, set[tuple[int, bytes]]]
+_Forms = dict[object, set[tuple[Any, ...]]]
 _LAST: Final = itemgetter(-1)
+_key_of: Final[Callable[[Call], bytes]] = itemgetter(2)
+"""Returns the key of an operation on one key."""
+_condition_of: Final[Callable[[Call], Sequence[Any]]] = itemgetter(2)
+"""Returns the condition of a ``cas``."""
 
 
 def latest_records(database: int, keys: list[bytes], level: str = "safe") -> Steps[list[bytes | None]]:
@@ -70,8 +75,8 @@ class Planner:
 
     def steps(self, call: Call) -> Steps[Any]:
         """Return the steps that carry out a call and return its answer."""
-        name = call[0]
-        if type(call[-1]) is Dependencies:
+        name, last_argument = call[0], call[-1]
+        if type(last_argument) is Dependencies:
             return self._tagged_write(call)
         if name == "invalidate":
             return tag_store.invalidate(*call[1:])
@@ -106,14 +111,18 @@ class Planner:
 
     def _with_tags(self, call: Call) -> Steps[Call]:
         """Return a write whose values carry its ``Dependencies``."""
-        if type(call[-1]) is not Dependencies:
+        dependencies = call[-1]
+        if type(dependencies) is not Dependencies:
             return call
-        pairs = call[2] if call[0] == "set_many" else [call[2:4]]
+        limit_bytes = self._codec.limit_bytes
+        if call[0] == "set":
+            _, database, key, value, expire, presence, _ = call
+            (value,) = yield from tag_store.with_tags(database, [value], dependencies, limit_bytes)
+            return "set", database, key, value, expire, presence
+        _, database, pairs, expire, _ = call
         keys, values = zip(*pairs, strict=True)
-        tagged = yield from tag_store.with_tags(self._database, values, call[-1], self._codec.limit_bytes)
-        if call[0] == "set_many":
-            return (*call[:2], list(zip(keys, tagged, strict=True)), *call[3:-1])
-        return (*call[:3], tagged[0], *call[4:-1])
+        tagged = yield from tag_store.with_tags(database, values, dependencies, limit_bytes)
+        return "set_many", database, list(zip(keys, tagged, strict=True)), expire
 
     def _script(self, call: Call) -> Steps[Any]:
         if cull := self._cull([_UNUSED_KEY]):  # the script's keys are not known beforehand
@@ -135,7 +144,7 @@ class Planner:
         return kept
 
     def _discard_and_write(self, call: Call) -> Steps[Any]:
-        yield from self._discard_unreadable([call[2]])
+        yield from self._discard_unreadable([_key_of(call)])
         return (yield from self._write(call))
 
     def _write_or_discard(self, call: Call) -> Steps[Any]:
@@ -144,19 +153,21 @@ class Planner:
             answer = yield from self._write(call)
         except (NotANumber, WrongType):
             return (yield from self._discard_and_write(call))
-        if answer is False and not (yield from self._discard_unreadable([call[2]])):
+        if answer is False and not (yield from self._discard_unreadable([_key_of(call)])):
             return (yield from self._write(call))
         return answer
 
     def _ttl(self, call: Call) -> Steps[int | None]:
-        (record,) = yield from latest_records(self._database, [call[2]], self._level)
+        _, database, key = call
+        (record,) = yield from latest_records(database, [key], self._level)
         return None if record is not None and self._codec.counts_as_missing(record) else (yield call)
 
     def _cas(self, call: Call) -> Steps[tuple[bool, bytes | None]]:
         """Compare in the store if it can. Otherwise compare here, and swap if the record is still the same."""
         _, database, condition, value, expire = call
-        swapped, key = False, condition[1]
-        if condition[0] == "equal":
+        kind, key = condition[:2]
+        swapped = False
+        if kind == "equal":
             (record,) = yield from latest_records(database, [key])
         else:
             swapped, record = yield from self._write(call)
@@ -169,43 +180,43 @@ class Planner:
         return swapped, record
 
     def _holds(self, condition: Sequence[Any], record: bytes | None) -> bool:
-        if condition[0] == "absent":
-            return self._codec.counts_as_missing(record)
-        if record is None or condition[0] == "revision":
-            return False
-        if condition[0] == "value":
-            return (
-                self._codec.content(_value_of(inner_record(record) if type(record) is Current else record))
-                == condition[2:]
-            )
-        try:
-            return bool(self._codec.decode(record) == condition[2])
-        except Unreadable:
-            return False
+        match condition:
+            case "absent", _:
+                return self._codec.counts_as_missing(record)
+            case "value", _, tag, payload if record is not None:
+                value = _value_of(inner_record(record) if type(record) is Current else record)
+                return self._codec.content(value) == (tag, payload)
+            case "equal", _, expected if record is not None:
+                with contextlib.suppress(Unreadable):
+                    return bool(self._codec.decode(record) == expected)
+        return False
 
     # ------------------------------------------------------------------------------------------- blocks
 
     def _block(self, block: Call) -> Steps[Any]:
         """A block cannot react to an answer, so the records on which it depends are read first."""
+        is_atomic, given = block[0] == "atomic", block[-1]
         calls = []
-        for call in block[-1]:
+        for call in given:
             calls.append((yield from self._with_tags(call)))
-        conditions = [condition for _, condition in block[1]] if block[0] == "atomic" else []
-        swaps = [call[2] for call in calls if call[0] == "cas"]
-        keys = {condition[1] for condition in conditions + swaps if condition[0] != "revision"}
-        keys.update(call[2] for call in calls if _depends_on_record(call))
+        conditions = _conditions_of(block) if is_atomic else []
+        swaps = [_condition_of(call) for call in calls if call[0] == "cas"]
+        keys = {key for kind, key, *_ in conditions + swaps if kind != "revision"}
+        keys.update(_key_of(call) for call in calls if _depends_on_record(call))
         records = yield from self._discard_unreadable(list(keys))
         # The tags and payloads that each compared value has now, or may get within the block.
-        forms: _Forms = {swap[2:]: {swap[2:]} for swap in swaps if swap[0] == "value"}
+        compared = [tuple(content) for kind, _, *content in swaps if kind == "value"]
+        forms: _Forms = {content: {content} for content in compared}
         if forms:
             for value in (*map(_value_of, records.values()), *_written_values(calls)):
-                forms.get(self._content(value), set()).add((value[0], value[2]))
+                tag, _, payload = value
+                forms.get(self._content(value), set()).add((tag, payload))
         expansions = [self._expand(call, forms) for call in calls]
         operations = [operation for parts, _ in expansions for operation in parts]
-        if block[0] == "batch":
+        if not is_atomic:
             answers = iter((yield from self._checked(("batch", operations))))
             return [_merged(merge, list(islice(answers, len(parts)))) for parts, merge in expansions]
-        stored = [(self._database, self._as_stored(condition, records.get(condition[1]))) for condition in conditions]
+        stored = [(self._database, self._as_stored(condition, records)) for condition in conditions]
         done, results = yield from self._checked(("atomic", stored, operations))
         if not done:
             return done, results
@@ -217,22 +228,26 @@ class Planner:
 
     def _content(self, value: Value) -> tuple[int, bytes] | None:
         """Return what a native value is compared by, also if it has tags."""
-        record = pack_header(value[0], value[1], 0, 0, 0, 0) + value[2] if value[0] == PLACEHOLDER else None
+        tag, flags, payload = value
+        record = pack_header(tag, flags, 0, 0, 0, 0) + payload if tag == PLACEHOLDER else None
         return self._codec.content(_value_of(inner_record(record)) if record and is_tagged(record) else value)
 
-    def _as_stored(self, condition: Sequence[Any], record: bytes | None) -> Sequence[Any]:
-        if condition[0] == "value" and record is not None and self._holds(condition, record):
-            return (*condition[:2], record[0], record[HEADER_BYTES:])
+    def _as_stored(self, condition: Sequence[Any], records: dict[bytes, bytes]) -> Sequence[Any]:
+        kind, key = condition[:2]
+        if kind == "value" and key in records and self._holds(condition, records[key]):
+            tag, _, payload = _value_of(records[key])
+            return "value", key, tag, payload
         return condition
 
     def _expand(self, call: Call, forms: _Forms) -> _Expansion:
-        if call[0] == "ttl":
-            is_missing = self._codec.counts_as_missing
-            return [("get", *call[1:]), call], lambda answers: None if is_missing(answers[0]) else answers[1]
-        if call[0] == "cas" and call[2][0] == "value":
-            # A second swap can only succeed if the new value equals the old one.
-            swaps = [(*call[:2], (*call[2][:2], *form), *call[3:]) for form in forms[call[2][2:]]]
-            return swaps, lambda answers: max(answers, key=itemgetter(0))
+        match call:
+            case "ttl", database, key:
+                is_missing = self._codec.counts_as_missing
+                return [("get", database, key), call], lambda answers: None if is_missing(answers[0]) else answers[1]
+            case "cas", database, ("value", key, tag, payload), value, expire:
+                # A second swap can only succeed if the new value equals the old one.
+                swaps = [("cas", database, ("value", key, *form), value, expire) for form in forms[tag, payload]]
+                return swaps, lambda answers: max(answers, key=itemgetter(0))
         cull = self._cull(created_keys(call)) if self._entry_limit else None
         if cull is None:
             return [call], _LAST
@@ -243,7 +258,13 @@ class Planner:
 
 def _depends_on_record(call: Call) -> bool:
     """Return whether a write other than ``cas`` acts differently if its key exists."""
-    return presence_of(call) != "always" if call[0] == "set" else call[0] in _UPDATES or call[0] in ("touch", "rename")
+    name = call[0]
+    return presence_of(call) != "always" if name == "set" else name in _UPDATES or name in ("touch", "rename")
+
+
+def _conditions_of(atomic: Call) -> list[Sequence[Any]]:
+    _, conditions, _ = atomic
+    return [condition for _, condition in conditions]
 
 
 def _value_of(record: bytes) -> Value:
@@ -252,10 +273,11 @@ def _value_of(record: bytes) -> Value:
 
 def _written_values(calls: Sequence[Call]) -> Iterator[Value]:
     for call in calls:
-        if call[0] == "set_many":
-            yield from (value for _, value in call[2])
-        elif call[0] in ("set", "cas") and call[3] is not None:
-            yield call[3]
+        match call:
+            case "set_many", _, pairs, _:
+                yield from (value for _, value in pairs)
+            case "set" | "cas", _, _, value, *_ if value is not None:
+                yield value
 
 
 def _last_result(answers: Sequence[tuple[str, Any]]) -> Any:

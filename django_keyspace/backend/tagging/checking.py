@@ -42,7 +42,8 @@ def checked(database: int, call: Call, answer: Any, level: str = "safe") -> Step
     Arguments:
         level: at which the answer was read. A computation gets a safe check, or it could cache a lagging node's value.
     """
-    level = call[1] if call[0] == "at" else level
+    if call[0] == "at":
+        _, level, *_ = call
     trusts_marks = level in ("safe", REQUEST) or computations.current() is None
     keys: dict[bytes, bytes | None] = {}
 
@@ -85,15 +86,19 @@ def _replaced(call: Call, answer: Any, replace: _Replace) -> Any:
         return [replace(record) if record and record[0] == PLACEHOLDER else record for record in answer]
     if name == "cas":
         return answer[0], _replaced(("get",), answer[1], replace)
-    if name == "list" and call[-1]:
-        return [(key, _replaced(("get",), record, replace)) for key, record in answer[0]], answer[1]
-    if name == "at":
-        return _replaced(call[4], answer[0], replace), *answer[1:]
-    if name == "batch":
-        rows = zip(call[1], answer, strict=True)
-        return [(word, _in_block(inner, result, replace) if word == "ok" else result) for inner, (word, result) in rows]
-    if name == "atomic" and answer[0]:
-        return True, [_in_block(inner, result, replace) for inner, result in zip(call[2], answer[1], strict=True)]
+    match call:
+        case "list", *_, with_values if with_values:
+            rows, more = answer
+            return [(key, _replaced(("get",), record, replace)) for key, record in rows], more
+        case "at", _, _, _, read:
+            return _replaced(read, answer[0], replace), *answer[1:]
+        case "batch", calls:
+            return [
+                (status, _in_block(inner, result, replace) if status == "ok" else result)
+                for inner, (status, result) in zip(calls, answer, strict=True)
+            ]
+        case "atomic", _, calls if answer[0]:
+            return True, [_in_block(inner, result, replace) for inner, result in zip(calls, answer[1], strict=True)]
     return answer
 
 

@@ -59,7 +59,9 @@ class MoveTracker:
         """
         self._bytes += len(rows) * (len(rows[-1][0]) + len(rows[-1][1])) if rows else 0
         if call[0] == "list":
-            call = (*call[:6], min(len(rows) * 5 // 4 + _SPARE_ROWS, PAGE_ROWS_MAX), True)
+            _, database, prefix, start_key, skip, forward, _, _ = call
+            row_limit = min(len(rows) * 5 // 4 + _SPARE_ROWS, PAGE_ROWS_MAX)
+            call = ("list", database, prefix, start_key, skip, forward, row_limit, True)
         self._pages.append((call, end))
 
     def missed(self, where: Term, seen: Container[bytes]) -> Steps[list[Found]]:
@@ -95,11 +97,13 @@ class MoveTracker:
             if status != "ok":
                 return None
             if call[0] == "list":
-                (rows, more), forward = answer, call[5]
+                *_, forward, _, _ = call
+                rows, more = answer
                 if more and (end is None or (rows[-1][0] < end if forward else rows[-1][0] > end)):
                     return None
             else:
-                rows = zip(call[2], answer, strict=True)
+                _, _, read_keys = call
+                rows = zip(read_keys, answer, strict=True)
             keys += [key[len(prefix) :] if key.startswith(prefix) else row[HEADER_BYTES:] for key, row in rows if row]
         return keys
 
