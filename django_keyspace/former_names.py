@@ -112,6 +112,7 @@ MODULES: Final = {
     "kv.planner": "kv.queries.planner",
     "kv.queryset_reads": "kv.queryset",
     "kv.queryset_writes": "kv.queryset",
+    "kv.steps": "kv.twins",
     "kv.storage": "kv.persistence.storage",
     "kyoto.tycoon_bulk": "kyoto.tycoon",
     "kyoto.tyrant_misc": "store.kyoto.misc",

@@ -1,4 +1,4 @@
-"""Asks a node for event loops: one connection per running loop, shared by all of its tasks.
+"""The connections of event loops to one node: one per running loop, shared by all of its tasks.
 
 Requests that are made in one turn of the loop leave in one system call, answers are matched by id. The connection
 belongs to its loop: it is closed when the loop shuts down its asynchronous generators (as ``asyncio.run`` and asgiref
@@ -10,19 +10,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import weakref
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from time import monotonic
-from typing import Any, cast
+from typing import Any
 
 from django_keyspace.client.async_connection import LoopConnection, connected_socket
-from django_keyspace.client.deduplication import Request, Sessions
+from django_keyspace.client.deduplication import Sessions
 from django_keyspace.client.errors import connection_broke, socket_errors, time_is_over
-from django_keyspace.client.retries import Ask, Pause, SingleNode, Steps
-from django_keyspace.client.retry_limits import Answer, Failure, Link, shape_result
+from django_keyspace.client.retries import Ask, Pause, Steps
+from django_keyspace.client.retry_limits import Answer, Failure, Link
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.operations import CHANGES
 from django_keyspace.protocol.addresses import Endpoint
-from django_keyspace.protocol.frames import OK
 from django_keyspace.protocol.security import Security
 
 
@@ -46,8 +44,7 @@ class LoopConnections:
 
     Arguments:
         endpoint: the node.
-        timeout_ms: how long a call may take in all.
-        leader_timeout_ms: how long a call looks for a node; see :class:`SingleNode`.
+        timeout_ms: how long a first attempt may take.
         security: what to show to nodes, and to want of them.
         sessions: those of the engine.
         make_link: begins what is said on a connection.
@@ -57,7 +54,6 @@ class LoopConnections:
         self,
         endpoint: Endpoint,
         timeout_ms: int,
-        leader_timeout_ms: int | None,
         security: Security,
         sessions: Sessions,
         make_link: Callable[[Endpoint], Link],
@@ -67,8 +63,6 @@ class LoopConnections:
         self._security = security
         self._timeout_ms = timeout_ms
         self._timeout_s = timeout_ms / 1000
-        self._retries = SingleNode(endpoint, timeout_ms, leader_timeout_ms)
-        self._breaker = self._retries.breaker
         self._sessions = sessions
         self._forget()
 
@@ -78,42 +72,6 @@ class LoopConnections:
         self._recent: LoopConnection | None = None  # of the loop that has asked last: no look-up for it
         self._connecting: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Task[LoopConnection]]
         self._connecting = weakref.WeakKeyDictionary()
-
-    async def execute(self, name: str, arguments: Sequence[Any]) -> Any:
-        """Do an operation.
-
-        Arguments:
-            name: the operation.
-            arguments: its arguments.
-        Returns:
-            Its result.
-        Raises:
-            KeyspaceError: what the node said, or why it could not be asked in time.
-        """
-        loop = asyncio.get_running_loop()
-        deadline_at_s = loop.time() + self._timeout_s
-        connection = self._recent
-        if connection is None or connection.loop is not loop:
-            connection = self._recent = self._connections.get(loop)
-        if connection is not None and (not connection.usable or connection.is_paused or self._breaker.failures):
-            connection = None
-        # A read that is answered at the first attempt needs no object of its own.
-        request = Request(self._sessions, name, arguments) if name in CHANGES or connection is None else None
-        answer: Answer | Failure | None = None
-        try:
-            if connection is not None:
-                sent_name, sent = (name, arguments) if request is None else request.parts()
-                answer = await connection.call(sent_name, sent, deadline_at_s)
-                if type(answer) is tuple and answer[1] == OK:
-                    return shape_result(name, arguments, answer[2])
-            request = request or Request(self._sessions, name, arguments)
-            failure = request.refused(answer[1], answer[2]) if type(answer) is tuple else cast("Failure | None", answer)
-            now_s = monotonic()
-            steps = self._retries.steps(request, failure, now_s, now_s + deadline_at_s - loop.time())
-            return await acarry_out(steps, self.ask)
-        finally:
-            if request is not None:
-                request.end()
 
     async def ask(self, ask: Ask) -> Answer | Failure:
         """Make one attempt.

@@ -1,7 +1,7 @@
 """Carries out operations on nodes: :class:`RemoteEngine`, one per location and process.
 
-The sockets are in ``sync_pool.py`` and ``async_pool.py``; what is said on them, and what is done when that fails, is in
-``retry_limits.py``.
+``single_node_calls.py`` and ``cluster_calls.py`` send the calls, over the connections of ``sync_pool.py`` and ``async_pool.py``.
+``retries.py`` decides what follows a failure.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from django_keyspace.client.cluster_calls import BlockingCluster, LoopCluster
 from django_keyspace.client.deduplication import Sessions, error_of_answer
 from django_keyspace.client.errors import ClusterMet
 from django_keyspace.client.request_splitting import TOO_LARGE, in_parts
-from django_keyspace.client.retries import attempt_s
+from django_keyspace.client.retries import SingleNode, attempt_s
 from django_keyspace.client.retry_limits import TIMEOUT_MS_DEFAULT, Link, require_single
+from django_keyspace.client.single_node_calls import BlockingSingleNode, LoopSingleNode
 from django_keyspace.client.sync_connection import BlockingConnection
 from django_keyspace.client.sync_pool import BlockingPool
 from django_keyspace.client.topology import Cluster
@@ -69,14 +70,15 @@ class RemoteEngine(Steppable):
         self._cluster: Cluster | None = None
         self._ways: dict[str, _Ways] = {}
         self._hello: NodeHello | None = None
-        self._blocking: BlockingPool | BlockingCluster
-        self._loops: LoopConnections | LoopCluster
+        self._blocking: BlockingSingleNode | BlockingCluster
+        self._loops: LoopSingleNode | LoopCluster
         if len(self.endpoints) > 1:
             self._become_cluster()
         else:
             make_link = partial(Link, meet=self._meet_single, secret=security.secret)
-            settings = (self.endpoints[0], timeout_ms, leader_timeout_ms, security, self._sessions, make_link)
-            self._blocking, self._loops = BlockingPool(*settings), LoopConnections(*settings)
+            retries = partial(SingleNode, self.endpoints[0], timeout_ms, leader_timeout_ms)  # each with its own breaker
+            self._blocking = BlockingSingleNode(retries(), security, self._sessions, make_link)
+            self._loops = LoopSingleNode(retries(), security, self._sessions, make_link)
         self.read = self.write = self.execute
 
     def _meet_single(self, endpoint: Endpoint, node: NodeHello) -> None:
@@ -104,10 +106,10 @@ class RemoteEngine(Steppable):
             return Link(endpoint, meet=meet, secret=security.secret, wants_index=True)
 
         def make_pool(endpoint: Endpoint) -> BlockingPool:
-            return BlockingPool(endpoint, attempt_ms, None, security, sessions, make_link)
+            return BlockingPool(endpoint, attempt_ms, security, sessions, make_link)
 
         def make_loops(endpoint: Endpoint) -> LoopConnections:
-            return LoopConnections(endpoint, attempt_ms, None, security, sessions, make_link)
+            return LoopConnections(endpoint, attempt_ms, security, sessions, make_link)
 
         return (
             cluster,
@@ -178,7 +180,7 @@ class RemoteEngine(Steppable):
 
     def allow_probe(self) -> None:
         """Let the next blocking call try the nodes, even if the circuit breaker is open."""
-        if isinstance(self._blocking, BlockingPool):
+        if isinstance(self._blocking, BlockingSingleNode):
             self._blocking.allow_probe()
         elif self._cluster is not None:
             self._cluster.allow_probe()

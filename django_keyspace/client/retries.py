@@ -21,8 +21,8 @@ from typing import Any, Final, NamedTuple, cast
 from django_keyspace.client.circuit_breaker import Breaker
 from django_keyspace.client.consistency import note_seen, seen_index
 from django_keyspace.client.deduplication import Request
-from django_keyspace.client.errors import unknown_outcome
-from django_keyspace.client.retry_limits import ATTEMPTS_MAX, Answer, Attempts, Failure, RetryLimits, shape_result
+from django_keyspace.client.errors import time_is_over, unknown_outcome
+from django_keyspace.client.retry_limits import ATTEMPTS_MAX, Answer, Failure, RetryLimits, shape_result
 from django_keyspace.client.topology import Cluster
 from django_keyspace.exceptions import (
     DeadlineExceeded,
@@ -56,6 +56,8 @@ _OTHER_WAYS: Final = frozenset({"members", "script"})
 _NO_LEADER_HERE: Final = (NotLeader, NoLeader)
 _ROUNDS_PER_PAUSE: Final = 5
 _SCRIPT_S: Final = 2.0
+_LAST_PAUSE_MS: Final = 20
+"""A write that may be done is asked for until less than this is left of its time."""
 
 
 class Ask(NamedTuple):
@@ -98,6 +100,117 @@ def attempt_s(timeout_ms: int) -> float:
     return min(max(timeout_s / 4, ATTEMPT_S_LEAST), ATTEMPT_S_MOST, timeout_s / 2)
 
 
+class Attempts(RetryLimits):
+    """Decides what follows each failed attempt of a call that only one node can do.
+
+    A call that had no effect is tried a few times, while there is time. A write that may be done is sent again until there is
+    an answer or the time is over.
+
+    Arguments:
+        name: the operation.
+        endpoint: the node.
+        deadline_at_s: when the call's time is over, on the driver's monotonic clock.
+        timeout_ms: how long that was in the beginning.
+        leader_timeout_ms: how long to look for a node that takes the call, without one all the while. None: a few tries,
+            however long they take.
+        jitter: gives a random number from 0 to 1.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        endpoint: Endpoint,
+        deadline_at_s: float,
+        timeout_ms: int,
+        leader_timeout_ms: int | None = None,
+        jitter: Callable[[], float] = random.random,
+    ) -> None:
+        super().__init__(deadline_at_s - timeout_ms / 1000, timeout_ms, leader_timeout_ms, jitter)
+        self.deadline_at_s = deadline_at_s
+        self.name = name
+        self.endpoint = endpoint
+        self._is_silent = False
+        self._pauses = 0
+        self._reason: KeyspaceError | None = None
+
+    @property
+    def connect_by_s(self) -> float:
+        """Return the time by which a connection must be established, on the driver's clock."""
+        return self.deadline_at_s if self._is_silent else super().connect_by_s
+
+    def after(self, failure: Failure, now_s: float, *, has_session: bool = False) -> float:
+        """Decide what follows a failed attempt.
+
+        Arguments:
+            failure: what happened.
+            now_s: the driver's monotonic clock.
+            has_session: whether the attempt had a session and a sequence.
+        Returns:
+            Seconds to wait before the next attempt.
+        Raises:
+            KeyspaceError: there is to be no other attempt; this is the call's error.
+        """
+        error = failure.error
+        # A node that was there and that lets a new connection wait as well is there, too.
+        self._is_silent = failure.is_silent or (self._is_silent and isinstance(error, DeadlineExceeded))
+        if isinstance(error, TransportError):
+            error.reached = failure.reached or self._is_silent
+        self._note_sent(self.name, self.endpoint, failure, has_session)
+        if not self.may_be_done:
+            return self._wait_s(failure, now_s)
+        if isinstance(error, SessionExpired):
+            raise unknown_outcome(self.name, self.endpoint, error) from error
+        try:
+            return self._wait_s(failure, now_s)
+        except KeyspaceError as last:
+            raise unknown_outcome(self.name, self.endpoint, last) from last
+
+    def _wait_s(self, failure: Failure, now_s: float) -> float:
+        """Seconds until the next attempt; raises the error if there is to be none."""
+        error = failure.error
+        if not isinstance(error, DeadlineExceeded):
+            self._reason = error  # says more than that the last attempt had too little time
+        if not isinstance(error, TransportError) or isinstance(error, ProtocolError | TooStale):
+            raise error
+        if failure.reached:
+            self._alone_since_s = now_s  # there was a node until now
+        elif now_s >= self.connect_by_s < self.deadline_at_s:
+            raise self._no_leader(error)
+        if isinstance(error, DeadlineExceeded) or now_s >= self.deadline_at_s:
+            raise self._over(error)
+        self._failed += 1
+        if self._gives_up(error):
+            raise error
+        if failure.sent and isinstance(error, NoConnection) and self._failed <= ATTEMPTS_MAX:
+            return 0.0  # a connection broke: a new one may well work
+        delay_s = self._pause_s(self._pauses)
+        self._pauses += 1
+        if self._leader_timeout_ms is not None:
+            return min(delay_s, self.connect_by_s - now_s)
+        if self.may_be_done and self.deadline_at_s - now_s > _LAST_PAUSE_MS / 1000:
+            return min(delay_s, (self.deadline_at_s - now_s) / 2)
+        if now_s + delay_s >= self.deadline_at_s:
+            raise error
+        return delay_s
+
+    def _gives_up(self, error: TransportError) -> bool:
+        """Return True after enough attempts. A search for a leader, or for the outcome of a write, ends by time alone."""
+        patient = self.may_be_done or (self._leader_timeout_ms is not None and not isinstance(error, Overloaded))
+        return not patient and self._failed >= ATTEMPTS_MAX
+
+    def _over(self, error: TransportError) -> DeadlineExceeded:
+        """The error of a call whose time is over, and that has changed nothing."""
+        over = time_is_over(self.endpoint, self._timeout_ms, error)
+        over.reached = error.reached
+        return over
+
+    def _no_leader(self, error: TransportError) -> NoLeader:
+        return NoLeader(
+            f"No node accepted the call within {self._leader_timeout_ms:,} ms. Nothing was changed. "
+            f"Last error: {self._reason or error}"
+        )
+
+
 class SingleNode:
     """Retries the calls to a location with one node.
 
@@ -111,8 +224,8 @@ class SingleNode:
     """
 
     def __init__(self, endpoint: Endpoint, timeout_ms: int, leader_timeout_ms: int | None) -> None:
-        self._endpoint = endpoint
-        self._timeout_ms = timeout_ms
+        self.endpoint = endpoint
+        self.timeout_ms = timeout_ms
         self._leader_timeout_ms = leader_timeout_ms
         self.breaker = Breaker()
 
@@ -130,8 +243,8 @@ class SingleNode:
         breaker = self.breaker if self._leader_timeout_ms is None else None
         if breaker is not None and failure is None:  # otherwise the call was sent, and must say what became of it
             breaker.check(now_s)
-        endpoint = self._endpoint
-        attempts = Attempts(request.name, endpoint, deadline_at_s, self._timeout_ms, self._leader_timeout_ms)
+        endpoint = self.endpoint
+        attempts = Attempts(request.name, endpoint, deadline_at_s, self.timeout_ms, self._leader_timeout_ms)
         try:
             while True:
                 is_new = False

@@ -1,28 +1,17 @@
-"""Decides whether a call is retried after a failure, and restores the types of results.
-
-Does no I/O. ``retries.py`` asks :class:`Attempts` what follows a failure; ``protocol/link.py`` makes and reads the frames.
-"""
+"""The failures and limits that both retry policies of ``retries.py`` share, and the types of results. Sans-IO."""
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from django_keyspace.client.errors import ClusterMet, time_is_over, unknown_outcome
+from django_keyspace.client.errors import ClusterMet, unknown_outcome
 from django_keyspace.client.errors import connection_broke as connection_broke
 from django_keyspace.client.errors import no_connection as no_connection
 from django_keyspace.exceptions import (
-    DeadlineExceeded,
     KeyspaceError,
-    NoConnection,
-    NoLeader,
-    Overloaded,
     ProtocolError,
-    SessionExpired,
-    TooStale,
-    TransportError,
 )
 from django_keyspace.operations import CHANGES
 from django_keyspace.protocol.addresses import Endpoint
@@ -40,8 +29,6 @@ ATTEMPTS_MAX: Final = 4
 PAUSE_S_LEAST: Final = 0.01
 """Pause before the second try of a node, or of all nodes, that are not there; doubles with each further one."""
 PAUSE_S_MOST: Final = 0.2
-_LAST_PAUSE_MS: Final = 20
-"""A write that may be done is asked for until less than this is left of its time."""
 
 
 def require_single(endpoint: Endpoint, node: NodeHello) -> None:
@@ -116,117 +103,6 @@ class RetryLimits:
         return min(PAUSE_S_LEAST * 2 ** min(number, 10), PAUSE_S_MOST) * (0.5 + self._jitter())
 
 
-class Attempts(RetryLimits):
-    """Decides what follows each failed attempt of a call that only one node can do.
-
-    A call that had no effect is tried a few times, while there is time. A write that may be done is sent again until there is
-    an answer or the time is over.
-
-    Arguments:
-        name: the operation.
-        endpoint: the node.
-        deadline_at_s: when the call's time is over, on the driver's monotonic clock.
-        timeout_ms: how long that was in the beginning.
-        leader_timeout_ms: how long to look for a node that takes the call, without one all the while. None: a few tries,
-            however long they take.
-        jitter: gives a random number from 0 to 1.
-    """
-
-    def __init__(
-        self,
-        name: str,
-        endpoint: Endpoint,
-        deadline_at_s: float,
-        timeout_ms: int,
-        leader_timeout_ms: int | None = None,
-        jitter: Callable[[], float] = random.random,
-    ) -> None:
-        super().__init__(deadline_at_s - timeout_ms / 1000, timeout_ms, leader_timeout_ms, jitter)
-        self.deadline_at_s = deadline_at_s
-        self.name = name
-        self.endpoint = endpoint
-        self._is_silent = False
-        self._pauses = 0
-        self._reason: KeyspaceError | None = None
-
-    @property
-    def connect_by_s(self) -> float:
-        """Return the time by which a connection must be established, on the driver's clock."""
-        return self.deadline_at_s if self._is_silent else super().connect_by_s
-
-    def after(self, failure: Failure, now_s: float, *, has_session: bool = False) -> float:
-        """Decide what follows a failed attempt.
-
-        Arguments:
-            failure: what happened.
-            now_s: the driver's monotonic clock.
-            has_session: whether the attempt had a session and a sequence.
-        Returns:
-            Seconds to wait before the next attempt.
-        Raises:
-            KeyspaceError: there is to be no other attempt; this is the call's error.
-        """
-        error = failure.error
-        # A node that was there and that lets a new connection wait as well is there, too.
-        self._is_silent = failure.is_silent or (self._is_silent and isinstance(error, DeadlineExceeded))
-        if isinstance(error, TransportError):
-            error.reached = failure.reached or self._is_silent
-        self._note_sent(self.name, self.endpoint, failure, has_session)
-        if not self.may_be_done:
-            return self._wait_s(failure, now_s)
-        if isinstance(error, SessionExpired):
-            raise unknown_outcome(self.name, self.endpoint, error) from error
-        try:
-            return self._wait_s(failure, now_s)
-        except KeyspaceError as last:
-            raise unknown_outcome(self.name, self.endpoint, last) from last
-
-    def _wait_s(self, failure: Failure, now_s: float) -> float:
-        """Seconds until the next attempt; raises the error if there is to be none."""
-        error = failure.error
-        if not isinstance(error, DeadlineExceeded):
-            self._reason = error  # says more than that the last attempt had too little time
-        if not isinstance(error, TransportError) or isinstance(error, ProtocolError | TooStale):
-            raise error
-        if failure.reached:
-            self._alone_since_s = now_s  # there was a node until now
-        elif now_s >= self.connect_by_s < self.deadline_at_s:
-            raise self._no_leader(error)
-        if isinstance(error, DeadlineExceeded) or now_s >= self.deadline_at_s:
-            raise self._over(error)
-        self._failed += 1
-        if self._gives_up(error):
-            raise error
-        if failure.sent and isinstance(error, NoConnection) and self._failed <= ATTEMPTS_MAX:
-            return 0.0  # a connection broke: a new one may well work
-        delay_s = self._pause_s(self._pauses)
-        self._pauses += 1
-        if self._leader_timeout_ms is not None:
-            return min(delay_s, self.connect_by_s - now_s)
-        if self.may_be_done and self.deadline_at_s - now_s > _LAST_PAUSE_MS / 1000:
-            return min(delay_s, (self.deadline_at_s - now_s) / 2)
-        if now_s + delay_s >= self.deadline_at_s:
-            raise error
-        return delay_s
-
-    def _gives_up(self, error: TransportError) -> bool:
-        """Return True after enough attempts. A search for a leader, or for the outcome of a write, ends by time alone."""
-        patient = self.may_be_done or (self._leader_timeout_ms is not None and not isinstance(error, Overloaded))
-        return not patient and self._failed >= ATTEMPTS_MAX
-
-    def _over(self, error: TransportError) -> DeadlineExceeded:
-        """The error of a call whose time is over, and that has changed nothing."""
-        over = time_is_over(self.endpoint, self._timeout_ms, error)
-        over.reached = error.reached
-        return over
-
-    def _no_leader(self, error: TransportError) -> NoLeader:
-        return NoLeader(
-            f"No node accepted the call within {self._leader_timeout_ms:,} ms. Nothing was changed. "
-            f"Last error: {self._reason or error}"
-        )
-
-
 def shape_result(name: str, arguments: Sequence[Any], result: Any) -> Any:
     """Give a result the types that the store gives it: the wire makes every list a tuple.
 
@@ -270,7 +146,8 @@ def _shape_batch(arguments: Sequence[Any], result: Any) -> Any:
 
 def _shape_at(arguments: Sequence[Any], result: Any) -> Any:
     answer, index, age_ms, node = result
-    return _shape(arguments[3], answer), index, age_ms, node
+    _, _, _, read = arguments
+    return _shape(read, answer), index, age_ms, node
 
 
 def _shape_members(_arguments: Sequence[Any], result: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Asks a node for threads: a pool of connections per process, for any number of them.
+"""A pool of connections to one node, shared by the threads of a process.
 
 A call takes a connection out of the pool, sends, receives and puts it back: nobody else sees it meanwhile, so the pool
 needs no lock. A connection whose call did not end as it should is closed, never put back, so that a late answer can't
@@ -10,20 +10,18 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from time import monotonic, sleep
 from typing import Any, Final
 
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.process_id import process_id
-from django_keyspace.client.deduplication import Request, Sessions
-from django_keyspace.client.retries import Ask, Pause, SingleNode, Steps
-from django_keyspace.client.retry_limits import SHAPES, Answer, Failure, Link, shape_result
+from django_keyspace.client.deduplication import Sessions
+from django_keyspace.client.retries import Ask, Pause, Steps
+from django_keyspace.client.retry_limits import Answer, Failure, Link
 from django_keyspace.client.sync_connection import BlockingConnection as BlockingConnection
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.operations import CHANGES
 from django_keyspace.protocol.addresses import Endpoint
-from django_keyspace.protocol.frames import OK
 from django_keyspace.protocol.security import Security
 
 IDLE_CONNECTIONS_MAX: Final = 64
@@ -61,8 +59,7 @@ class BlockingPool:
 
     Arguments:
         endpoint: the node.
-        timeout_ms: how long a call may take in all.
-        leader_timeout_ms: how long a call looks for a node; see :class:`SingleNode`.
+        timeout_ms: how long a first attempt may take.
         security: what to show to nodes, and to want of them.
         sessions: those of the engine.
         make_link: begins what is said on a connection.
@@ -72,7 +69,6 @@ class BlockingPool:
         self,
         endpoint: Endpoint,
         timeout_ms: int,
-        leader_timeout_ms: int | None,
         security: Security,
         sessions: Sessions,
         make_link: Callable[[Endpoint], Link],
@@ -84,52 +80,7 @@ class BlockingPool:
         self._timeout_s = timeout_ms / 1000
         self._idle: deque[BlockingConnection] = deque()
         self._all: weakref.WeakSet[BlockingConnection] = weakref.WeakSet()
-        self._retries = SingleNode(endpoint, timeout_ms, leader_timeout_ms)
-        self._breaker = self._retries.breaker
         self._sessions = sessions
-
-    def execute(self, name: str, arguments: Sequence[Any]) -> Any:
-        """Do an operation.
-
-        Arguments:
-            name: the operation.
-            arguments: its arguments.
-        Returns:
-            Its result.
-        Raises:
-            KeyspaceError: what the node said, or why it could not be asked in time.
-        """
-        now_s = monotonic()
-        deadline_at_s = now_s + self._timeout_s
-        is_change = name in CHANGES
-        # While not all is well, calls go the longer way, which asks the breaker.
-        connection = self._take(is_change, now_s) if not self._breaker.failures else None
-        # A read that is answered at the first attempt needs no object of its own.
-        request = Request(self._sessions, name, arguments) if is_change or connection is None else None
-        answer: Answer | None = None
-        failure: Failure | None = None
-        try:
-            if connection is not None:
-                try:
-                    sent_name, sent = (name, arguments) if request is None else request.parts()
-                    answer = connection.exchange(sent_name, sent, deadline_at_s)
-                except (KeyspaceError, OSError) as error:
-                    failure = self._give_up(connection, error)
-                except BaseException:
-                    self._put_away(connection)
-                    raise
-                else:
-                    if connection.usable:
-                        connection.used_at_s = now_s
-                        self._idle.append(connection)
-                    if answer[1] == OK:
-                        return shape_result(name, arguments, answer[2]) if name in SHAPES else answer[2]
-            request = request or Request(self._sessions, name, arguments)
-            failure = failure if answer is None else request.refused(*answer[1:])
-            return carry_out(self._retries.steps(request, failure, monotonic(), deadline_at_s), self.ask)
-        finally:
-            if request is not None:
-                request.end()
 
     def _take(self, check_connection: bool, now_s: float) -> BlockingConnection | None:
         """A connection that seems to be good, or None if there is none left.
@@ -217,10 +168,6 @@ class BlockingPool:
         else:
             connection.used_at_s = monotonic()
             self._idle.append(connection)
-
-    def allow_probe(self) -> None:
-        """Let the next call pass the circuit breaker."""
-        self._breaker.allow_probe()
 
     def close(self) -> int:
         """Close the idle connections, and answer their number. Those in use are closed or kept by their calls."""

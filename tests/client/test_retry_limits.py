@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from django_keyspace.client.errors import closed_before_hello
 from django_keyspace.client.remote import RemoteEngine, remote_engine
+from django_keyspace.client.retries import Attempts
 from django_keyspace.client.retry_limits import (
     ATTEMPTS_MAX,
-    Attempts,
     Failure,
     Link,
     connection_broke,

@@ -1,0 +1,118 @@
+"""Carries out the calls to a location with one node, for threads and for event loops.
+
+Each class extends a connection pool with the retries of :class:`SingleNode`. The first attempt is written out, because nearly
+every call needs no other. ``cluster_calls.py`` is the counterpart for clusters.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from time import monotonic
+from typing import Any, cast
+
+from django_keyspace.client.async_pool import LoopConnections, acarry_out
+from django_keyspace.client.deduplication import Request, Sessions
+from django_keyspace.client.retries import SingleNode
+from django_keyspace.client.retry_limits import SHAPES, Answer, Failure, Link, shape_result
+from django_keyspace.client.sync_pool import BlockingPool, carry_out
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.operations import CHANGES
+from django_keyspace.protocol.addresses import Endpoint
+from django_keyspace.protocol.frames import OK
+from django_keyspace.protocol.security import Security
+
+
+class BlockingSingleNode(BlockingPool):
+    """Calls of threads."""
+
+    def __init__(
+        self,
+        retries: SingleNode,
+        security: Security,
+        sessions: Sessions,
+        make_link: Callable[[Endpoint], Link],
+    ) -> None:
+        super().__init__(retries.endpoint, retries.timeout_ms, security, sessions, make_link)
+        self._retries = retries
+        self._breaker = retries.breaker
+
+    def execute(self, name: str, arguments: Sequence[Any]) -> Any:
+        """Do an operation and return its result. Raises KeyspaceError."""
+        now_s = monotonic()
+        deadline_at_s = now_s + self._timeout_s
+        is_change = name in CHANGES
+        # While not all is well, calls go the longer way, which asks the breaker.
+        connection = self._take(is_change, now_s) if not self._breaker.failures else None
+        # A read that is answered at the first attempt needs no object of its own.
+        request = Request(self._sessions, name, arguments) if is_change or connection is None else None
+        answer: Answer | None = None
+        failure: Failure | None = None
+        try:
+            if connection is not None:
+                try:
+                    sent_name, sent = (name, arguments) if request is None else request.parts()
+                    answer = connection.exchange(sent_name, sent, deadline_at_s)
+                except (KeyspaceError, OSError) as error:
+                    failure = self._give_up(connection, error)
+                except BaseException:
+                    self._put_away(connection)
+                    raise
+                else:
+                    if connection.usable:
+                        connection.used_at_s = now_s
+                        self._idle.append(connection)
+                    if answer[1] == OK:
+                        return shape_result(name, arguments, answer[2]) if name in SHAPES else answer[2]
+            request = request or Request(self._sessions, name, arguments)
+            failure = failure if answer is None else request.refused(*answer[1:])
+            return carry_out(self._retries.steps(request, failure, monotonic(), deadline_at_s), self.ask)
+        finally:
+            if request is not None:
+                request.end()
+
+    def allow_probe(self) -> None:
+        """Let the next call pass the circuit breaker."""
+        self._breaker.allow_probe()
+
+
+class LoopSingleNode(LoopConnections):
+    """Calls of coroutines."""
+
+    def __init__(
+        self,
+        retries: SingleNode,
+        security: Security,
+        sessions: Sessions,
+        make_link: Callable[[Endpoint], Link],
+    ) -> None:
+        super().__init__(retries.endpoint, retries.timeout_ms, security, sessions, make_link)
+        self._retries = retries
+        self._breaker = retries.breaker
+
+    async def execute(self, name: str, arguments: Sequence[Any]) -> Any:
+        """Do an operation and return its result. Raises KeyspaceError."""
+        loop = asyncio.get_running_loop()
+        deadline_at_s = loop.time() + self._timeout_s
+        connection = self._recent
+        if connection is None or connection.loop is not loop:
+            connection = self._recent = self._connections.get(loop)
+        if connection is not None and (not connection.usable or connection.is_paused or self._breaker.failures):
+            connection = None
+        # A read that is answered at the first attempt needs no object of its own.
+        request = Request(self._sessions, name, arguments) if name in CHANGES or connection is None else None
+        answer: Answer | Failure | None = None
+        try:
+            if connection is not None:
+                sent_name, sent = (name, arguments) if request is None else request.parts()
+                answer = await connection.call(sent_name, sent, deadline_at_s)
+                if type(answer) is tuple and answer[1] == OK:
+                    return shape_result(name, arguments, answer[2])
+            request = request or Request(self._sessions, name, arguments)
+            failure = request.refused(answer[1], answer[2]) if type(answer) is tuple else cast("Failure | None", answer)
+            now_s = monotonic()
+            steps = self._retries.steps(request, failure, now_s, now_s + deadline_at_s - loop.time())
+            return await acarry_out(steps, self.ask)
+        finally:
+            if request is not None:
+                request.end()
