@@ -6,12 +6,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from functools import partial
 from time import monotonic
 from typing import Any
 
+from django_keyspace._platform import register_at_fork
 from django_keyspace._utils.units import checked_integer
 from django_keyspace.client import own_writes
 from django_keyspace.client.async_pool import LoopConnections
@@ -293,4 +293,4 @@ def _after_fork_in_child() -> None:
         engine.after_fork()
 
 
-os.register_at_fork(after_in_child=_after_fork_in_child)
+register_at_fork(after_in_child=_after_fork_in_child)
