@@ -87,7 +87,7 @@ class Client(Conversation):
         return self._master.global_timeout_ms
 
     def set_master_timeout(self, timeout: int) -> int | None:
-        """Set how long a call looks for a node that serves, in milliseconds. The default is 21,000. Returns 0."""
+        """Set how long a call searches for a serving node, in milliseconds. The default is 21,000. Returns 0."""
         return self._set_timeouts(master_ms=timeout)
 
     def get_master_timeout(self) -> int:
@@ -129,7 +129,7 @@ class Client(Conversation):
         return KEYSPACE_SUCCESS if self._master.is_reachable(node) else KEYSPACE_NOCONNECTION
 
     def distribute_dirty(self, dd: bool = True) -> int:
-        """Let dirty reads go to all nodes in turn, or (False, the default) to the leader if there is one. Returns 0."""
+        """Spread dirty reads over all nodes in turn, or (False, the initial setting) prefer the leader. Returns 0."""
         self._master.distributes_dirty = bool(dd)
         return KEYSPACE_SUCCESS
 
@@ -198,7 +198,8 @@ class Client(Conversation):
     def set_expiry(self, key: Text, exptime: int) -> Call:
         """Delete the key after ``exptime`` seconds, whatever its value is then. The key need not exist. Returns 0.
 
-        Writing, deleting or renaming the key does not stop it; :meth:`remove_expiry` does, and another call replaces it.
+        Writing, deleting or renaming the key does not cancel the expiry. :meth:`remove_expiry` does, and another call
+        replaces it.
 
         Arguments:
             exptime: seconds. Zero or less deletes the key at once.
@@ -238,7 +239,8 @@ class Client(Conversation):
 
         Arguments:
             prefix: the start of the keys; empty for all keys.
-            start_key: the whole key to start at, or after if it is missing. It is clamped to the range of the prefix.
+            start_key: the full key to start at; if it is missing, the listing starts at the next one. It is clamped to
+                the range of the prefix.
             count: the maximum number of keys; 0 for all.
             skip: leave out the first one.
             forward: False lists in descending order, from ``start_key`` or the last key.

@@ -51,7 +51,7 @@ def command(
 
     Arguments:
         kind: commands of different kinds cannot be in one batch.
-        convert: the method's return value, from the bytes of the command's value.
+        convert: converts the bytes of the command's value to the method's return value.
     """
 
     def decorate(
@@ -181,7 +181,7 @@ class BaseClient:
         return call
 
     def _begin_kind(self, batch: _Batch, kind: str) -> None:
-        """The first command of a batch decides which kind all others must be of."""
+        """Set the batch's kind from its first command. Raises :class:`InvalidArgument` if it holds another kind."""
         if batch.calls:
             raise InvalidArgument(
                 f"A batch of {batch.kind} cannot contain {kind}. The batch is unchanged. Submit or cancel it first."
@@ -239,7 +239,7 @@ class BaseClient:
     # ------------------------------------------------------------------------------------------- batches
 
     def begin(self) -> int:
-        """Begin a batch: commands are kept until :meth:`submit` sends them together, and return None meanwhile.
+        """Begin a batch: commands are queued until :meth:`submit` sends them together, and return None meanwhile.
 
         While a batch is open, ``result.command_status()`` says whether the last command was queued (``KEYSPACE_SUCCESS``) or
         refused (``KEYSPACE_API_ERROR``). A refused command leaves the batch unchanged. The first command decides whether the
@@ -290,7 +290,7 @@ class BaseClient:
         return int(statuses.transport)
 
     def cancel(self) -> int:
-        """Forget the batch; nothing is sent. Returns 0, or ``KEYSPACE_API_ERROR`` without a batch."""
+        """Discard the batch without sending it. Returns 0, or ``KEYSPACE_API_ERROR`` without a batch."""
         if self._batch is None:
             return self._misused("There is no batch to cancel. Call begin() first.")
         self._batch = None

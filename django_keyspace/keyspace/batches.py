@@ -26,7 +26,7 @@ from django_keyspace.protocol.frames import OK
 PIECE_CALLS: Final = 2_000
 PIECE_BYTES: Final = 4 * 1024 * 1024
 _RETURNS: Final = frozenset({"remove", "cas"})
-"""Writes whose answers have the old value in them, which may be large."""
+"""Writes whose answers contain the old value, which may be large."""
 _SENDS: Final = frozenset({"set", "cas"})
 _COMPRESSED_BYTES_MIN: Final = 8
 """No compressed payload is shorter."""
@@ -64,7 +64,7 @@ def is_pair(call: Call) -> bool:
 
 
 def _pieces(execute: Execute, calls: Sequence[Call], reads: bool) -> Iterator[Sequence[Call]]:
-    names = {call[0] if type(call[0]) is str else "" for call in calls}  # pairs have none
+    names = {call[0] if type(call[0]) is str else "" for call in calls}  # pairs have no name
     for begin in range(0, len(calls), PIECE_CALLS):
         piece = calls[begin : begin + PIECE_CALLS]
         if reads:

@@ -45,7 +45,7 @@ def to_bytes(name: str, text: Any) -> bytes:
 
 
 def to_key(name: str, key: Any) -> bytes:
-    """Return the bytes of a key, checked. Raises :class:`InvalidKey`."""
+    """Validate a key and return its bytes. Raises :class:`InvalidKey`."""
     try:
         data = to_bytes(name, key)
     except InvalidArgument as error:
@@ -55,7 +55,7 @@ def to_key(name: str, key: Any) -> bytes:
 
 
 def to_value(name: str, value: Any, limit_bytes: int) -> Value:
-    """Return the store's form of a value, checked. Raises :class:`InvalidArgument`."""
+    """Validate a value and return its stored form. Raises :class:`InvalidArgument`."""
     payload = to_bytes(name, value)
     if len(payload) > limit_bytes:
         raise value_too_large(len(payload), limit_bytes)
@@ -82,7 +82,7 @@ def plain_payload(record: bytes, limit_bytes: int) -> bytes:
 
     Raises:
         WrongType: it holds a Python object that was serialized, not text, bytes or a number.
-        DamagedStore: the record is not what was written.
+        DamagedStore: the record is corrupt.
     """
     header = unpack_header(record)
     tag, flags = header[0], header[1]
@@ -114,7 +114,7 @@ def _holds(record: bytes | None, payload: bytes, limit_bytes: int) -> bool:
 
 
 def missing(key: bytes) -> MissingKey:
-    """Return the error of a command whose key is not there."""
+    """Return the error for a missing key."""
     return MissingKey(f"The key {to_text(key)!r:.80} does not exist. Nothing was changed.")
 
 

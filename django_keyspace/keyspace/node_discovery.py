@@ -28,7 +28,7 @@ _PAUSE_S: Final = 0.1
 
 
 class Master:
-    """The folder or the nodes that take a client's commands.
+    """The folder or the nodes that serve a client's commands.
 
     Arguments:
         nodes: addresses of nodes, ``host:port`` each, or one folder.
@@ -37,7 +37,7 @@ class Master:
         ConfigurationError: an argument is invalid.
 
     Attributes:
-        limits: what arguments are checked against before they are sent.
+        limits: the limits that arguments are checked against before they are sent.
         global_timeout_ms: the total timeout of a call.
         master_timeout_ms: how much of that time may be spent looking for a node.
         distributes_dirty: whether dirty reads go to all nodes in turn.
@@ -66,14 +66,14 @@ class Master:
         self._options = options
 
     def execute(self, name: str, *arguments: Any) -> Any:
-        """Do an operation. Raises KeyspaceError only."""
+        """Run an operation. Raises only KeyspaceError."""
         engine = self._engine
         if engine is None:
             engine = self._engine = self._make_engine()
         return engine.execute(name, *arguments)
 
     def execute_dirty(self, name: str, *arguments: Any) -> Any:
-        """Do a read at any node: at all in turn, or at the leader if there is one. Raises KeyspaceError only."""
+        """Run a dirty read, on each node in turn or preferably on the leader. Raises only KeyspaceError."""
         if self.distributes_dirty:
             return self.execute("at", "dirty", 0, None, (name, *arguments))[0]
         engine = self._engine = self._engine or self._make_engine()
@@ -160,7 +160,7 @@ class Master:
         )
 
     def _connect(self) -> tuple[int, NodeHello]:
-        """Look for a node until the master timeout, or the global one, is over."""
+        """Search for a node until the master timeout or the global timeout expires."""
         indexes = range(len(self._endpoints)) if self._chosen is None else (self._chosen,)
         limit_ms = min(self.master_timeout_ms, self.global_timeout_ms)
         end_s = monotonic() + limit_ms / 1000

@@ -17,12 +17,12 @@ class Result:
     """The result of one call, or of a batch.
 
     Arguments:
-        statuses: of the call as a whole.
+        statuses: the statuses of the call as a whole.
         connectivity: the status to report if ``statuses`` has none.
         timeout: likewise, the timeout status.
         rows: the items to iterate over.
         read: converts an item of ``rows`` to status, key and value.
-        error: what went wrong, if something did.
+        error: the call's error, if any.
         of_batch: whether each row has a status of its own.
 
     Attributes:

@@ -1,6 +1,6 @@
 """Validates the arguments of kt's methods, and converts them for operations.
 
-Whatever is wrong is refused here, before anything is sent: "Nothing was changed" is true of every error of this file.
+Invalid arguments are refused here, before anything is sent, so none of these errors has changed any data.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def encode_keys(keys: Iterable[Any]) -> list[bytes]:
     try:
         encoded: list[bytes] = list(map(str.encode, keys))
     except (TypeError, UnicodeEncodeError):
-        return list(map(encode_key, keys))  # says which
+        return list(map(encode_key, keys))  # raises the error for the invalid key, or converts other types
     sizes = set(map(len, encoded))
     if sizes and not 0 < min(sizes) <= max(sizes) <= KEY_BYTES_MAX:
         return list(map(encode_key, keys))
@@ -80,7 +80,7 @@ def encode_keys(keys: Iterable[Any]) -> list[bytes]:
 
 
 def encode_prefix(name: str, prefix: Any) -> bytes:
-    """Return the bytes of a prefix or of a start of a range: as a key, but it may be empty."""
+    """Encode a prefix or the start of a range like a key, except that it may be empty."""
     return b"" if prefix in ("", b"") else encode_key(prefix)
 
 
@@ -98,8 +98,8 @@ def check_database(database: Any, databases: int) -> int:
     """Validate a database number.
 
     Arguments:
-        database: what the caller gave.
-        databases: how many there are, as far as known.
+        database: the caller's argument.
+        databases: the number of databases, as far as it is known.
     Raises:
         InvalidArgument: there is no such database. (Also kt's ProtocolError.)
     """
@@ -136,7 +136,7 @@ def expire_of_set(expire_time: Any) -> Expire:
 
 
 def expire_of_call(expire_time: Any) -> Expire:
-    """Convert the expiry of all other writes, where 0 means the end of this second, and fractions are cut off."""
+    """Convert the expiry of writes other than ``set``: 0 means the end of this second, and fractions are truncated."""
     if expire_time is None:
         return None
     if isinstance(expire_time, float) and expire_time - expire_time == 0:
@@ -154,7 +154,7 @@ def _whole(number: Any) -> Any:
 
 
 def check_limit(name: str, number: Any) -> int | None:
-    """Check the largest number of results. None and negative numbers, kt's own default, mean all of them.
+    """Validate a limit on the number of results. None, or a negative number as in kt, means no limit.
 
     Raises:
         InvalidArgument: it is not a whole number.
@@ -170,13 +170,13 @@ def check_positive(name: str, number: Any, least: int = 1) -> int:
     """Validate an integer of at least ``least``.
 
     Raises:
-        InvalidArgument: it is something else.
+        InvalidArgument: the value is not such an integer.
     """
     return checked_integer(name, _whole(number), least)
 
 
 def integer(name: str, number: Any) -> int:
-    """Return a 64-bit integer from an int, a float (cut off, as kt does) or decimal text.
+    """Return a 64-bit integer from an int, a float (truncated, as kt does) or decimal text.
 
     Raises:
         InvalidArgument: it is none of these, or NaN.
@@ -193,7 +193,7 @@ def integer(name: str, number: Any) -> int:
             NumberOverflow(f"{name} is beyond the signed 64-bit range: {number!r:.40}. Nothing was changed.")
         ) from None
     except ValueError:
-        pass  # text that is no number, NaN
+        pass  # non-numeric text, or NaN
     raise InvalidArgument(f"{name} must be an integer, not {number!r:.40}. Nothing was changed.")
 
 

@@ -1,7 +1,7 @@
 """The base class of KyotoTycoon and TokyoTyrant.
 
-A method that reads or writes makes one operation and hands it to the engine; all state is in the store. So a client may be
-used by any number of threads and forked children.
+A method that reads or writes builds an operation and hands it to the engine; all state is in the store. So a client may
+be used by any number of threads and forked children.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ class Client(Steppable):
         decode_keys: whether keys are returned as text; otherwise as bytes.
         timeout: seconds per call; None for 5.
         default_db: the database of calls that do not name one.
-        pickle_secret: what KT_PICKLE signs with; None for Django's SECRET_KEY.
+        pickle_secret: the key with which KT_PICKLE signs; None for Django's SECRET_KEY.
         options: how a folder's store is opened; a node's ``secret`` and ``tls``. ``connection_pool`` is accepted and changes
             nothing: connections are always pooled.
     Raises:
-        ImproperlyConfigured: something of this makes no sense.
+        ImproperlyConfigured: an argument is invalid.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class Client(Steppable):
     def open(self) -> bool:
         """Check that the store or node is reachable. Returns True, or False if the client is already open.
 
-        Calls connect by themselves: this only shows early that something is wrong.
+        Calls connect automatically, so this only reveals a problem early.
         """
         if self._is_open:
             return False
@@ -101,7 +101,7 @@ class Client(Steppable):
         """Do nothing: connections return to the pool after each call."""
 
     def close(self, allow_reuse: bool = True) -> bool | None:
-        """Close the connections to the node that are idle. The next call opens new ones.
+        """Close the idle connections to the node. The next call opens new ones.
 
         The store of a folder stays open: it belongs to the process, and other clients and caches use it too.
 
@@ -174,13 +174,13 @@ class Client(Steppable):
             try:
                 return list(map(bytes.decode, keys))
             except UnicodeDecodeError:
-                pass  # _user_key says which
+                pass  # _user_key reports the key that cannot be decoded
         return list(map(self._user_key, keys))
 
     # ------------------------------------------------------------------------------------------- one record
 
     def _value(self, value: Any, encode: bool) -> Value:
-        """Return a value as it is stored: serialized, or bytes that are the serialized form already."""
+        """Return a value in its stored form. Without ``encode``, it must be bytes that are already serialized."""
         return self._encode(value) if encode else self._serializer.encode_stored(value)
 
     def _stored(self, record: bytes) -> bytes:
@@ -259,7 +259,7 @@ class Client(Steppable):
         return (_BYTES if tag == addition[0] == _BYTES else _TEXT), addition[1], payload
 
     def _length(self, database: int, key: Any) -> int | None:
-        stored = self._get_bytes(database, key)  # not the operation length, which counts compressed bytes
+        stored = self._get_bytes(database, key)  # the operation ``length`` would count compressed bytes
         return None if stored is None else len(stored)
 
     # ------------------------------------------------------------------------------------------- many records
@@ -282,7 +282,7 @@ class Client(Steppable):
         records = self._get_records(database, full)
         decode = self._decode if decode_values else self._stored
         if self._decode_keys and set(map(type, keys)) == {str}:
-            answered: list[Any] = keys  # the keys as they were given are the keys as they are answered
+            answered: list[Any] = keys  # Fast path: the caller's keys need no decoding
         else:
             answered = self._user_keys(full)
         rows = zip(answered, records, strict=True)

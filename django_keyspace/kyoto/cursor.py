@@ -17,7 +17,7 @@ class Cursor:
     """A position in a database, created by ``client.cursor()``.
 
     Arguments:
-        client: whose serializer and keys it uses.
+        client: provides the serializer and the key encoding.
         database: the number of the database.
     """
 

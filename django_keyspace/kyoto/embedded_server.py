@@ -1,8 +1,8 @@
 """kt's embedded servers, which run a node as a subprocess.
 
-The process is started by ``django_keyspace.testing.RunningNode``. A thread waits for its end: if nobody has asked for it, it
-is started again on the same port and the same data, a few times per minute at most. The thread belongs to one run, and
-``stop()`` waits for it, so that a ``run()`` right afterwards has nothing to do with it.
+The process is started by ``django_keyspace.testing.RunningNode``. A monitor thread waits for it to exit. After an
+unexpected exit, the thread restarts it on the same port and data, at most a few times per minute. ``stop()`` joins that
+thread, so that it cannot interfere with a later ``run()``.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def node_flags(server_args: Sequence[str]) -> tuple[list[str], list[str]]:
     """Translate the arguments of an original server. Returns the node's flags and the databases.
 
     Arguments:
-        server_args: flags of ``ktserver`` or ``ttserver``, of our node (they begin with ``--``), and databases.
+        server_args: flags of ``ktserver`` or ``ttserver``, flags of the node (which begin with ``--``), and databases.
     Raises:
         ImproperlyConfigured: a flag is not known.
     """
@@ -155,7 +155,7 @@ class _Server(Generic[_Client]):
         self._databases = [os.fspath(name) for name in names] + more
         self._data = _data_folder(self._databases)
         self._flags = self._default_flags(flags)
-        client_options.pop("quiet", None)  # what the server writes is kept for error messages in any case
+        client_options.pop("quiet", None)  # the server's output is always kept for error messages
         self._client_options = {"serializer": serializer, **client_options}
         self._lock = threading.Lock()
         self._pid = process_id()
@@ -165,7 +165,7 @@ class _Server(Generic[_Client]):
         self._temporary: str | None = None
         make_serializer(
             serializer, VALUE_BYTES_MAX_DEFAULT, client_options.get("pickle_secret")
-        )  # if it is wrong, say so now
+        )  # fail early on an invalid serializer
 
     def _default_flags(self, flags: list[str]) -> list[str]:
         given = {flag.partition("=")[0] for flag in flags}
@@ -187,13 +187,13 @@ class _Server(Generic[_Client]):
 
     @property
     def pid(self) -> int | None:
-        """The server's process; None while it is not running."""
+        """The server's process id; None while it is not running."""
         node = self._node
         return node.pid if node is not None and self._is_ours() and node.is_running() else None
 
     @property
     def client(self) -> _Client:
-        """A client of the running server: always the same one.
+        """The client of the running server. Every access returns the same object.
 
         Raises:
             KyotoTycoonError: the server is not running.
@@ -206,7 +206,7 @@ class _Server(Generic[_Client]):
         """Start the server, and return True once it is reachable. If it is running, log a warning and return False.
 
         Raises:
-            KyotoTycoonError: it did not start; the message has what it said.
+            KyotoTycoonError: the server did not start. The message includes its output.
         """
         self._forget_if_forked()
         with self._lock:
@@ -281,9 +281,9 @@ class _Server(Generic[_Client]):
         return self._pid == process_id()
 
     def _forget_if_forked(self) -> None:
-        """In a forked child, the server is the parent's."""
+        """Forget the server in a forked child, since it belongs to the parent."""
         if not self._is_ours():
-            self._pid, self._lock = process_id(), threading.Lock()  # the old one may be held by a thread of the parent
+            self._pid, self._lock = process_id(), threading.Lock()  # a thread of the parent may hold the old lock
             self._node = self._monitor = self._client = self._temporary = None
 
     def _remove_temporary(self) -> None:
@@ -294,7 +294,7 @@ class _Server(Generic[_Client]):
 
 def _data_folder(databases: Sequence[str]) -> str | None:
     """Return the folder of a server with these databases, None for one in memory."""
-    # The originals write options behind the name: casket.kct#bnum=1000
+    # The original servers take options after the name: casket.kct#bnum=1000
     paths = sorted({name.partition("#")[0] for name in databases} - set(MEMORY))
     if not databases or not all(databases):
         raise ImproperlyConfigured("database must be '*' or '%' for one in memory, or a folder.")
@@ -315,22 +315,22 @@ def _data_folder(databases: Sequence[str]) -> str | None:
 
 
 class EmbeddedServer(_Server[KyotoTycoon]):
-    """A node as a sub-process, with a KyotoTycoon client.
+    """A node as a subprocess, with a KyotoTycoon client.
 
     Arguments:
-        server: nothing: in kt, the path of its server's program.
-        host: address to listen on: loopback.
-        port: port to listen on; None: a random one from 16,000 to 32,000, kept for later runs.
-        database: ``"*"`` or ``"%"``: in a temporary folder that goes when the server stops. Otherwise the data folder. A list
-            means several databases in one place. They are used by number.
-        server_args: flags of the node; of the original's flags, ``-scr FILE`` is taken and those about processes and logs
-            are left out.
-        serializer: of the client.
-        pickle_secret: of the client, for ``KT_PICKLE``.
-        quiet: nothing: the node says what it has to say to the log of this process.
+        server: ignored. In kt, it is the path of the server program.
+        host: the loopback address to listen on.
+        port: port to listen on; None picks a random one from 16,000 to 32,000, kept for later runs.
+        database: the data folder, or ``"*"`` or ``"%"`` for a temporary one that is removed when the server stops. A
+            list means several databases in one folder, which clients select by number.
+        server_args: flags of the node. Of the original's flags, ``-scr FILE`` works, and those for processes and logs
+            are ignored.
+        serializer: the client's serializer.
+        pickle_secret: the client's secret for ``KT_PICKLE``.
+        quiet: ignored. The node's output is always kept for error messages.
         **client_options: further arguments of the client.
     Raises:
-        ImproperlyConfigured: something of this makes no sense.
+        ImproperlyConfigured: an argument is invalid.
 
     >>> from django_keyspace.kyoto import EmbeddedServer
     >>> server = EmbeddedServer()
@@ -366,7 +366,7 @@ class EmbeddedServer(_Server[KyotoTycoon]):
 
 
 class EmbeddedTokyoTyrantServer(_Server[TokyoTyrant]):
-    """A node as a sub-process, with a TokyoTyrant client. Arguments and errors are those of :class:`EmbeddedServer`.
+    """A node as a subprocess, with a TokyoTyrant client. Arguments and errors are those of :class:`EmbeddedServer`.
 
     >>> from django_keyspace.kyoto import EmbeddedTokyoTyrantServer
     >>> server = EmbeddedTokyoTyrantServer()

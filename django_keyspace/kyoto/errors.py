@@ -1,4 +1,4 @@
-"""kt's exceptions, in this package's tree.
+"""kt's exceptions, within this package's exception hierarchy.
 
 Code that was written for kt catches these names; code that was written for this package catches the classes of
 ``django_keyspace.exceptions``. An error of an operation is both: ``KyotoNotANumber`` is a :class:`ProtocolError` and a
@@ -50,7 +50,7 @@ class ServerError(KyotoTycoonError):
 
 
 class ScriptError(KyotoTycoonError):
-    """A script failed, or there is none of that name. Nothing was changed."""
+    """A script failed, or no script has that name. Nothing was changed."""
 
     code = "kyoto-script"
 
@@ -87,11 +87,11 @@ for _cls in list(ERRORS_BY_CODE.values()):
 
 
 def as_kt_error(error: KeyspaceError, family: type[KyotoTycoonError] | None = None) -> KeyspaceError:
-    """Return an error that kt's callers can catch by their own names, too.
+    """Return an equivalent error that is also an instance of one of kt's classes.
 
     Arguments:
         error: an error of this package.
-        family: which of kt's classes it is to be; by the table if None.
+        family: the class of kt to use; None looks it up in :data:`_FAMILIES`.
     """
     if isinstance(error, family or KyotoTycoonError):
         return error

@@ -27,11 +27,11 @@ class Target:
     """The location of a client's data.
 
     Attributes:
-        engine: carries operations out there.
-        databases: how many databases there are, as far as known; the models' are not among them.
+        engine: runs operations on it.
+        databases: the number of databases, as far as it is known, not counting those of models.
         value_bytes_max: largest payload, as far as known; a node checks its own limit.
         is_local: whether it is a store in this process.
-        name: the address or the folder, for people.
+        name: the address or the folder, for messages.
     """
 
     engine: Engine
@@ -45,9 +45,9 @@ def timeout_ms_of(timeout: Any) -> int:
     """Convert a client's ``timeout`` to milliseconds.
 
     Arguments:
-        timeout: seconds, or None for the default of 5 s: no call waits without an end.
+        timeout: seconds, or None for the default of 5 s. No call waits indefinitely.
     Raises:
-        ConfigurationError: it is no such time. (Also kt's ImproperlyConfigured.)
+        ConfigurationError: the timeout is invalid. (Also kt's ImproperlyConfigured.)
     """
     if timeout is None:
         return TIMEOUT_MS_DEFAULT
@@ -71,7 +71,7 @@ def resolve_target(host: Any, port: Any, timeout: Any, options: dict[str, Any]) 
         options: for a folder: how the store is opened, if this process has not opened it yet. For a node: ``secret`` and
             ``tls``, as in OPTIONS of an alias.
     Raises:
-        ConfigurationError: they make no sense. (Also kt's ImproperlyConfigured.)
+        ConfigurationError: an argument is invalid. (Also kt's ImproperlyConfigured.)
     """
     timeout_ms = timeout_ms_of(timeout)
     try:

@@ -1,8 +1,8 @@
-"""A queue in a database, for any number of producers and consumers. After kt's ``Queue``.
+"""A queue in a database, for any number of producers and consumers. Modelled on kt's ``Queue``.
 
-The key itself holds the number of the item that came last; an item is a record under ``key TAB number``, with twelve
-digits, so that the order of the keys is the order of the items. Each call changes the queue in one atomic block, whose
-condition is what the call has seen; after a conflict, it retries.
+The key itself holds the number of the last item added. Each item is a record under ``key TAB number``, padded to twelve
+digits so that keys sort in item order. Each call changes the queue in one atomic block, on condition that what it has
+read is unchanged. After a conflict, it retries.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Queue:
     """A queue under a key.
 
     Arguments:
-        client: its serializer makes the items.
+        client: the client, whose serializer encodes the items.
         key: the queue's name.
         db: the number of the database; None for the client's default.
     """
@@ -113,7 +113,7 @@ class Queue:
         left, taken = check_positive("n", n), list[Any]()
         while left:
             rows = self._rows(min(left, _TAKEN_MAX), forward)
-            items = self._items(rows)  # before anything is deleted: an item that cannot be read stays
+            items = self._items(rows)  # decode before deleting, so that an unreadable item stays
             if not rows:
                 break
             if self._delete(rows):

@@ -20,7 +20,7 @@ class Lua:
     """``client.lua.name(...)`` is ``client.script("name", ...)``.
 
     Arguments:
-        client: what calls the functions.
+        client: the client that calls the functions.
     """
 
     def __init__(self, client: KyotoTycoon | TokyoTyrant) -> None:

@@ -1,15 +1,15 @@
 """kt's serializers: Python values to records, and back.
 
-The payload of a record is what the serializer makes of the value, as ``get_bytes`` shows it. Two things are the same in all
-of them, so that all APIs of this package see one thing:
+A record's payload is the serialized value, as ``get_bytes`` returns it. All serializers follow two rules, so that all
+APIs of this package see the same values:
 
-- An ``int`` within 64 bits and a finite ``float`` are stored as decimal text with the tag of a number. Every API counts them.
-- A record that says itself what it is (text, bytes, a number, a boolean: whoever wrote it) is read as that by
-  :data:`KT_JSON`, :data:`KT_MSGPACK` and :data:`KT_PICKLE`. :data:`KT_BINARY` always makes text of it and :data:`KT_NONE`
-  bytes.
+- An ``int`` within 64 bits and a finite ``float`` are stored as decimal text with the tag of a number. Every API can
+  increment them.
+- A record tagged as text, bytes, a number or a boolean is read as that type by :data:`KT_JSON`, :data:`KT_MSGPACK` and
+  :data:`KT_PICKLE`, whichever API wrote it. :data:`KT_BINARY` always returns text, and :data:`KT_NONE` bytes.
 
-Pickles are made by ``backend/values/codec.py``, which signs them, and are loaded with a signature.
-``backend/values/plain_pickles.py`` loads those of plain data without one.
+``backend/values/codec.py`` creates and signs pickles, and loads signed ones. ``backend/values/plain_pickles.py`` loads
+unsigned pickles of plain data.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def stored_form(record: bytes, limit_bytes: int) -> tuple[int, bytes]:
     """Return ``(tag, payload)`` of a record, verified and decompressed.
 
     Raises:
-        DamagedStore: it is not what was written. (Also kt's ServerError.)
+        DamagedStore: the record is corrupt. (Also kt's ServerError.)
     """
     tag, flags, checksum, _, _, _ = unpack_header(record)
     if tag in COLLECTION_TYPES:
@@ -79,7 +79,7 @@ def stored_form(record: bytes, limit_bytes: int) -> tuple[int, bytes]:
 
 
 def not_text(what: str, error: UnicodeDecodeError) -> WrongType:
-    """Return the error for bytes that have to be text and are not."""
+    """Return the error for bytes that are not valid UTF-8."""
     made = as_kt_error(
         WrongType(
             f"The {what} is not UTF-8: {error.reason} at byte {error.start}. Read it with KT_NONE and "
@@ -127,8 +127,8 @@ class Serializer:
         """Return ``(tag, flags, payload)`` of a value.
 
         Raises:
-            CannotSerialize: the serializer does not take it.
-            ValueTooLarge: it is larger than a value may be.
+            CannotSerialize: the serializer cannot encode the value.
+            ValueTooLarge: the payload exceeds the limit.
         """
         kind = type(value)
         if kind is int and INT64_MIN <= value <= INT64_MAX:
@@ -238,7 +238,7 @@ class BinarySerializer(Serializer):
             try:
                 payload = value.encode()
             except UnicodeEncodeError:
-                payload = self.dumped(value)  # says what is wrong
+                payload = self.dumped(value)  # raises the proper error
             if len(payload) > self.limit_bytes:
                 raise value_too_large(len(payload), self.limit_bytes)
             return _TEXT, 0, payload
@@ -249,7 +249,7 @@ class BinarySerializer(Serializer):
     def encode_many(self, values: Collection[Any]) -> list[Value]:
         try:
             encoded = list(map(str.encode, values))
-        except (TypeError, UnicodeEncodeError):  # something else than text, or text that encode() will name
+        except (TypeError, UnicodeEncodeError):  # not all text, or text for which encode() raises the error
             if set(map(type, values)) != {bytes} or max(map(len, values)) > self.limit_bytes:
                 return [self.encode(value) for value in values]
             return list(zip(repeat(_BYTES), repeat(0), values))
@@ -315,7 +315,7 @@ class PickleSerializer(Serializer):
 
     Arguments:
         limit_bytes: largest payload of a value.
-        keys: gives the keys for signatures, the first of them for new ones. None: there are none, and only plain data is stored.
+        keys: returns the signing keys, the first of which signs new values. If None, only plain data can be stored.
     """
 
     name = KT_PICKLE
@@ -343,9 +343,7 @@ class PickleSerializer(Serializer):
 
     def encode(self, value: Any) -> Value:
         if type(value) is bytes and is_plain(value):
-            encoded = self._codec._serialize(
-                value
-            )  # as plain bytes, it would be read as the value that it is a pickle of
+            encoded = self._codec._serialize(value)  # stored as plain bytes, it would be unpickled when read
         else:
             encoded = self._codec.encode(value)
         if encoded[0] == self.tag and not self._is_signed:
@@ -359,7 +357,7 @@ class PickleSerializer(Serializer):
         return encoded
 
     def encode_stored(self, payload: Any) -> Value:
-        # Bytes that a caller brings are never a pickle that this site made.
+        # Never tag a caller's bytes as a pickle that this site made.
         return _BYTES, 0, super().encode_stored(payload)[2]
 
     def decode(self, record: bytes) -> Any:
@@ -403,9 +401,9 @@ def make_serializer(name: Any, limit_bytes: int, secret: Secret = None) -> Seria
     Arguments:
         name: one of the constants.
         limit_bytes: largest payload of a value.
-        secret: for KT_PICKLE: what to sign with; None for Django's SECRET_KEY and SECRET_KEY_FALLBACKS.
+        secret: for KT_PICKLE: the signing secret; None for Django's SECRET_KEY and SECRET_KEY_FALLBACKS.
     Raises:
-        ImproperlyConfigured: it is not known, or the secret is none.
+        ImproperlyConfigured: the name is unknown, or the secret is invalid.
     """
     if name == KT_PICKLE:
         return PickleSerializer(limit_bytes, _keys_of(secret))

@@ -43,16 +43,16 @@ class KyotoTycoon(Client):
         port: the node's port.
         serializer: ``KT_BINARY``, ``KT_JSON``, ``KT_MSGPACK``, ``KT_NONE`` or ``KT_PICKLE``.
         decode_keys: whether keys are returned as text; otherwise as bytes.
-        timeout: how long a call may take in all, in seconds; None for 5.
+        timeout: the total timeout of a call, in seconds; None for 5.
         default_db: the database of calls that do not name one.
-        pickle_secret: what ``KT_PICKLE`` signs with: text or bytes, or a list of them of which the first signs and all are
-            accepted. None for Django's SECRET_KEY and SECRET_KEY_FALLBACKS.
-        **options: of a folder's store, such as ``durability="commit"``; of a node's client, ``secret`` and ``tls``.
+        pickle_secret: the secret with which ``KT_PICKLE`` signs: text or bytes, or a list of them of which the first
+            signs and all are accepted. None for Django's SECRET_KEY and SECRET_KEY_FALLBACKS.
+        **options: for a folder, store options such as ``durability="commit"``; for a node, ``secret`` and ``tls``.
     Raises:
-        ImproperlyConfigured: something of this makes no sense.
+        ImproperlyConfigured: an argument is invalid.
 
     Every method may raise ``KyotoTycoonError``: ``ProtocolError`` if the call was refused and nothing was changed,
-    ``ServerConnectionError`` if the node did not answer, ``ServerError`` if its store is in trouble.
+    ``ServerConnectionError`` if the node did not answer, ``ServerError`` if the store is full, locked or damaged.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class KyotoTycoon(Client):
         """Store a value if the key is missing. Returns whether it was stored.
 
         Arguments:
-            encode_value: whether to serialize it; otherwise it is the serialized form already.
+            encode_value: whether to serialize it; if False, it must already be serialized.
         """
         encoded = self._value(value, encode_value)
         return self._set(self._database(db), key, encoded, expire_of_call(expire_time), "absent")
@@ -146,7 +146,7 @@ class KyotoTycoon(Client):
         """Atomically delete a key and return its value, or None.
 
         Arguments:
-            decode_value: whether to deserialize it; otherwise it is bytes.
+            decode_value: whether to deserialize it; if False, bytes are returned.
         """
         return self._seize(self._database(db), key, decode_value)
 
@@ -164,9 +164,9 @@ class KyotoTycoon(Client):
         """Store ``new_val`` if the current value is ``old_val``. Returns whether it was stored.
 
         Arguments:
-            old_val: None: there must be nothing.
-            new_val: None: delete the key.
-            encode_value: whether to serialize both; otherwise they are serialized forms already.
+            old_val: the expected value; None requires the key to be missing.
+            new_val: the new value; None deletes the key.
+            encode_value: whether to serialize both; if False, they must already be serialized.
         Raises:
             InvalidArgument: (a ValueError) both are None.
         """
@@ -185,7 +185,7 @@ class KyotoTycoon(Client):
         return bool(swapped)
 
     def _cas_pickle(self, database: int, key: bytes, old_val: Any, value: Value | None, expire: Expire) -> bool:
-        """Equal objects may have different pickles: compare them here, and swap by the revision that was compared."""
+        """Compare pickles by value, since equal objects may pickle differently, and swap by the revision."""
         while True:
             record = self._run_read("get", database, key)
             if record is None or unpack_header(record)[0] != _PICKLE or self._decode(record) != old_val:
@@ -199,11 +199,11 @@ class KyotoTycoon(Client):
         """Add to an integer, and return the sum.
 
         Arguments:
-            n: what to add; fractions are cut off.
-            orig: where a missing key counts from, 0 if None. ``"try"``: the key must be there. ``"set"``: the number
-                becomes ``n``, whatever there was.
+            n: the amount to add; fractions are truncated.
+            orig: the initial value of a missing key; None for 0. With ``"try"``, the key must exist. With ``"set"``,
+                the number becomes ``n``, whatever the old value.
         Raises:
-            ProtocolError: there is something else than an integer, or the sum leaves 64 bits. Nothing was changed.
+            ProtocolError: the value is not an integer, or the sum exceeds 64 bits. Nothing was changed.
         """
         number, database, full = integer("n", n), self._database(db), encode_key(key)
         origin: int | str = orig if orig in (SET, TRY) else integer("orig", 0 if orig is None else orig)
@@ -236,7 +236,7 @@ class KyotoTycoon(Client):
         """Return a dict of the keys that exist, in the given order.
 
         Arguments:
-            decode_values: whether to deserialize them; otherwise they are bytes.
+            decode_values: whether to deserialize them; if False, bytes are returned.
         """
         return self._get_bulk(self._database(db), keys, decode_values)
 
@@ -255,7 +255,7 @@ class KyotoTycoon(Client):
         Arguments:
             data: values by key.
             expire_time: as for :meth:`set`.
-            encode_values: whether to serialize them; otherwise they are serialized forms already.
+            encode_values: whether to serialize them; if False, they must already be serialized.
             **kwargs: further values by key.
         """
         values = {**(data or {}), **kwargs} if kwargs else data or {}
@@ -347,7 +347,7 @@ class KyotoTycoon(Client):
         self.set(key, value, db, expire_time)
 
     def __delitem__(self, key_or_keydb: KeyOrKeyDb) -> None:
-        """``del db[key]``: as :meth:`remove`. No error if there is none."""
+        """``del db[key]``: like :meth:`remove`. A missing key is not an error."""
         self.remove(*_key_and_db(key_or_keydb))
 
     def __contains__(self, key_or_keydb: KeyOrKeyDb) -> bool:
@@ -401,14 +401,14 @@ class KyotoTycoon(Client):
         """Return a cursor without a position. ``cursor_id`` is ignored."""
         return Cursor(self, self._database(db))
 
-    # ------------------------------------------------------------------------------------------- scripts and figures
+    # -- scripts and statistics
 
     def synchronize(self, hard: bool = False, command: str | None = None, db: int | None = None) -> bool:
         """Return True. The option ``durability`` decides when writes reach the disk.
 
         Arguments:
             hard: ignored.
-            command: None: a node runs no programs.
+            command: must be None, because a node runs no programs.
         """
         if command is not None:
             raise as_kt_error(NotSupported("synchronize does not support command, because a node runs no programs."))
@@ -437,18 +437,17 @@ class KyotoTycoon(Client):
         decode_values: bool | None = None,
         **kwargs: Any,
     ) -> dict[str, Any] | None:
-        """Call a Lua function. Needs the extra ``lua``, here or where the node runs.
+        """Call a Lua function. Needs the extra ``lua``, in the process that holds the store.
 
         Arguments:
-            name: of the function: one of the shipped library, or of the node's scripts.
-            data: what it gets, by name.
-            encode_values: whether the values are serialized, and the results deserialized, as values are. Otherwise they
-                are bytes.
-            no_reply: answer None.
+            name: the name of a function in the bundled library or in the node's scripts.
+            data: its arguments, by name.
+            encode_values: whether to serialize the arguments and deserialize the results. If False, both are bytes.
+            no_reply: return None.
             decode_values: whether the results are deserialized, if that differs from ``encode_values``.
-            **kwargs: further arguments by name. ``db=n`` is the database that it works on.
+            **kwargs: further arguments by name. ``db=n`` selects the database.
         Returns:
-            What it returned, by name.
+            The function's results, by name.
         Raises:
             ProtocolError: there is no such function, or it failed. Nothing was changed.
         """

@@ -72,8 +72,8 @@ class _ClientEncoding(Encoding):
 class TokyoTyrant(Client):
     """A client with the methods of kt's ``TokyoTyrant``, for a node of this package or a store in this process.
 
-    Arguments and errors are those of ``KyotoTycoon``. Tokyo Tyrant knows one database and no deadlines: this client uses
-    ``default_db``, its writes of whole values have no deadline, and counting and appending keep the one that is there.
+    Arguments and errors are those of ``KyotoTycoon``. Tokyo Tyrant has one database and no expiry. So this client uses
+    ``default_db``. Storing a value removes the key's deadline; incrementing and appending keep it.
     """
 
     def __init__(
@@ -133,7 +133,7 @@ class TokyoTyrant(Client):
         """Store a value if the key is missing. Returns whether it was stored.
 
         Arguments:
-            encode_value: whether to serialize it; otherwise it is the serialized form already.
+            encode_value: whether to serialize it; if False, it must already be serialized.
         """
         encoded = self._value(value, encode_value)
         return self._noted(self._set(self._default_db, key, encoded, None, "absent"), EXISTS)
@@ -145,7 +145,7 @@ class TokyoTyrant(Client):
     def addshl(self, key: Any, value: Any, width: int, encode_value: bool = True) -> bool:
         """Append to a value and keep its last ``width`` bytes. A missing key gets the whole value. Returns True.
 
-        Other arguments as those of :meth:`add`.
+        The other arguments are as for :meth:`add`.
         """
         width = check_positive("width", width, least=0)
         return self._noted(self._append(self._default_db, key, self._value(value, encode_value), KEEP, width))
@@ -158,7 +158,7 @@ class TokyoTyrant(Client):
         """Atomically delete a key and return its value, or None.
 
         Arguments:
-            decode_value: whether to deserialize it; otherwise it is bytes.
+            decode_value: whether to deserialize it; if False, bytes are returned.
         """
         value = self._seize(self._default_db, key, decode_value)
         self._noted(value is not None)
@@ -177,15 +177,15 @@ class TokyoTyrant(Client):
         return length
 
     def get_part(self, key: Any, start: int | None = None, end: int | None = None, decode_value: bool = True) -> Any:
-        """Return a part of a value; False if there is none, or it ends before ``start``.
+        """Return a part of a value, or False if the key is missing or the value ends before ``start``.
 
         Arguments:
-            start: where the part begins; None or a negative number: at the beginning.
-            end: how long the part is at most; None or a negative number: to the end of the value.
-            decode_value: False: as with other serializers than ``KT_BINARY``.
+            start: the part's offset; None or a negative number means 0.
+            end: the part's maximum length; None or a negative number means the rest of the value.
+            decode_value: False treats the value as bytes, even with ``KT_BINARY``.
 
-        With ``KT_BINARY`` both count characters, and the part is text. Otherwise they count bytes of the stored form, and the
-        part is bytes.
+        With ``KT_BINARY``, ``start`` and ``end`` count characters, and the part is text. Otherwise they count bytes of
+        the stored form, and the part is bytes.
         """
         begin = 0 if start is None else max(check_positive("start", start, least=-(2**63)), 0)
         length = -1 if end is None else check_positive("end", end, least=-(2**63))
@@ -201,7 +201,7 @@ class TokyoTyrant(Client):
     def incr(self, key: Any, n: int = 1) -> int | None:
         """Add to an integer, and return the sum. A missing key counts from 0.
 
-        None if there is something else than an integer, or if the sum would leave 64 bits: nothing was changed.
+        Returns None, and changes nothing, if the value is not an integer or the sum would exceed 64 bits.
         """
         total: int | None = self._counted("incr", key, integer("n", checked_integer("n", n)), 0)
         return total
@@ -226,7 +226,7 @@ class TokyoTyrant(Client):
         """Return a dict of the keys that exist, in the given order.
 
         Arguments:
-            decode_values: whether to deserialize them; otherwise they are bytes.
+            decode_values: whether to deserialize them; if False, bytes are returned.
         """
         return self._get_bulk(self._default_db, keys, decode_values)
 
@@ -242,7 +242,7 @@ class TokyoTyrant(Client):
 
         Arguments:
             data: values by key.
-            encode_values: whether to serialize them; otherwise they are serialized forms already.
+            encode_values: whether to serialize them; if False, they must already be serialized.
             **kwargs: further values by key.
         """
         values = {**(data or {}), **kwargs} if kwargs else data or {}
@@ -287,7 +287,7 @@ class TokyoTyrant(Client):
         self.set(key, value)
 
     def __delitem__(self, key: Any) -> None:
-        """``del db[key]``: as :meth:`remove`. No error if there is none."""
+        """``del db[key]``: like :meth:`remove`. A missing key is not an error."""
         self.remove(key)
 
     def __contains__(self, key: Any) -> bool:
@@ -344,10 +344,10 @@ class TokyoTyrant(Client):
         """Return the records from ``start`` up to but excluding ``stop``, in key order.
 
         Arguments:
-            start: the first key; it need not exist. ``""``: from the beginning.
-            stop: the key before which the range ends; None: to the end.
-            max_keys: how many at most; 0 or a negative number: all.
-            decode_values: whether to deserialize the values; otherwise they are bytes.
+            start: the first key; it need not exist. ``""`` starts at the beginning.
+            stop: the key before which the range ends; None for no end.
+            max_keys: the maximum number of records; 0 or a negative number for all.
+            decode_values: whether to deserialize the values; if False, bytes are returned.
         """
         return dict(self.get_rangelist(start, stop, max_keys, decode_values))
 
@@ -373,7 +373,7 @@ class TokyoTyrant(Client):
         """Return all ``(key, value)``, in the order of the keys."""
         return list(self.items())
 
-    # ------------------------------------------------------------------------------------------- scripts and figures
+    # -- scripts and statistics
 
     def script(
         self,
@@ -388,19 +388,19 @@ class TokyoTyrant(Client):
         lock_records: bool = False,
         lock_all: bool = False,
     ) -> Any:
-        """Call a Lua function with a key and a value. Needs the extra ``lua``, here or where the node runs.
+        """Call a Lua function with a key and a value. Needs the extra ``lua``, in the process that holds the store.
 
         Arguments:
-            name: of the function: one of the shipped library, or of the node's scripts.
-            key: as a key of a record; None: empty.
-            value: serialized as a value, unless ``encode_value`` is false; None: empty.
-            decode_value: deserialize what it returns.
-            as_list: split it at line ends, into a list.
-            as_dict: split it at line ends, and each line at its first tab, into a dict.
-            as_int: make an int of it; None if it is empty.
-            lock_records, lock_all: accepted, not both, and change nothing: what a function writes is always atomic.
+            name: the name of a function in the bundled library or in the node's scripts.
+            key: encoded like a record's key; None passes empty bytes.
+            value: serialized as a value, unless ``encode_value`` is false; None passes empty bytes.
+            decode_value: deserialize the result.
+            as_list: split the result into a list of lines.
+            as_dict: split the result into a dict, with a key, a tab and a value on each line.
+            as_int: convert the result to an int; None if it is empty.
+            lock_records, lock_all: ignored, since a function's writes are always atomic. Passing both is an error.
         Returns:
-            The bytes that it returned, or what the arguments ask for. True and False for ``true`` and ``false``.
+            The function's result, as bytes or converted as requested. True and False for ``true`` and ``false``.
         Raises:
             ScriptError: there is no such function, it failed, or it returned nothing. Nothing was changed.
         """
@@ -458,11 +458,11 @@ class TokyoTyrant(Client):
             cmd: see docs/kyoto-api.md for the commands.
             keys: its arguments, in order.
             data: keys and values, which follow the arguments.
-            update_log: nothing: there is one log.
+            update_log: ignored.
             decode_values: deserialize values in the answer.
-            args: another name of ``keys``.
+            args: an alias of ``keys``.
         Returns:
-            A list of bytes; None if the command failed, or if there is none of this name.
+            A list of bytes; None if the command failed, or does not exist.
         """
         arguments = [encode_argument(word) for word in (*(keys or ()), *(args or ()))]
         for key, value in (data or {}).items():

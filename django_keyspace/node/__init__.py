@@ -1,1 +1,1 @@
-"""A node: a process that serves one store on the network. Imports store, wire and operations; never Django."""
+"""A node: a process that serves one store on the network. Imports store, protocol and operations; never Django."""

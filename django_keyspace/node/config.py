@@ -38,40 +38,41 @@ class NodeConfig:
 
     Attributes:
         node_id: its name, 1 to 64 letters, digits, dots, dashes and underscores; stays with the data folder.
-        host: address to listen on; one that other machines reach needs a secret.
+        host: address to listen on; any but loopback requires a secret.
         port: port to listen on; 0 takes a free one.
-        data: the data folder; made if it does not exist.
+        data: the data folder; created if it does not exist.
         durability: ``commit``, ``interval`` or ``none``: see the store.
-        max_bytes: the size at which the store evicts or refuses.
+        max_bytes: the size at which the store evicts entries or refuses writes.
         databases: number of databases.
         value_bytes_max: largest payload of a value.
         connections_max: clients beyond this number are told that the node is overloaded.
-        secret: what clients must know, None for whoever reaches the node.
+        secret: the secret that clients must know; None admits any client.
         tls_cert: file with its certificate, None for no TLS.
         tls_key: file with the certificate's key.
         tls_ca: file with the authorities of clients' certificates, None if clients need none.
-        http: address for the pages of operators, None for none.
-        redis: address for clients that speak Redis' protocol, None for none.
-        kyoto: address for clients of Kyoto Tycoon, None for none. Off loopback they need certificates.
+        http: address for the health, metrics and status pages, or None.
+        redis: address for clients that speak Redis' protocol, or None.
+        kyoto: address for clients of Kyoto Tycoon, or None. Except on loopback, they need certificates.
         tyrant: the same for clients of Tokyo Tyrant.
-        http_token: what a request for figures must carry off loopback.
+        http_token: the token that requests for metrics and status must carry, except on loopback.
         log_format: ``text`` or ``json``.
         scripts: files of Lua functions that every client can call, or folders of them.
-        peers: name and address of each other node that founds a cluster with this one; empty for a node that runs alone.
+        peers: name and address of each other node that forms a cluster with this one; empty for a standalone node.
         join: addresses of members of a cluster that the node is to join as a learner.
-        advertise: the address at which the other nodes and the clients of a cluster reach it; None: where it listens.
-        election_timeout_ms: followers that hear nothing of a leader for so long elect another one.
-        lease_drift_max: None switches reads by lease off. Otherwise by which fraction one node's clock may run faster than
-            another's: if that is not true, such a read can be stale.
-        snapshot_entries: a snapshot of the store is made when so many entries of the log were applied since the last one.
-        tls_peer_ca: file with the authorities of the other nodes' certificates, None: those of clients', or those of the system.
-        replica_group: a group of users of this host who may read the node's store; None: its user alone.
+        advertise: the address at which the other nodes and the clients of a cluster reach it; None for the listen
+            address.
+        election_timeout_ms: followers start an election after this long without hearing from a leader.
+        lease_drift_max: the largest fraction by which one node's clock may run faster than another's. If clocks drift
+            more, a lease read can be stale. None disables lease reads.
+        snapshot_entries: the number of applied log entries between snapshots.
+        tls_peer_ca: file with the authorities of the other nodes' certificates; None for ``tls_ca``, or the system's.
+        replica_group: the Unix group that may read the node's store; None for the node's user only.
         secret_file: where the secret was read from, None if it was given in another way.
         attended: whether another program has started the node, and reads its output.
-        log: the log in etcd that orders the writes; None for a node that runs alone or in a bundled cluster.
+        log: the log in etcd that orders the writes; None for a standalone node or a bundled cluster.
         etcd: how to reach that etcd.
-        shared_snapshots: a folder that all nodes with that log reach, and where they find snapshots; None for none.
-        command: the words that start this node again, without ``--peer`` and ``--join``: for messages. Empty if unknown.
+        shared_snapshots: a snapshot folder that all nodes of that log share, or None.
+        command: the command that restarts this node, without ``--peer`` and ``--join``: for messages. Empty if unknown.
     """
 
     node_id: str
@@ -139,16 +140,16 @@ class NodeConfig:
 
     @property
     def seeks_cluster(self) -> bool:
-        """Return whether it was told to be part of a cluster."""
+        """Whether the node is configured to form or join a cluster."""
         return bool(self.peers or self.join)
 
     @property
     def address(self) -> str:
-        """Return where others reach it."""
+        """The address at which other nodes and clients reach the node."""
         return self.advertise or format_address(self.host, self.port)
 
     def require_reachable(self) -> None:
-        """Raise :class:`ConfigurationError` unless :attr:`address` is one that others can connect to, also tomorrow."""
+        """Raise :class:`ConfigurationError` unless :attr:`address` has a fixed port and a reachable host."""
         host, port = parse_listen(self.address)
         if not port:
             raise ConfigurationError(
@@ -205,7 +206,7 @@ class NodeConfig:
         )
 
     def runtime_settings(self) -> RuntimeSettings:
-        """Return how the runtime of a node of a cluster is to be set up. Raises :class:`ConfigurationError`."""
+        """Return the settings for a cluster node's runtime. Raises :class:`ConfigurationError`."""
         _check_number(
             "The election timeout", self.election_timeout_ms, ELECTION_TIMEOUT_MS_MIN, ELECTION_TIMEOUT_MS_MAX
         )
@@ -219,7 +220,7 @@ class NodeConfig:
         )
 
     def store_options(self) -> StoreOptions:
-        """Return how the node's store is to be opened. Raises :class:`ConfigurationError` for what the store does not take."""
+        """Return the options of the node's store. Raises :class:`ConfigurationError` if they are invalid."""
         return StoreOptions(
             durability=self.durability,
             databases=self.databases,
@@ -235,7 +236,7 @@ def format_address(host: str, port: int) -> str:
 
 
 def parse_peer(text: str) -> tuple[str, str]:
-    """Name and address of ``NAME=HOST:PORT``. Raises :class:`ConfigurationError`."""
+    """Parse ``NAME=HOST:PORT`` into a name and an address. Raises :class:`ConfigurationError`."""
     name, equals, address = text.partition("=")
     if not name or not equals:
         raise ConfigurationError(f"{text!r:.80} is not NAME=HOST:PORT, such as n2=127.0.0.1:{PORT_DEFAULT + 1}.")

@@ -14,12 +14,12 @@ from django_keyspace.store.options import StoreOptions
 
 
 def check(config: NodeConfig) -> list[str]:
-    """Use everything that the configuration names, but the data folder and the address, which a running node may hold.
+    """Load everything that the configuration names, except the data folder and the address, which may be in use.
 
     Arguments:
-        config: the checked values.
+        config: the validated configuration.
     Returns:
-        Lines for whoever asked: that it is right, and warnings.
+        The lines to print: a confirmation, and any warnings.
     Raises:
         KeyspaceError: a certificate, a key or a script cannot be used, or a package is missing.
     """

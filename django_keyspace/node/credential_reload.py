@@ -26,7 +26,7 @@ class CredentialReloader:
         tls: the node's certificates, None without TLS.
 
     Attributes:
-        secret: the secret, None for none.
+        secret: the secret, or None.
         listeners: called with the secret after each reload.
     """
 

@@ -1,4 +1,4 @@
-"""Exit codes of a node: a service manager starts it again after 1, and not after 2."""
+"""A node's exit codes: a service manager should restart the node after 1, but not after 2."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Final
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, PeerRefused, StorageError
 
 EXIT_FAILED: Final = 1
-"""Another start may succeed: a port is in use, a name server is down, the disk failed."""
+"""A restart may succeed: a port is in use, a name server is down, or the disk failed."""
 EXIT_CONFIGURATION: Final = 2
-"""Another start would end in the same way, until a person has done something."""
+"""A restart would fail in the same way until an operator intervenes."""
 _FOR_GOOD: Final = (errno.EACCES, errno.EPERM)
 
 
 class CannotListen(ConfigurationError):
-    """The node's address cannot be listened on at this moment."""
+    """The node cannot listen on its address at the moment."""
 
 
 class NeedsRecovery(StorageError):
@@ -23,7 +23,7 @@ class NeedsRecovery(StorageError):
 
 
 def cannot_listen(error: ConfigurationError) -> ConfigurationError:
-    """Return the error of a listener as one that says whether another start may succeed."""
+    """Convert a listener's error to :class:`CannotListen` if a restart may fix it."""
     cause = error.__cause__
     if isinstance(cause, OSError) and cause.errno not in _FOR_GOOD:
         return CannotListen(str(error))
@@ -31,13 +31,13 @@ def cannot_listen(error: ConfigurationError) -> ConfigurationError:
 
 
 def exit_code(error: KeyspaceError) -> int:
-    """Return the exit code of a node that ends with an error."""
+    """Return the exit code for a node's fatal error."""
     if isinstance(error, ConfigurationError | PeerRefused | NeedsRecovery) and not isinstance(error, CannotListen):
         return EXIT_CONFIGURATION
     return EXIT_FAILED
 
 
 def last_words(error: KeyspaceError) -> str:
-    """Return what a node says when it ends with an error."""
+    """Return the message that a node prints for a fatal error."""
     is_early = isinstance(error, ConfigurationError)
     return f"The node did not start{'' if is_early else ' or had to end'}. {error}"

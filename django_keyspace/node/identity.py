@@ -1,16 +1,16 @@
 """A node's identity on disk: its name, its incarnation, and its cluster.
 
-A name is what people call a node, and what stays when its machine is replaced. An incarnation is drawn when a data folder is
-made: name and incarnation together, with a dot between them, are the member id that the consensus core knows, and that is never
-used again. So a node that lost its folder comes back as somebody new, who cannot vote as if he had forgotten nothing.
+The name is for operators, and stays the same when a machine is replaced. The incarnation is a random id for each data
+folder. Joined by a dot, they form the member id that Raft uses, which is never reused. So a node that has lost its
+folder returns as a new member, and cannot vote with the old member's id.
 
-``node.json`` holds it. It goes through these steps, each of them one durable replacement of the file:
+``node.json`` holds the identity. It goes through these stages, each a durable replacement of the file:
 
 =====================  ==============================================================================================
-format 1: a name       a node that runs alone, or one that has not been told of a cluster yet
-+ incarnation          it looks for its cluster; it has promised nothing to anybody
-+ cluster, members     it belongs to that cluster. The log may be begun, and begun again: it has still promised nothing
-+ initialised          the log was begun, and may hold promises. If it is missing now, the node must not start
+format 1: a name       a standalone node, or one that is not configured for a cluster yet
++ incarnation          the node is discovering its cluster, and has acknowledged nothing
++ cluster, members     it belongs to that cluster but has acknowledged nothing, so its log may be created again
++ initialised          the log exists and may hold acknowledged data; if it is missing, the node must not start
 =====================  ==============================================================================================
 """
 
@@ -40,8 +40,8 @@ class Identity:
         node: the node's name.
         incarnation: 8 hexadecimal digits, empty for a node that never looked for a cluster.
         cluster: the cluster's id, empty if it has none yet.
-        members: the members with which its log begins; empty for a node that joined later.
-        initialised: whether its log was begun.
+        members: the initial members of its log; empty for a node that joined later.
+        initialised: whether its log has been created.
     """
 
     node: str
@@ -57,24 +57,24 @@ class Identity:
 
     @property
     def bootstrap(self) -> SnapshotMeta | None:
-        """Return what its log begins after; None if it was begun already."""
+        """The snapshot after which a new log starts; None if the log has already been created."""
         return None if self.initialised else bootstrap_snapshot(self.members)
 
     def with_incarnation(self) -> Identity:
-        """The same with an incarnation: its own, or a new one."""
+        """Return this identity with an incarnation, generating one if it has none."""
         return self if self.incarnation else replace(self, incarnation=secrets.token_hex(_INCARNATION_BYTES))
 
     def in_cluster(self, cluster: str, members: Membership) -> Identity:
-        """The same as part of a cluster."""
+        """Return a copy that belongs to a cluster."""
         return replace(self, cluster=cluster, members=members)
 
     def begun(self) -> Identity:
-        """The same with its log begun."""
+        """Return a copy that records that the log has been created."""
         return replace(self, initialised=True)
 
 
 def new_cluster_id() -> str:
-    """An id that no other cluster has."""
+    """Return a random cluster id."""
     return secrets.token_hex(_CLUSTER_BYTES)
 
 
@@ -84,17 +84,17 @@ def name_of(member_id: str) -> str:
 
 
 def member_info(name: str, address: str) -> str:
-    """Return what a membership says of a member."""
+    """Return the text that a membership stores for a member: its name and address as JSON."""
     return json.dumps({"name": name, "address": address})
 
 
 def address_of(membership: Membership, member_id: str) -> str | None:
-    """Return where a member listens, None if the membership does not say it."""
+    """Return a member's address, or None if the membership has none for it."""
     return addresses_of(membership).get(member_id)
 
 
 def addresses_of(membership: Membership) -> dict[str, str]:
-    """Return where the members listen, by their ids."""
+    """Return the members' addresses, by member id."""
     found: dict[str, str] = {}
     for member_id, text in membership.info:
         try:
@@ -107,10 +107,10 @@ def addresses_of(membership: Membership) -> dict[str, str]:
 
 
 def read_identity(disk: Disk, name: str = IDENTITY_FILE) -> Identity | None:
-    """Return what the file says; None if there is none.
+    """Read a node's identity. Returns None if the file does not exist.
 
     Raises:
-        ForeignStore: it is not ours, or of a newer release.
+        ForeignStore: the file is not a valid identity, or a newer release wrote it.
         DiskFailed: it cannot be read.
     """
     if not disk.exists(name):
@@ -143,10 +143,10 @@ def _from_fields(fields: dict[str, Any]) -> Identity:
 
 
 def write_identity(disk: Disk, identity: Identity, name: str = IDENTITY_FILE) -> None:
-    """Write it durably: a crash leaves the old one or the new one.
+    """Write a node's identity durably. A crash leaves either the old file or the new one.
 
     Raises:
-        NoSpace, DiskFailed: the old one stands.
+        NoSpace, DiskFailed: the write failed.
     """
     fields: dict[str, Any] = {"format": FORMAT_ALONE, "node": identity.node}
     if identity.incarnation:

@@ -29,12 +29,12 @@ class JsonFormatter(logging.Formatter):
 
 
 def log_line(level: int, message: str, log_format: str) -> str:
-    """Return a line of the node's log, for a process that may have no logging."""
+    """Format a line of the node's log, even if logging is not set up."""
     return _formatter(log_format).format(logging.LogRecord(_NODE, level, "", 0, "%s", (message,), None))
 
 
 def json_line(message: str, **more: object) -> str:
-    """Return a line such as :class:`JsonFormatter` makes, with more fields."""
+    """Return a line in the format of :class:`JsonFormatter`, with extra fields."""
     return json.dumps(json.loads(log_line(logging.INFO, message, "json")) | more, ensure_ascii=False)
 
 
@@ -44,7 +44,7 @@ def _formatter(log_format: str) -> logging.Formatter:
 
 
 def set_up_logging(log_format: str) -> None:
-    """Let this process log to its standard error.
+    """Send this process's log to standard error.
 
     Arguments:
         log_format: ``text`` or ``json``.

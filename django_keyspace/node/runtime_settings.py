@@ -20,18 +20,18 @@ class RuntimeSettings:
     Attributes:
         tick_ms: the time between two heartbeats; the election timeout is ``raft.election_ticks`` of them.
         raft: settings of the consensus core, in ticks.
-        calls_max: writes that may be waiting or under way before more are refused.
+        calls_max: the maximum number of queued and in-flight writes; more are refused.
         bytes_max: the same in bytes.
         group_calls_max: operations in one entry.
         group_bytes_max: the same in bytes, unless a single write is larger.
-        entries_max: entries of this node that may be under way; what comes meanwhile gathers for the next one.
-        apply_here_bytes_max: committed entries of at most so many bytes are applied on the loop's own thread.
-        upkeep_ms: the time between two looks at what is due: sweeps, sessions, snapshots, room on the disk.
-        snapshot_entries: a snapshot is made when so many entries were applied since the last one.
-        snapshot_bytes: or so many bytes.
+        entries_max: the maximum number of this node's entries in flight. Further writes queue for the next one.
+        apply_here_bytes_max: committed entries up to this size are applied on the loop's thread.
+        upkeep_ms: the interval of periodic maintenance: sweeps, sessions, snapshots and disk space.
+        snapshot_entries: the number of applied entries between snapshots.
+        snapshot_bytes: the same in bytes; the limit that is reached first applies.
         tail_entries: entries before the snapshots that are kept for slow followers, so that a brief outage needs no snapshot.
         session_wait_ms: how long a session read waits for this node to catch up before it is sent to the leader.
-        transfer_retry_ms: a snapshot's chunks that were not acknowledged for so long are sent again.
+        transfer_retry_ms: a snapshot's chunks are resent if they are not acknowledged within this time.
     """
 
     tick_ms: int = ELECTION_TIMEOUT_MS // TICKS_PER_ELECTION
@@ -51,5 +51,5 @@ class RuntimeSettings:
 
     @property
     def election_timeout_ms(self) -> int:
-        """The shortest time after which a node that hears no leader asks for an election."""
+        """The shortest time after which a node that hears no leader starts an election."""
         return self.tick_ms * self.raft.election_ticks

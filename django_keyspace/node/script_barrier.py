@@ -8,11 +8,11 @@ from collections.abc import Callable
 from django_keyspace.exceptions import KeyspaceError
 
 Granted = Callable[[KeyspaceError | None], None]
-"""Takes None when everybody else waits, or why that will not be."""
+"""Receives None once all other writes are blocked, or the error that prevents it."""
 
 
 class Hold:
-    """One script's turn, from the moment when it asked."""
+    """One script's request for exclusive access."""
 
     __slots__ = ("granted", "is_granted")
 
@@ -25,8 +25,8 @@ class ScriptBarrier:
     """Grants scripts exclusive write access, one at a time.
 
     Arguments:
-        is_quiet: whether nobody's write is under way.
-        resume: goes on with the writes that had to wait.
+        is_quiet: returns whether no write is in flight.
+        resume: resumes the blocked writes.
     """
 
     def __init__(self, is_quiet: Callable[[], bool], resume: Callable[[], None]) -> None:
@@ -36,18 +36,18 @@ class ScriptBarrier:
 
     @property
     def is_held(self) -> bool:
-        """Return whether everybody's writes have to wait."""
+        """Whether all other writes must wait."""
         return bool(self._turns)
 
     def hold(self, granted: Granted) -> Hold:
-        """Ask for a turn. Returns: what :meth:`let_go` takes, before or after the turn has come."""
+        """Request exclusive access. Pass the result to :meth:`let_go`, whether or not it has been granted."""
         turn = Hold(granted)
         self._turns.append(turn)
         self.advance()
         return turn
 
     def let_go(self, turn: Hold) -> None:
-        """End a turn, or wait for it no longer. Does nothing if it is over."""
+        """Release a hold, or cancel the request. Does nothing if it has already ended."""
         if turn in self._turns:
             self._turns.remove(turn)
             self.advance()
@@ -55,13 +55,13 @@ class ScriptBarrier:
                 self._resume()
 
     def advance(self) -> None:
-        """Something has ended: the next turn may have come."""
+        """Grant the next request if no write is in flight."""
         if self._turns and not self._turns[0].is_granted and self._is_quiet():
             self._turns[0].is_granted = True
             self._turns[0].granted(None)
 
     def refuse_all(self, error: KeyspaceError) -> None:
-        """No turn will come any more: this node does not lead."""
+        """Refuse all waiting requests, because this node no longer leads."""
         turns, self._turns = self._turns, deque()
         for turn in turns:
             if not turn.is_granted:

@@ -1,4 +1,4 @@
-"""Shell commands that messages tell operators to type: complete, so that they work as they stand."""
+"""Builds the shell commands that messages suggest to operators. They are complete, and can be pasted as they are."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def rejoin_command(config: NodeConfig, members: Sequence[str]) -> str:
     """Return the command that lets a node join its cluster again, as a learner without data.
 
     Arguments:
-        config: what the node was told.
+        config: the node's configuration.
         members: addresses of other members.
     """
     flags = list(config.command)
@@ -37,10 +37,10 @@ def rejoin_command(config: NodeConfig, members: Sequence[str]) -> str:
 
 
 def management_command(config: NodeConfig, name: str, *arguments: str, members: Sequence[str] = ()) -> str:
-    """Return a command about the node's cluster.
+    """Return a management command for the node's cluster.
 
     Arguments:
-        config: what the node was told; the command shows the same secret and certificates.
+        config: the node's configuration; the command uses the same secret and certificates.
         name: the command, such as ``keyspace_members``.
         *arguments: its arguments.
         members: addresses of members to ask; empty for a command that takes no location.
@@ -57,14 +57,15 @@ def management_command(config: NodeConfig, name: str, *arguments: str, members: 
 
 
 def joining_command(name: str, members: Sequence[str], options: Mapping[str, str | None]) -> str:
-    """Return the command that starts a further node, for a shell of its host.
+    """Return the command that starts another node, to be run on that node's host.
 
-    If all members are on this machine, so is the new one, on a free port. Elsewhere the shell puts in the host's address.
+    If all members are on this machine, so is the new one, on a free port. Otherwise the shell fills in the host's
+    address.
 
     Arguments:
-        name: of the new node.
-        members: their addresses.
-        options: files that it is to use: ``secret_file``, and ``tls_`` with ``ca``, ``cert`` and ``key``.
+        name: the new node's name.
+        members: the addresses of the members.
+        options: the files for the new node: ``secret_file``, and ``tls_`` with ``ca``, ``cert`` and ``key``.
     """
     places = [parse_listen(member) for member in members]
     words = ["-m", NODE_MODULE, "--id", name, "--data", f"keyspace-{name}", "--join", ",".join(members)]
@@ -78,7 +79,7 @@ def joining_command(name: str, members: Sequence[str], options: Mapping[str, str
 
 
 def _free_port(host: str, first: int) -> int:
-    """A port from ``first`` on at which nobody listens."""
+    """Return a free port, from ``first`` on."""
     for port in range(first, PORT_MAX + 1):
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe, contextlib.suppress(OSError):
             probe.bind((host, port))
@@ -87,12 +88,12 @@ def _free_port(host: str, first: int) -> int:
 
 
 def adding_command(names: Sequence[str], location: str, options: Mapping[str, str | None]) -> str:
-    """Return the command that says how to start the next node of a cluster, waits for it, and makes a voter of it.
+    """Return the command that explains how to start a cluster's next node, waits for it, and promotes it to voter.
 
     Arguments:
-        names: of its members.
-        location: one of them, or empty for a cluster that a site's settings name.
-        options: files that the command is to use, as for :func:`joining_command`; and ``using``, the alias in the settings.
+        names: the names of the members.
+        location: a member's location; empty if the site's settings name the cluster.
+        options: the files for the command, as for :func:`joining_command`; and ``using``, the alias in the settings.
     """
     name = next(f"n{number}" for number in range(1, len(names) + 2) if f"n{number}" not in names)
     python, action = sys.executable or "python", ["keyspace_members", "add", name]
@@ -113,12 +114,12 @@ def _files(options: Mapping[str, str | None]) -> list[str]:
 
 
 def moved_or_copied(config: NodeConfig, members: Sequence[str], why: str) -> str:
-    """Return what an operator has to know whose node was started from a folder that has lived elsewhere.
+    """Return the advice for an operator who started a node from a folder that was last used at another address.
 
     Arguments:
-        config: what the node was told.
+        config: the node's configuration.
         members: addresses of other members.
-        why: what the other members say.
+        why: what the other members have reported.
     """
     move = management_command(config, "keyspace_members", "move", config.node_id, config.address, members=members)
     new = ["--data", config.data, "--to", f"{config.data.rstrip('/')}-new", "--advertise", config.address, "--copy"]

@@ -18,9 +18,9 @@ from django_keyspace.protocol.shared_secret import check_private
 logger = logging.getLogger("django_keyspace.node")
 
 WARN_S: Final = 14 * 86_400
-"""A certificate that ends sooner is worth a warning,"""
+"""The node warns this long before a certificate expires."""
 WARN_PART: Final = 0.2
-"""unless it is issued for a short time: then the last fifth of that is."""
+"""For a short-lived certificate, the warning starts when this fraction of its lifetime is left."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,12 +42,12 @@ class ServerTls:
     Arguments:
         cert: file with the certificate and its chain.
         key: file with its key.
-        ca: file with the authorities whose certificates clients must show, or None: then clients need none.
+        ca: file with the authorities whose certificates clients must present; None if clients need none.
     Raises:
         ConfigurationError: a file cannot be used.
 
     Attributes:
-        context: for listeners. Each connection gets the files as they were read last.
+        context: for listeners. Each connection gets the files as they were last read.
     """
 
     def __init__(self, cert: str, key: str, ca: str | None) -> None:
@@ -60,14 +60,14 @@ class ServerTls:
 
     @property
     def dialling(self) -> ssl.SSLContext | None:
-        """For connections that this node opens to others; None before :meth:`meet_peers`."""
+        """The context for connections that this node opens to others; None before :meth:`meet_peers`."""
         return self._now.dialling
 
     def meet_peers(self, ca: str | None) -> None:
-        """Prepare for links between nodes: each shows the other one its certificate. Call it before anything listens.
+        """Enable mutual TLS for links between nodes. Call it before anything listens.
 
         Arguments:
-            ca: file with the authorities of the nodes' certificates; None: those of clients', or those of the system.
+            ca: file with the authorities of the nodes' certificates; None for those of clients, or the system's.
         """
         self._peer_ca, self._meets_peers = ca, True
         self._now = self._read()
@@ -75,7 +75,7 @@ class ServerTls:
         self._listen_with(self.context)
 
     def reload(self) -> bool:
-        """Read all files again: connections from now on get the new ones. False if that failed, and why is logged."""
+        """Reload all files for new connections. If that fails, logs the reason and returns False."""
         try:
             self._now = self._read()
         except ConfigurationError as error:
@@ -85,7 +85,7 @@ class ServerTls:
         return True
 
     def _listen_with(self, context: ssl.SSLContext) -> None:
-        """Have a listener's context hand each connection over to the newest one: a listener keeps the one that it began with."""
+        """Make a listener's context switch each connection to the newest one, since a listener keeps its first."""
 
         def hand_over(connection: ssl.SSLSocket | ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
             if self._now.accepting is not context:
@@ -111,7 +111,7 @@ class ServerTls:
             elif self._ca is None:
                 accepting.load_default_certs(ssl.Purpose.CLIENT_AUTH)
             if self._ca is None:
-                # Whoever is a client need not show one. Whoever is a node must: see ``node/cluster/peers.py``.
+                # Clients need no certificate. Nodes do, and ``node/cluster/peers.py`` enforces that.
                 accepting.verify_mode = ssl.CERT_OPTIONAL
         for context in filter(None, (accepting, dialling)):
             self._show(context)
@@ -129,12 +129,12 @@ class ServerTls:
 
     @property
     def ends_in_s(self) -> float | None:
-        """Seconds until the first certificate of the node's files ends; negative afterwards. None if no file says it."""
+        """Seconds until the first certificate in the node's files expires; negative afterwards, None if unknown."""
         ends = [validity.end_s for _, validity in self._validities()]
         return min(ends) - _now_s() if ends else None
 
     def warnings(self) -> list[str]:
-        """Sentences about certificates that end soon or have ended."""
+        """Return warnings about certificates that expire soon or have expired."""
         found = []
         for path, validity in self._validities():
             left_s = validity.end_s - _now_s()

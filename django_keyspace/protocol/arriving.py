@@ -59,7 +59,7 @@ _LENGTH_BYTES: Final = bytes({0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB:
 
 
 def skip_parts(body: bytes | bytearray, at: int, number: int) -> int:
-    """Return the position ``number`` parts after the part at ``at``; the body's end or more if there is none."""
+    """Return the offset ``number`` parts after ``at``, or at least the body's length if it has fewer parts."""
     end = len(body)
     while at < end and number:
         number -= 1
@@ -95,7 +95,7 @@ class ArrivingBody:
         return self._size
 
     def feed(self, data: bytes | memoryview) -> None:
-        """Take the next piece."""
+        """Consume the next piece."""
         rest = memoryview(data)
         self._size += len(rest)
         while rest:

@@ -24,8 +24,9 @@ class Validity(NamedTuple):
 def set_policy(context: ssl.SSLContext) -> None:
     """Make a context accept the same certificates on all versions of Python.
 
-    Python 3.13 refuses, by default, certificates of private authorities that lack fields of RFC 5280, and trusts intermediate
-    authorities of the given file. Earlier versions do neither. Here no version refuses what another one accepts.
+    By default, Python 3.13 refuses certificates of private authorities that lack fields of RFC 5280. It also trusts
+    intermediate authorities in the given file. Earlier versions do neither. This policy accepts whatever any version
+    accepts.
     """
     context.verify_flags &= ~ssl.VerifyFlags.VERIFY_X509_STRICT
     context.verify_flags |= ssl.VerifyFlags.VERIFY_X509_TRUSTED_FIRST | ssl.VerifyFlags.VERIFY_X509_PARTIAL_CHAIN

@@ -163,7 +163,7 @@ class Decoder:
         Returns:
             The message, which is a tuple if the other side follows the protocol.
         Raises:
-            ProtocolError: the body is not exactly one legal message.
+            ProtocolError: the body is not exactly one valid message.
         """
         try:
             if len(body) > _SMALL_BODY_BYTES:
@@ -212,10 +212,10 @@ class FrameReader:
         return len(self._pending) if self._arriving is None else HEADER_BYTES + len(self._arriving)
 
     def feed(self, data: bytes) -> list[Body]:
-        """Take the next piece of the stream.
+        """Consume the next piece of the stream.
 
         Arguments:
-            data: bytes as they came.
+            data: the received bytes.
         Returns:
             The bodies of all frames that are complete now, in order.
         Raises:
@@ -237,7 +237,7 @@ class FrameReader:
                 return []
             if length_at(pending)[0] == end - HEADER_BYTES <= self.frame_bytes_max and end > HEADER_BYTES:
                 self._wanted_bytes = HEADER_BYTES
-                body = bytes(memoryview(pending)[HEADER_BYTES:])  # a frame that came in pieces: one copy less
+                body = bytes(memoryview(pending)[HEADER_BYTES:])  # a frame that arrived in pieces; saves one copy
                 pending.clear()
                 return [body]
             data = bytes(pending)
@@ -296,7 +296,7 @@ class ClientHello:
         version: newest version of the protocol that the client speaks.
         cluster: id of the cluster that it expects; None accepts any.
         release: the client's release of this package: for logs only.
-        nonce: the client's part of the handshake, None if it has no secret.
+        nonce: the client's random challenge, None if it has no secret.
         wants_index: whether a cluster's replies to writes have a fourth item, the node's applied index.
         process: host and process id of the client, for operators only.
         site: the client's settings module, for operators only.
@@ -358,9 +358,9 @@ class NodeHello:
         value_bytes_max: largest payload of a value.
         frame_bytes_max: largest body of a frame, in both directions.
         release: the node's release of this package: for logs only.
-        nonce: the node's part of the handshake, None if it wants no secret.
+        nonce: the node's random challenge, None if it has no secret.
         proof: shows that the node knows the secret.
-        more_proofs: the same for the other secrets that it accepts, while its secret is being changed.
+        more_proofs: proofs for the other secrets that it accepts, while its secret is being changed.
         log_ms: its log clock in milliseconds, which is the start time of sessions on this connection. None if the node keeps
             no sessions.
     """

@@ -48,7 +48,7 @@ def status(store: Mapping[str, Any], database: int, count: int) -> dict[str, byt
 
 
 def report(store: Mapping[str, Any]) -> dict[str, bytes]:
-    """Return the answer of ``KyotoTycoon.report``. ``store``: as for :func:`status`."""
+    """Return the answer of ``KyotoTycoon.report``. ``store`` is as for :func:`status`."""
     facts = {
         "conf_version": __version__,
         "conf_durability": store["durability"],
@@ -66,7 +66,7 @@ def report(store: Mapping[str, Any]) -> dict[str, bytes]:
 
 
 def tyrant_status(store: Mapping[str, Any], database: int, count: int) -> dict[str, Any]:
-    """Return the answer of ``TokyoTyrant.status``, with numbers as numbers. Arguments as those of :func:`status`."""
+    """Return the answer of ``TokyoTyrant.status``, with unencoded numbers. Arguments are as for :func:`status`."""
     return {
         "version": __version__,
         "type": "B+ tree",

@@ -116,7 +116,7 @@ class Link:
         """Decode received bytes.
 
         Arguments:
-            data: bytes as they came.
+            data: the received bytes.
         Returns:
             The replies: id, status, and result or error message. The node's hello is stored in :attr:`node` instead, and its
             closing error in :attr:`ended_by`.
@@ -144,7 +144,7 @@ class Link:
         """Return the reply in a decoded message, or None if the message ends the connection.
 
         Raises:
-            ProtocolError: it is neither.
+            ProtocolError: the message is neither a reply nor a closing error.
         """
         if type(message) is not tuple or not 3 <= len(message) <= 3 + self._wants_index:
             raise self._not_ours("an answer that is not [id, status, result]")

@@ -22,7 +22,7 @@ class Tls:
     """A client's settings for TLS 1.3.
 
     Attributes:
-        ca: file with the authorities that may have signed the node's certificate (PEM); None: those of the system.
+        ca: file with the authorities that may have signed the node's certificate (PEM); None for the system's.
         cert: file with this client's own certificate, for nodes that ask for one.
         key: file with its key.
         verify_hostname: whether the certificate must be for the host of the address.
@@ -40,7 +40,7 @@ class Security:
 
     Attributes:
         secret: the secret that both sides must know, None for nodes without one.
-        tls: how to use TLS, None for none.
+        tls: the TLS settings, or None without TLS.
     """
 
     secret: bytes | None = field(default=None, repr=False)
@@ -65,11 +65,11 @@ def make_security(
 
     Arguments:
         uses_tls: whether the location is a ``keyspaces://`` one.
-        secret: the option ``secret``; None: ``KEYSPACE_SECRET`` or ``KEYSPACE_SECRET_FILE`` of the environment, if given.
+        secret: the option ``secret``; None falls back to ``KEYSPACE_SECRET`` or ``KEYSPACE_SECRET_FILE``.
         tls: the option ``tls``: a mapping of the fields of :class:`Tls`.
-        environment: see ``secret``.
+        environment: the environment variables.
     Raises:
-        ConfigurationError: one of them is not legal.
+        ConfigurationError: an option is invalid.
     """
     if secret is not None and not isinstance(secret, str | bytes):
         raise ConfigurationError(f"Option secret must be str or bytes, not {type(secret).__name__}.")
@@ -110,7 +110,7 @@ _contexts: dict[Tls, tuple[tuple[_Stamp, ...], ssl.SSLContext]] = {}
 
 def _context(tls: Tls) -> ssl.SSLContext:
     """Return the context for the current files. If changed files cannot be loaded, the last good context stays in use."""
-    # Before reading: a file that is replaced meanwhile is read again for the next connection.
+    # Stat before reading, so that a file that is replaced meanwhile is reloaded for the next connection.
     stamps = tuple(_stamp(path) for path in (tls.ca, tls.cert, tls.key))
     known = _contexts.get(tls)
     if known is not None and known[0] == stamps:
@@ -120,7 +120,7 @@ def _context(tls: Tls) -> ssl.SSLContext:
     except ConfigurationError as error:
         if known is None:
             raise
-        # A certificate and its key are replaced one after the other: the next connection looks again.
+        # A certificate and its key are not replaced atomically, so the next connection tries again.
         logger.warning("The changed certificate files cannot be loaded, so the previous ones stay in use: %s", error)
         return known[1]
     _contexts[tls] = stamps, context

@@ -1,1 +1,1 @@
-"""Takes a node's log from etcd: an engine that others operate orders the writes."""
+"""Keeps a node's log in etcd, so that an external engine orders the writes."""

@@ -61,7 +61,7 @@ def parse_etcd_address(text: str) -> EtcdAddress:
                 if name
                 else "the log's name is missing after the addresses"
             )
-    except ValueError as error:  # ConfigurationError, too
+    except ValueError as error:  # includes ConfigurationError
         raise ConfigurationError(
             f"The address {shown(text)} of a log in etcd cannot be used: {error}. "
             f"Example: etcd://10.0.0.1:{PORT_DEFAULT},10.0.0.2:{PORT_DEFAULT}/shop."

@@ -53,7 +53,10 @@ REQUEST_BYTES_MIN: Final = 1_024
 
 @dataclass(slots=True)
 class RequestLimits:
-    """How much goes into one transaction. Lowered when etcd refuses a request for its size, until the node restarts."""
+    """The size limits of one transaction.
+
+    Lowered, until the node restarts, when etcd refuses a request as too large.
+    """
 
     size_bytes: int = field(default_factory=lambda: REQUEST_BYTES)
     entries: int = ENTRIES_MAX

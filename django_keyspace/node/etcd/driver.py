@@ -75,7 +75,7 @@ class EtcdDriver(LogDriver):
 
     Attributes:
         failure: the error that stopped the node, if any.
-        lacks_room: contains ``disk`` or ``quota`` while that is full.
+        lacks_room: contains ``disk`` or ``quota`` while the disk or etcd's quota is full.
         seen_term: the latest term that the node knows of.
         waits_for: why the store cannot catch up; empty if it can.
     """
@@ -175,7 +175,7 @@ class EtcdDriver(LogDriver):
             self.settings.tick_ms * (1 if self._is_busy else SLOW_TICKS), self._tick
         )
         self.history.verify_if_due()
-        if self.history.is_verified:  # otherwise the snapshot that it announces may be of another history
+        if self.history.is_verified:  # otherwise it might announce a snapshot from a diverged history
             self.registration.renew()
         self.leadership.check_lease()
         self._campaign_if_needed()
@@ -275,7 +275,7 @@ class EtcdDriver(LogDriver):
         if appender is None:
             return
         appender.end()
-        self._note_room("quota", is_full=False)  # as far as this node knows: the next leader finds out
+        self._note_room("quota", is_full=False)  # this node can no longer tell; the next leader will find out
         logger.info("Node %s is no longer the leader (term %d)", self.node, appender.term)
         self._refuse_writes(self.not_leader())
         if not self.is_over:
@@ -291,7 +291,7 @@ class EtcdDriver(LogDriver):
     @fail_stop
     def refused(self, entries: Sequence[Entry], error: EtcdError) -> None:
         """See :class:`~django_keyspace.node.etcd.appending.Leader`."""
-        if isinstance(error, EtcdUnknown | EtcdTooLarge):  # the monitor has reported any other
+        if isinstance(error, EtcdUnknown | EtcdTooLarge):  # the monitor has already reported other errors
             self.etcd.report("append to the log", error)
         pending = self.pending_calls
         for entry in entries:

@@ -146,7 +146,7 @@ class Follower:
             is_refused = not isinstance(news, EtcdUnknown | EtcdCompacted)
             self._scheduler.call_later(RETRY_MS if is_refused else 0, self._read, self._generation)
         elif self._epoch != self._history.epoch or self._reader.has_much_to_apply:
-            self.follow()  # reading in batches also bounds the memory of a node that applies slowly
+            self.follow()  # reading in batches also bounds memory use on a node that applies slowly
         else:
             self._take(one for one in news.changed if one.create_revision)
 

@@ -107,7 +107,7 @@ class EtcdLeaseLost(EtcdError):
 
 
 class EtcdFull(EtcdError):
-    """The quota is used up. The transaction that first exceeds it may have been applied all the same."""
+    """The quota is used up. The transaction that first exceeds it may have been applied anyway."""
 
 
 class EtcdDenied(EtcdError):

@@ -9,7 +9,7 @@ All keys are under ``keyspace/NAME/``, so that several logs may share an etcd:
 ``log/INDEX``              an entry
 ``part/INDEX/TERM/PIECE``  a piece of an entry that is too large for one request
 ``term/COUNTDOWN``         the log time of a term's first entry; never pruned, and not written by release 0.1.0
-``now/lead``               the node that orders the writes; the key's create revision is the term, and a lease ends it
+``now/lead``               the leader; the key's create revision is the term, and the key expires with a lease
 ``now/time``               ``log time:index``: the log clock, and the last entry, as the leader publishes them
 ``now/node/NAME``          a running node's registration, under a lease
 ``now/version/NAME``       the newest version of entries that a node reads, kept while it is down
@@ -55,7 +55,7 @@ class Published(NamedTuple):
 
 
 class LoggedEntry(NamedTuple):
-    """An entry as stored in etcd. If ``pieces`` is not 0, the entry's data is empty and stored in that many keys."""
+    """An entry as stored in etcd. If ``pieces`` is not 0, the data is not here but in that many separate keys."""
 
     entry: Entry
     pieces: int

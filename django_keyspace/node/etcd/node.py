@@ -116,7 +116,7 @@ class EtcdMember(ServedMember):
     ) -> None:
         super().__init__(config, folder)
         if tls is not None:
-            tls.meet_peers(config.tls_peer_ca)  # this node copies the store of another one
+            tls.meet_peers(config.tls_peer_ca)  # to verify the nodes whose store this one may copy
         self._loop = loop
         self._address = address
         self._give_up = give_up

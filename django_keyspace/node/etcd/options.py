@@ -15,7 +15,7 @@ class EtcdOptions:
     """How to reach etcd.
 
     Attributes:
-        ca: file with the authorities that may have signed etcd's certificates (PEM); None: those of the system.
+        ca: file with the authorities that may have signed etcd's certificates (PEM); None for the system's.
         cert: file with this client's own certificate, for an etcd that asks for one.
         key: file with its key.
         user: a user of etcd; empty for none.
@@ -31,7 +31,7 @@ class EtcdOptions:
     timeout_ms: int = 5_000
 
     def check(self, uses_tls: bool) -> None:
-        """Check that the options go together, and that the files can be used.
+        """Check that the options are consistent, and that the files can be used.
 
         Arguments:
             uses_tls: whether the address begins with ``etcds://``.
@@ -62,7 +62,7 @@ class EtcdOptions:
         else:
             _load(self.ca, partial(context.load_verify_locations, self.ca))
         if self.cert is not None:
-            # Without a password for the key, it would be asked for on the terminal.
+            # The empty password keeps OpenSSL from prompting on the terminal.
             _load(f"{self.cert}, {self.key}", partial(context.load_cert_chain, self.cert, self.key, password=""))
         return context
 

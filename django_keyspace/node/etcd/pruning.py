@@ -26,7 +26,7 @@ THREAD: Final = "shared snapshots"
 COPIES: Final = 2
 """The number of snapshots that must cover an entry before it is deleted. The shared folder counts as one."""
 TAIL_BYTES: Final = 64 * 1024 * 1024
-"""Kept for nodes that are briefly down, even if snapshots cover it."""
+"""This much of the log is kept for nodes that are briefly down, even if snapshots cover it."""
 STEP_BYTES: Final = 1024 * 1024
 COMPACT_BYTES: Final = 64 * 1024 * 1024
 COMPACT_REVISIONS: Final = 100_000
@@ -146,5 +146,5 @@ class Pruner:
             return
         self._compacted_bytes = self._bytes
         before, self._revision = self._revision, revision
-        if 0 < before <= revision:  # a restore takes the revision back
+        if 0 < before <= revision:  # a restore can lower the revision
             self._etcd.compact(before, lambda error: None)

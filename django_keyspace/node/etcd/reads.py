@@ -2,9 +2,9 @@
 
 =========  ===========================================================================================================
 safe       any node: it asks etcd for the last entry, and answers once its store has that
-lease      as safe: etcd knows no reads that a lease confirms
+lease      like safe, because etcd has no lease reads
 session    any node that has applied what the session has seen
-dirty      any node, as old as its copy may be
+dirty      any node, however stale its copy is
 =========  ===========================================================================================================
 """
 
@@ -90,7 +90,7 @@ class EtcdReads(LogReads):
             )
         else:
             head, published = map(value_of, answer.found)
-            # What one safe read saw expire must not come back in the next one, on whichever node: all go by the published time.
+            # All nodes use the published time, so a key that one safe read saw expire cannot reappear in the next.
             self._floor_ms = max(self._floor_ms, read_published(published).log_ms)
             self._waiting.confirmed(number, read_head(head).index)
             self._waiting.applied(self._machine.applied_index)

@@ -35,7 +35,7 @@ class SharedSnapshots:
     Arguments:
         disk: the shared folder.
         cluster: the cluster's id.
-        node: the name of this node, which no other one has.
+        node: this node's unique name.
     """
 
     def __init__(self, disk: Disk, cluster: str, node: str) -> None:
@@ -51,7 +51,7 @@ class SharedSnapshots:
             snapshots: the node's own snapshots.
             is_over: returns True to abort the copy.
         Returns:
-            The last entry of the newest snapshot that is here; 0 if there is none.
+            The last entry of the newest snapshot in the folder; 0 if there is none.
         Raises:
             StorageError: it was not copied.
         """
@@ -81,7 +81,7 @@ class SharedSnapshots:
             snapshots: the node's own snapshots.
             index: the node's last index; only later snapshots are considered.
         Returns:
-            The snapshot, as the node has it now; None if there is none.
+            The node's new local snapshot; None if there is none.
         Raises:
             StorageError: the folder cannot be used, or the node has no room.
             DiskFailed: the node's own disk failed.
@@ -131,7 +131,7 @@ def _until(is_over: Callable[[], bool], reader: SnapshotReader) -> Iterator[byte
 
 
 def _read(reader: SnapshotReader) -> Iterator[bytes]:
-    """The pieces of a snapshot of the shared folder."""
+    """Yield the pieces of a snapshot in the shared folder."""
     with _shared_disk_errors():
         yield from reader
 

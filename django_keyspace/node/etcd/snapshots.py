@@ -31,7 +31,7 @@ class SnapshotMaker:
         self, cluster: str, parts: NodeParts, made: Callable[[int], None], failed: Callable[[BaseException], None]
     ) -> None:
         jitter = parts.random.random()
-        share = 1 + JITTER * jitter  # not all nodes at the same entry
+        share = 1 + JITTER * jitter  # so that nodes do not all take a snapshot at the same entry
         self._entries_max = int(parts.settings.snapshot_entries * share)
         self._bytes_max = int(parts.settings.snapshot_bytes * share)
         self._cluster = cluster
@@ -43,7 +43,7 @@ class SnapshotMaker:
         self._space = StoreSpace(parts)
         self._is_making = self._is_measuring = False
         self.is_installing = False
-        # The first one comes early, so that nodes that were started together spread theirs over the whole interval.
+        # Take the first snapshot early, so that nodes started together spread their snapshots over the interval.
         self.applied_bytes = int(parts.settings.snapshot_bytes * (1 - jitter))
 
     def snapshot_if_due(self) -> None:

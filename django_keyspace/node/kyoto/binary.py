@@ -1,6 +1,6 @@
 """Kyoto Tycoon's binary protocol: four requests, each about many records. All numbers are big-endian.
 
-An error is one byte, without a word of why.
+An error reply is a single byte, with no reason.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Kyoto Tycoon's calls under ``/rpc/``: names and values in, names and values out.
+"""Kyoto Tycoon's calls under ``/rpc/``. Their arguments and results are pairs of names and values.
 
 Keys of records and of a script's arguments begin with an underscore, so that they are never taken for options.
 """
@@ -35,9 +35,9 @@ class RpcCall:
     """Parses the arguments of one call on demand.
 
     Arguments:
-        arguments: as they came.
+        arguments: the raw arguments.
         limits: sizes, and the number of databases.
-        cursors: those of the connection.
+        cursors: the connection's cursors.
     """
 
     def __init__(self, arguments: Pairs, limits: Limits, cursors: Cursors) -> None:
@@ -376,4 +376,4 @@ CALLS: Final[dict[str, Function]] = {
 UNSUPPORTED: Final = frozenset({"tune_replication", "ulog_list", "ulog_remove"})
 """Calls about Kyoto Tycoon's update logs and replication."""
 SIGNALS: Final = frozenset({b"WAIT", b"WAITTIME", b"SIGNAL", b"SIGNALBROAD"})
-"""Arguments that stand for a signal between clients."""
+"""Arguments for signals between clients, which are not supported."""

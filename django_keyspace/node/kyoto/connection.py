@@ -24,15 +24,15 @@ class Dialect(Protocol):
     """One connection's side of a protocol, without a socket.
 
     Attributes:
-        name: whose protocol it is.
-        is_over: whether the connection ends after what is answered.
+        name: the protocol's name.
+        is_over: whether the connection closes after the pending replies.
     """
 
     name: str
     is_over: bool
 
     def feed(self, data: bytes) -> Iterable[Request]:
-        """Take bytes, and return the requests that are complete. Their steps return the bytes of an answer."""
+        """Parse received bytes, and return the complete requests. Their steps return the encoded reply."""
 
     def refusal(self, error: KeyspaceError) -> bytes:
         """Encode an error reply."""
@@ -79,7 +79,7 @@ class DialectConnection(BaseConnection):
         return ClientHello(site=f"({self._dialect.name})")
 
     def watch(self, note: Callable[[Any], None] | None) -> None:
-        """Pass each operation to ``note``. None stops that."""
+        """Pass each operation to ``note``, or stop doing so if it is None."""
         self._runner.note = note
 
     def _opened(self) -> None:

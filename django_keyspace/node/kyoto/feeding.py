@@ -1,7 +1,7 @@
 """Incremental parsing of requests from a stream.
 
-A parser is a generator: it yields how many bytes it needs next, or the bytes up to which it needs them, and gets them; or it
-yields a request that is complete. Each byte is looked at once, however the stream is cut.
+A parser is a generator. It yields the number of bytes that it needs, or a delimiter to read up to, and receives those
+bytes. It also yields each complete request. Each byte is parsed once, however the stream is split.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ RECORDS_MAX: Final = 1_000_000
 """The limit for one request."""
 
 Reading = Generator[Any, bytes, Any]
-"""A piece of a parser."""
+"""A parser, or a part of one."""
 
 
 class Request(NamedTuple):
-    """A request that is complete.
+    """A complete request.
 
     Attributes:
-        steps: they return the bytes of its answer.
-        size_bytes: the bytes that it had.
-        is_silent: whether it is a write without an answer, which requests on other connections have to see.
+        steps: run it, and return the encoded reply.
+        size_bytes: its size on the wire.
+        is_silent: whether it is a write without a reply, which later requests on other connections must see.
     """
 
     steps: Steps[bytes]
@@ -38,15 +38,15 @@ class Request(NamedTuple):
 def at_once(answer: bytes) -> Steps[bytes]:
     """Return the steps of a request that needs no operation."""
     return answer
-    yield  # what makes this a generator
+    yield  # makes this a generator
 
 
 class Feeder:
     """Feeds a parser.
 
     Arguments:
-        parser: see above. When it ends, nothing more is read.
-        refusal: makes the last answer, if the parser raises a :class:`KeyspaceError`.
+        parser: a generator, as described above. Once it ends, further input is ignored.
+        refusal: encodes the final reply if the parser raises a :class:`KeyspaceError`.
 
     Attributes:
         is_over: whether the parser has ended.
@@ -60,7 +60,7 @@ class Feeder:
         self.is_over = False
 
     def feed(self, data: bytes) -> list[Request]:
-        """Take bytes. Returns the requests that are complete."""
+        """Parse received bytes, and return the complete requests."""
         found: list[Request] = []
         if self.is_over:
             return found
@@ -100,7 +100,7 @@ class Budget:
     """Limits the total size of a request.
 
     Arguments:
-        most: how many.
+        most: the limit in bytes.
     """
 
     def __init__(self, most: int) -> None:
@@ -117,7 +117,7 @@ class Budget:
         return (yield size) if size else b""
 
     def take(self, size: int) -> None:
-        """Count bytes that are about to come. Raises :class:`ProtocolError`."""
+        """Count bytes that are about to be read. Raises :class:`ProtocolError` above the limit."""
         if not 0 <= size <= self._left:
             raise ProtocolError(f"A request can have at most {self._most:,} bytes. Nothing was changed.")
         self._left -= size

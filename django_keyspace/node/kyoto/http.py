@@ -36,10 +36,10 @@ class HttpRequest(NamedTuple):
 
     Attributes:
         method: such as ``POST``.
-        path: without what follows a question mark.
-        arguments: from there and from the body.
-        keep_alive: whether the connection goes on afterwards.
-        problem: why it is not served: a status and a sentence; None if nothing is wrong with it.
+        path: the path without the query string.
+        arguments: the arguments in the query string and the body.
+        keep_alive: whether the connection stays open afterwards.
+        problem: the status and message with which to refuse it; None if it is valid.
     """
 
     method: str
@@ -50,7 +50,7 @@ class HttpRequest(NamedTuple):
 
 
 def read_call(first: bytes, budget: Budget) -> Reading:
-    """Read a request whose first byte has come. Returns a :class:`HttpRequest`."""
+    """Read the rest of a request, given its first byte. Returns a :class:`HttpRequest`."""
     head = first + (yield HEAD_END)
     parsed = parse_head(head)
     if parsed is None:

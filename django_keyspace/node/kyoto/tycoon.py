@@ -1,4 +1,4 @@
-"""Kyoto Tycoon's side of a connection: its binary protocol and its calls over HTTP, on one port and in any order."""
+"""The server side of Kyoto Tycoon's protocols: binary and RPC over HTTP, on one port and in any order."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _STATUSES: Final = (
 
 
 class TycoonDialect:
-    """One connection.
+    """Parses and answers the requests of one connection.
 
     Arguments:
         limits: sizes, and the number of databases.
@@ -58,7 +58,7 @@ class TycoonDialect:
         self.is_over = False
 
     def feed(self, data: bytes) -> Iterable[Request]:
-        """Take bytes, and return the requests that are complete."""
+        """Parse received bytes, and return the complete requests."""
         found = self._feeder.feed(data)
         self.is_over = self._feeder.is_over
         return found

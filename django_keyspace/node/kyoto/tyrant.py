@@ -1,4 +1,4 @@
-"""Tokyo Tyrant's binary protocol. All numbers are big-endian, and each answer begins with a code: 0 if it worked."""
+"""Tokyo Tyrant's binary protocol. All numbers are big-endian, and each reply begins with a code: 0 for success."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class TyrantDialect:
         self.is_over = False
 
     def feed(self, data: bytes) -> list[Request]:
-        """Return the requests that are complete with these bytes."""
+        """Parse received bytes, and return the complete requests."""
         found = self._feeder.feed(data)
         self.is_over = self._feeder.is_over
         return found
@@ -62,7 +62,7 @@ class TyrantDialect:
             magic, number = yield 2
             command = _COMMANDS.get(number)
             if magic != MAGIC or command is None:
-                # The length of an unknown request is unknown, too: the connection cannot go on.
+                # An unknown request has an unknown length, so the rest of the stream cannot be parsed.
                 yield Request(self._guarded(_unknown()))
                 return
             budget = Budget(self._request_bytes_max)
@@ -82,9 +82,10 @@ class _Command:
     """One row of the table of commands.
 
     Arguments:
-        function: carries it out; its steps return the answer after the code.
-        layout: the numbers at the beginning, as ``struct`` has them: ``I`` is the size of a part, ``i`` and ``q`` are arguments.
-        has_list: whether the last size is a number of parts, each after a size of its own.
+        function: runs the command; its steps return the part of the reply after the code.
+        layout: the ``struct`` format of the leading numbers: ``I`` is the size of a part, ``i`` and ``q`` are
+            arguments.
+        has_list: whether the last size is a count of parts, each prefixed with its own size.
     """
 
     def __init__(self, function: Function, layout: str = "", *, has_list: bool = False) -> None:
@@ -159,7 +160,7 @@ def _keys(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) 
 
 def _add_integer(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
     total = yield from ops.incr(DATABASE, parts[0], numbers[0], 0, None, 0)
-    return pack("!I", total & 0xFFFFFFFF)  # as the original does, whose integers have 32 bits
+    return pack("!I", total & 0xFFFFFFFF)  # like Tokyo Tyrant, whose integers have 32 bits
 
 
 def _add_float(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
@@ -206,7 +207,7 @@ def _misc(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) 
 
 _PUT_SILENTLY, _MISC = 0x18, 0x90
 _FAILURES: Final = {_PUT_SILENTLY: b"", _MISC: FAILED + bytes(4)}
-"""Answers to commands that failed, where they are not :data:`FAILED`: ``misc`` also sends an empty list."""
+"""The failure replies that differ from :data:`FAILED`. For example, ``misc`` also sends an empty list."""
 _COMMANDS: Final[dict[int, _Command]] = {
     0x10: _Command(_as_misc("put"), "II"),
     0x11: _Command(_as_misc("putkeep"), "II"),

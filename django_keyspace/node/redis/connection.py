@@ -44,7 +44,7 @@ class RedisConnection(BaseConnection):
         return ClientHello(process=self._session.name, site="(Redis)", release=self._session.library)
 
     def watch(self, note: Callable[[Any], None] | None) -> None:
-        """Pass each operation to ``note``. None stops that."""
+        """Pass each operation to ``note``, or stop doing so if it is None."""
         self._runner.note = note
 
     def _opened(self) -> None:

@@ -111,7 +111,7 @@ class Channel:
     async def stream(
         self, method: str, request: bytes, metadata: Metadata, timeout_s: float | None = None
     ) -> AsyncGenerator[bytes, None]:
-        """Send a request and yield all answers to it. The stream stays open until the caller leaves it.
+        """Send a request and yield all answers to it. The stream stays open until the caller closes the generator.
 
         Raises:
             CallFailed: as :meth:`call`.

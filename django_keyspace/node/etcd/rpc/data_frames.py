@@ -1,8 +1,8 @@
-"""Takes the plain DATA frames out of an HTTP/2 connection before h2 sees it.
+"""Extracts the plain DATA frames from an HTTP/2 stream before h2 parses it.
 
-Etcd sends a log in frames of 16 kB, whatever size it is offered, and h2 copies each of them four times and leads it through two
-state machines. A DATA frame without flags changes no state but the flow-control windows, so it can go past h2, as long as those
-are refilled: see :class:`Window`. All other frames are left to h2.
+etcd sends a log in frames of 16 kB, whatever size it is offered. h2 copies each frame four times and runs it through
+two state machines. A DATA frame without flags changes only the flow-control windows, so it can bypass h2 if
+:class:`Window` refills them. All other frames are left to h2.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 
 OTHER_FRAMES: Final = 0
-"""Stands for the stream id of frames that go to h2. No DATA frame has this id."""
+"""The stream id that marks frames for h2. No DATA frame has this id."""
 REFILL_BYTES: Final = 1024 * 1024
 _HEADER: Final = struct.Struct(">BHHI")
 """The length in two parts, type and flags together, and the stream (RFC 9113, 4.1)."""

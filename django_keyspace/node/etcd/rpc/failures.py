@@ -74,7 +74,8 @@ _REFUSALS: Final[tuple[tuple[str, type[EtcdError], str], ...]] = (
     ),
     ("required revision has been compacted", EtcdCompacted, "etcd has compacted this revision."),
     ("lease not found", EtcdLeaseLost, LEASE_IS_LOST),
-    ("authentication failed", EtcdError, _BAD_LOGIN),  # has the status UNKNOWN for a user without a password
+    # etcd reports this with the status UNKNOWN for a user without a password
+    ("authentication failed", EtcdError, _BAD_LOGIN),
     ("user name not found", EtcdDenied, "etcd does not know this user. Add it with 'etcdctl user add'."),
     (
         "permission denied",

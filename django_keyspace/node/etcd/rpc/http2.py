@@ -33,7 +33,7 @@ from django_keyspace.node.etcd.rpc.failures import CallFailed
 Header = tuple[bytes, bytes]
 """A name and a value."""
 
-# Below that, it logs all headers, and with them the tokens of etcd's users.
+# Below WARNING, hpack logs all headers, including the tokens of etcd's users.
 logging.getLogger(hpack.__name__).setLevel(logging.WARNING)
 
 _PREFIX_BYTES: Final = 5
@@ -104,11 +104,11 @@ def _size_in(prefix: bytes) -> int:
 
 
 class Connection(asyncio.Protocol):
-    """One connection. Its transport calls it; everything happens on the loop's thread.
+    """The protocol object of one HTTP/2 connection. It runs on the loop's thread.
 
     Attributes:
         ready: done when the other side has shown that it speaks HTTP/2.
-        failure: why it has ended; None while it has not.
+        failure: why the connection has ended; None while it is open.
     """
 
     def __init__(self, authority: str, scheme: str) -> None:
@@ -136,15 +136,15 @@ class Connection(asyncio.Protocol):
         """Begin a call, and send its request.
 
         Arguments:
-            path: the method's.
-            headers: beside those that each call has.
+            path: the method's path.
+            headers: headers in addition to the fixed ones.
             request: the message.
-            caller: told of the answers, never before this has returned.
+            caller: receives the responses, never before this method returns.
             is_last: whether no further request follows, which a server may wait for.
         Returns:
-            The call's number.
+            The call's stream id.
         Raises:
-            CallFailed: the other side takes no more calls.
+            CallFailed: the other side accepts no more calls.
         """
         method, *rest = self._fixed
         self.hurry()
@@ -180,7 +180,7 @@ class Connection(asyncio.Protocol):
     def _send(self, number: int) -> None:
         """Send as much of a request as flow control allows."""
         stream = self._streams[number]
-        # The other side may have ended the call already, which a later event will tell.
+        # The other side may have ended the call already; a later event reports that.
         with suppress(ProtocolError):
             while stream.unsent:
                 most = min(self._http.local_flow_control_window(number), self._http.max_outbound_frame_size)
@@ -190,7 +190,7 @@ class Connection(asyncio.Protocol):
                 self._http.send_data(number, bytes(part), end_stream=stream.is_last and not stream.unsent)
 
     def _reset(self, number: int) -> None:
-        with suppress(ProtocolError):  # as above
+        with suppress(ProtocolError):  # the other side may have ended the call already
             self._http.reset_stream(number, ErrorCodes.CANCEL)
 
     def _flush(self) -> None:
@@ -216,7 +216,8 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """See :class:`asyncio.Protocol`."""
         try:
-            if not self.ready.done() and data.startswith(b"HTTP/1"):  # h2 would wait for the end of a long frame
+            # h2 would read this as the header of a long frame, and wait
+            if not self.ready.done() and data.startswith(b"HTTP/1"):
                 raise ProtocolError("the answer is one of HTTP/1")
             for number, pieces in self._splitter.split(data):
                 if number != OTHER_FRAMES:
@@ -314,7 +315,7 @@ class Connection(asyncio.Protocol):
             self._prompt_until_s = self._loop.time() + PROMPT_S
         if failure is None:
             failure = _failure_in(stream.headers)
-            if stream.unsent or not stream.is_last:  # the member waits for nothing more
+            if stream.unsent or not stream.is_last:  # this side of the stream is still open
                 self._reset(number)
         stream.caller.end(failure)
 

@@ -19,7 +19,7 @@ class WatchAnswer(NamedTuple):
     """A message of a watch.
 
     Attributes:
-        revision: of the whole of etcd, when it was sent.
+        revision: etcd's revision when the message was sent.
         is_created: whether it confirms the watch.
         is_cancelled: whether the watch has ended.
         compact_revision: the oldest revision that could be watched, if the watch asked for an older one; else 0.

@@ -23,7 +23,7 @@ class Request(Generic[T]):
         method: such as ``KV/Txn``.
         data: the encoded message.
         read: decodes the answer.
-        is_repeatable: whether it may be carried out twice.
+        is_repeatable: whether it may safely run twice.
         is_stream: whether the method answers more than once; the first answer counts.
         ignored: an error that counts as success. ``read`` then gets an empty answer.
     """
@@ -43,7 +43,7 @@ async def ask(members: Members, request: Request[T], timeout_s: float) -> T:
         EtcdUnknown: it timed out, or the connection was lost and the request is not repeatable.
         EtcdError: etcd refused it.
     """
-    # One member that does not answer must not use up the time in which another one can.
+    # Limit each attempt, so that an unresponsive member leaves time to try another.
     attempt_s = timeout_s / 3 if request.is_repeatable else timeout_s
     cause = "no answer"
     try:
