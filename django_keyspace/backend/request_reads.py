@@ -22,14 +22,14 @@ from django_keyspace.backend.values.read_cache import shared_read_cache
 from django_keyspace.client import own_writes
 from django_keyspace.client.consistency import ReadNote
 from django_keyspace.client.embedded import Engine
-from django_keyspace.client.own_writes import SLOTS, Latest, any_key, by_slot, note_now
+from django_keyspace.client.own_writes import SLOTS, Latest, any_key, any_slot, by_slot, note_now
 from django_keyspace.conf import REQUEST, Config
 from django_keyspace.exceptions import UnknownOperation, ValueTooLarge
 from django_keyspace.operations import Call, ops
 from django_keyspace.operations.steps import Steppable, Steps
 from django_keyspace.store.clock import boot_ns
-from django_keyspace.store.record import deadline_of
-from django_keyspace.store.tag_records import RESERVED_PREFIX, UNCOUNTED_KEY, is_placeholder
+from django_keyspace.store.record import tag_and_deadline
+from django_keyspace.store.tag_records import PLACEHOLDER, RESERVED_PREFIX, UNCOUNTED_KEY, is_placeholder
 
 STALENESS_MS_DEFAULT: Final = 50
 _KEYS_MAX: Final = 1_000
@@ -53,6 +53,11 @@ def _note_request(environ: object = None, **details: object) -> None:
         note_now(any_key)
     else:
         _own_request.set(boot_ns())
+
+
+def _were_written(keys: Sequence[bytes], since_ns: int) -> bool:
+    """Return whether this process may have written one of the keys since a moment."""
+    return any(by_slot[hash(key) % SLOTS][0] >= since_ns for key in keys)
 
 
 class _Copy:
@@ -140,46 +145,52 @@ class RequestEngine(Steppable):
         began_ns = _own_request.get() or _latest_request[0]
         if confirmed_ns <= began_ns or confirmed_ns <= any_key[0] or confirmed_ns <= now_ns - self._staleness_ns:
             return False
-        for key in keys:  # noqa: SIM110 - a generator would double the time of a read
-            if confirmed_ns <= by_slot[hash(key) % SLOTS][0]:
-                return False
-        return True
+        return confirmed_ns > any_slot[0] or not _were_written(keys, confirmed_ns)
 
     def _from_memory(self, keys: Sequence[bytes]) -> _Records | None:
+        """Return the records if all of them are held and current."""
         updates, copy, now_ns = self._updates, self._copy, boot_ns()
         if updates & 1 or not self._is_confirmed(copy, keys, now_ns):
             return None
-        records = self._held_records(copy, keys, now_ns)
-        if None in records or updates != self._updates:
+        records, lacking, hits = self._held_records(copy, keys, now_ns)
+        if lacking or updates != self._updates:
             return None
         if len(self._used) < _KEYS_MAX:
             self._used.update(keys)
         self._note((copy.node, copy.position, (now_ns - copy.confirmed_ns) // _MS))
-        return self._counted(keys, records)
-
-    def _held_records(self, copy: _Copy, keys: Sequence[bytes], now_ns: int) -> _Records:
-        """Return each key's record or ``_ABSENT``; None if it is not held, or may have expired."""
-        log_ms, use, records = now_ns // _MS + copy.log_offset_ms, self._held.use, _Records()
-        for key in keys:
-            record = _ABSENT if key == UNCOUNTED_KEY else use((copy, key))
-            records.append(None if record and 0 < deadline_of(record)[0] <= log_ms else record)
+        self._count(keys, hits)
         return records
 
-    def _counted(self, keys: Sequence[bytes], records: _Records) -> _Records:
+    def _held_records(self, copy: _Copy, keys: Sequence[bytes], now_ns: int) -> tuple[_Records, set[bytes], int]:
+        """Return the records as ``get_many`` does, the keys that are not held or may have expired, and the number of hits."""
+        log_ms, use = now_ns // _MS + copy.log_offset_ms, self._held.use
+        records: _Records = []
+        lacking, hits = set(), 0
+        for key in keys:
+            if record := use((copy, key)):
+                tag, deadline_ms = tag_and_deadline(record)
+                if deadline_ms > log_ms or not deadline_ms:
+                    hits += tag != PLACEHOLDER or not is_placeholder(record)
+                    records.append(record)
+                    continue
+            if record != _ABSENT and key != UNCOUNTED_KEY:
+                lacking.add(key)
+            records.append(None)
+        return records, lacking, hits
+
+    def _count(self, keys: Sequence[bytes], hits: int) -> None:
         if keys and not keys[-1].startswith(RESERVED_PREFIX):
-            for record in records:
-                if record and not is_placeholder(record):
-                    self._hits += 1
-                else:
-                    self._misses += 1
-        return [record or None for record in records]
+            self._hits += hits
+            self._misses += len(keys) - hits
 
     def _fetch(self, keys: Sequence[bytes]) -> Steps[_Records | None]:
         """Ask for the changes, and for the records that are not held or have changed. Returns None if the node cannot tell."""
         copy, sent_ns = self._copy, boot_ns()
         position = copy.position  # before the records, which are then at least as new
-        held: _Records = self._held_records(copy, keys, sent_ns) if copy.confirmed_ns else [None] * len(keys)
-        wanted = [(key, record is not None) for key, record in zip(keys, held, strict=True)]
+        records, lacking, _ = self._held_records(copy, keys, sent_ns)
+        if not copy.confirmed_ns:  # without the node's log time, any record may have expired
+            lacking = set(keys)
+        wanted = [(key, key not in lacking) for key in keys]
         call = ("changes", self._database, copy.identity, position, wanted, self._report(sent_ns))
         try:
             # Once the copy is confirmed, its node need not ask a majority for each further record.
@@ -195,7 +206,9 @@ class RequestEngine(Steppable):
         except ValueTooLarge:  # a get_many is split
             return None
         identity, revision, log_ms, changed, found = answer
-        fetched = {keys[index]: record or _ABSENT for index, record in found}
+        fetched = {}
+        for index, record in found:
+            records[index], fetched[keys[index]] = record, record or _ABSENT
         lock = self._locks.get(process_id()) or self._locks.setdefault(process_id(), threading.Lock())
         if lock.acquire(blocking=False):
             try:
@@ -210,7 +223,8 @@ class RequestEngine(Steppable):
         if updated is None:  # the caller now knows a state that the copy may lag behind
             note_now(any_key)
         self._note((node, revision, 0))
-        return self._counted(keys, [fetched.get(key, record) for key, record in zip(keys, held, strict=True)])
+        self._count(keys, len([record for record in records if record and not is_placeholder(record)]))
+        return records
 
     def _update(
         self,

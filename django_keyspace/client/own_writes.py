@@ -18,6 +18,8 @@ SLOTS: Final = 4096
 by_slot: Final[list[Latest]] = []
 """Empty until an alias with that level exists."""
 any_key: Final[Latest] = [0]
+any_slot: Final[Latest] = [0]
+"""No earlier than any of :data:`by_slot`, so that a read which no write has preceded need not check its keys."""
 
 
 def watch() -> None:
@@ -37,5 +39,7 @@ def note(call: Call) -> None:
         slots = None if keys is None else {hash(key) % SLOTS for key in keys}
     except (LookupError, TypeError, ValueError):  # a malformed call
         slots = None
-    for latest in [any_key] if slots is None else map(by_slot.__getitem__, slots):
-        note_now(latest)
+    now_ns = boot_ns()
+    heappushpop(any_key if slots is None else any_slot, now_ns)
+    for slot in slots or ():
+        heappushpop(by_slot[slot], now_ns)

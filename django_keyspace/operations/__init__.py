@@ -221,8 +221,6 @@ def named_keys(call: Call) -> list[bytes] | None:
         return list(call[2:])
     if name in collections.OPERATIONS:
         return collections.command_of(call).keys_of(call[3])
-    if name in collections.OPERATIONS:
-        return collections.command_of(call).keys_of(call[3])
     return [call[2][1]] if name == "cas" else None
 
 

@@ -36,6 +36,7 @@ SCRIPT_LIBRARIES: Final = ("kyoto", "tokyo", "redis")
 SCRIPT_TIME_MS_MAX: Final = 60_000
 SCRIPT_SOURCE_CHARACTERS_MAX: Final = 1_000_000
 SCRIPT_ARGUMENTS_BYTES_MAX: Final = 8 * 1024 * 1024
+REPORTED_READS_MAX: Final = 2**40
 SESSION_ID_BYTES: Final = 24
 """A session id consists of its start time on the log clock in milliseconds (8 bytes, big-endian) and 16 random bytes."""
 SESSION_WINDOW: Final = 1_024
@@ -265,8 +266,8 @@ def check_uses(name: str, uses: Any, limits: Limits) -> None:
     """Check a client's report of the reads that it has answered itself."""
     if not isinstance(uses, list | tuple) or len(uses) != 3:
         raise _fail(name, uses, "(hits, misses, keys)")
-    check_integer(name, uses[0], 0, 2**40)
-    check_integer(name, uses[1], 0, 2**40)
+    check_integer(name, uses[0], 0, REPORTED_READS_MAX)
+    check_integer(name, uses[1], 0, REPORTED_READS_MAX)
     check_keys(name, uses[2], limits)
 
 

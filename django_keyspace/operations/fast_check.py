@@ -17,6 +17,7 @@ from django_keyspace.operations.arguments import (
     INT64_MIN,
     KEY_BYTES_MAX,
     LEVELS,
+    REPORTED_READS_MAX,
     SESSION_ID_BYTES,
     Limits,
 )
@@ -137,6 +138,26 @@ def _is_incr(call: Any, limits: Limits) -> bool:
     )
 
 
+def _is_changes(call: Any, limits: Limits) -> bool:
+    _, database, identity, position, wanted, uses = call
+    if type(wanted) is not tuple or type(uses) is not tuple or len(wanted) > BATCH_OPERATIONS_MAX:
+        return False
+    for pair in wanted:
+        key, is_held = pair
+        if not (type(pair) is tuple and type(key) is bytes and 0 < len(key) <= KEY_BYTES_MAX and type(is_held) is bool):
+            return False
+    hits, misses, used = uses
+    return (
+        type(database) is type(position) is type(hits) is type(misses) is int
+        and 0 <= database < limits.databases
+        and type(identity) is bytes
+        and len(identity) <= KEY_BYTES_MAX
+        and 0 <= position <= INT64_MAX
+        and 0 <= hits <= REPORTED_READS_MAX >= misses >= 0
+        and (used == () or _are_keys(used))
+    )
+
+
 def _is_once(call: Any, limits: Limits) -> bool:
     _, session, sequence, lowest, again, inner, answer = call
     return (
@@ -178,6 +199,7 @@ _ORDINARY_READS: Final[dict[str, _Check]] = {
     "exists": _is_of_key,
     "length": _is_of_key,
     "ttl": _is_of_key,
+    "changes": _is_changes,
 }
 
 _ORDINARY: Final[dict[str, _Check]] = {**_ORDINARY_READS, **_ORDINARY_WRITES, "once": _is_once, "at": _is_at}
