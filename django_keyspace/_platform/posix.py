@@ -25,6 +25,9 @@ NO_FOLLOW: Final[int] = os.O_NOFOLLOW
 _SYNCS_NO_FOLDERS: Final = (errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EBADF)
 """Errors of file systems that cannot sync a folder, such as the shared folders of virtual machines."""
 
+SYNC_ACCESS: Final[int] = os.O_RDONLY
+"""The least access with which an open file can be synced."""
+
 pread: Final = os.pread
 pwrite: Final = os.pwrite
 
@@ -37,6 +40,17 @@ def open_file(path: str, flags: int, mode: int = 0o600) -> int:
 def replace_file(source: str, target: str) -> None:
     """Like ``os.replace``. On Windows, waits briefly for other processes to close the target."""
     os.replace(source, target)
+
+
+def replace_mapped_file(source: str, target: str) -> None:
+    """Replace a file that processes have mapped. On Windows, it is missing for a moment, and stays as ``target.old``."""
+    os.replace(source, target)
+
+
+def read_file(path: str) -> bytes:
+    """Return the content of a small file that another process may be replacing. Raises OSError."""
+    with open(path, "rb", buffering=0) as file:
+        return file.readall()
 
 
 def remove_file(path: str) -> None:
@@ -224,8 +238,17 @@ def raise_open_files_limit(wanted: int) -> None:
 
 LMDB_ENGINE: Final[int] = 1
 """The major version of LMDB that writes data files."""
+FILE_SPANS_MAP: Final[bool] = False
+"""Whether LMDB makes the data file as long as its map. Such a file must never be mapped with less than its length."""
+READER_COUNT_FORMAT: Final[str] = "@16xI"
+"""Where the number of slots is at the start of LMDB's reader table."""
 READER_OWNER_FORMAT: Final[str] = "@iP"
 """The layout of the process id and the thread id in a slot of LMDB's reader table."""
+
+
+def errno_of(code: int) -> int:
+    """Return the ``errno`` for the code of one of LMDB's errors. Its own codes, which are negative, stay."""
+    return code
 
 
 def load_thread_id() -> Callable[[], int]:

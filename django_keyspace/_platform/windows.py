@@ -3,6 +3,7 @@
 # mypy: disable-error-code="attr-defined"
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import errno
 import msvcrt
@@ -14,7 +15,9 @@ from collections.abc import Callable, Iterator
 from ctypes import byref
 from ctypes.wintypes import BOOL, DWORD, HANDLE, LPCWSTR, LPVOID
 from functools import cache, partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
+
+_T = TypeVar("_T")
 
 SYSTEM: Final[str] = "Windows"
 IS_WINDOWS: Final[bool] = True
@@ -44,6 +47,7 @@ class _Overlapped(ctypes.Structure):
 
 REPLACES_OPEN_FILES: Final[bool] = False
 NO_FOLLOW: Final[int] = 0
+SYNC_ACCESS: Final[int] = os.O_RDWR
 
 _create_file: Final = _function("CreateFileW", HANDLE, LPCWSTR, DWORD, DWORD, LPVOID, DWORD, DWORD, HANDLE)
 _close_handle: Final = _function("CloseHandle", BOOL, HANDLE)
@@ -104,15 +108,26 @@ def replace_file(source: str, target: str) -> None:
     _retry_while_busy(partial(os.replace, source, target))
 
 
+def replace_mapped_file(source: str, target: str) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        replace_file(target, f"{target}.old")
+    replace_file(source, target)
+
+
+def read_file(path: str) -> bytes:
+    with open(_retry_while_busy(partial(open_file, path, os.O_RDONLY)), "rb", buffering=0) as file:
+        return file.readall()
+
+
 def remove_file(path: str) -> None:
     _retry_while_busy(partial(os.remove, path))
 
 
-def _retry_while_busy(change: Callable[[], None]) -> None:
+def _retry_while_busy(call: Callable[[], _T]) -> _T:
     ends_s = steady_s() + _BUSY_WAIT_S
     while True:
         try:
-            return change()
+            return call()
         except PermissionError:
             if steady_s() > ends_s:
                 raise
@@ -354,7 +369,13 @@ def count_open_files() -> int | None:
 
 LMDB_ENGINE: Final[int] = 0
 """LMDB 1.0 needs a kind of mapping that Wine lacks, so it could not be tested."""
+FILE_SPANS_MAP: Final[bool] = True
+READER_COUNT_FORMAT: Final[str] = "@48xI"
 READER_OWNER_FORMAT: Final[str] = "@iI"
+
+
+def errno_of(code: int) -> int:
+    return OSError(0, "", None, code).errno or code if code > 0 else code
 
 
 def load_thread_id() -> Callable[[], int]:

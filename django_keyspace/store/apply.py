@@ -41,6 +41,7 @@ from django_keyspace.operations import (
 )
 from django_keyspace.store import collections, deduplication
 from django_keyspace.store.collections import pages
+from django_keyspace.store.key_limit import with_key_limit
 from django_keyspace.store.queries import READS, end_of_prefix, range_digest
 from django_keyspace.store.record import (
     COLLECTION_TYPES,
@@ -541,3 +542,4 @@ WRITES: Final[dict[str, Callable[..., Any]]] = {
     "evict": evict,
 }
 """The function of each writing operation."""
+WRITES.update(with_key_limit(WRITES))

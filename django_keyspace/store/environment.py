@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 import lmdb
 
-from django_keyspace._platform import LMDB_ENGINE, free_disk_bytes, has_holes
+from django_keyspace._platform import FILE_SPANS_MAP, LMDB_ENGINE, free_disk_bytes, has_holes
 from django_keyspace.exceptions import ForeignStore, NoSpace
 from django_keyspace.operations import MODELS_BASE, Limits
 from django_keyspace.operations.results import StoreStatus
@@ -45,6 +45,7 @@ READERS_BYTES: Final = 64 * READERS_MAX + 128
 """The size that LMDB gives the table of so many readers; it takes a file of that size as it is."""
 SOFT_LIMIT_SHARE: Final = 0.85
 """Deletes need fresh pages too. Below this share of the map they always found some; see docs/internals/store.md."""
+_FIRST_SPAN_BYTES: Final = 16 * 2**20
 _DESCRIPTORS: Final = 3
 """LMDB opens the table of readers once and the data file twice."""
 _CHECKS_MAX: Final = 100
@@ -215,7 +216,7 @@ class Environment:
                 fill_holes(path, found.st_size)
 
     def _map(self, is_new: bool) -> lmdb.Environment:
-        map_bytes = self.options.map_bytes
+        map_bytes = self._spanned_bytes(is_new) if FILE_SPANS_MAP else self.options.map_bytes
         while True:
             try:
                 return lmdb.open(
@@ -237,6 +238,26 @@ class Environment:
                 logger.warning(
                     "Address space is limited here: %s is mapped with %d bytes.", self.folder.path, map_bytes
                 )
+
+    def _spanned_bytes(self, is_new: bool) -> int:
+        """Return the size of the map where the data file is as long as the map, which therefore starts small and grows."""
+        if is_new:
+            return min(self.options.map_bytes, _FIRST_SPAN_BYTES)
+        path = self.folder.file(DATA_FILE)
+        if self._read_only:
+            return os.path.getsize(path)
+        with LmdbFile(path) as file:
+            if META_KEY not in dict(file.main_records()):
+                return os.path.getsize(path)  # another program's file, which must stay as it is
+            file.check_length()  # before LMDB fills the missing pages with zeros
+            wanted_bytes = max(_FIRST_SPAN_BYTES, 1 << (file.size_bytes * 3 // 2).bit_length())
+        return max(min(self.options.map_bytes, wanted_bytes), os.path.getsize(path))
+
+    def file_size(self) -> int:
+        """Return the size of the data file in bytes, without an end that only spans the map."""
+        if FILE_SPANS_MAP:
+            return int(self.lmdb.info()["last_pgno"] + 1) * self.page_bytes
+        return os.path.getsize(self.folder.file(DATA_FILE))
 
     def _check_length(self) -> None:
         """Lengthen a file that LMDB has left short. One that lacks a page in use would kill the process when it is read.
@@ -458,7 +479,7 @@ class Environment:
 
     def is_mostly_free(self) -> bool:
         """Return whether a copy of the data would take much less room than the file does."""
-        return is_mostly_free(os.path.getsize(self.folder.file(DATA_FILE)), self.committed_bytes())
+        return is_mostly_free(self.file_size(), self.committed_bytes())
 
     def committed_bytes(self) -> int:
         """Bytes of the pages that hold data as of the last commit."""
@@ -508,7 +529,7 @@ class Environment:
             "expiries": int(txn.stat(self.overlay)["entries"]) // 2,
             "used_bytes": self.used_bytes(txn),
             "max_bytes": self.options.max_bytes,
-            "file_bytes": os.path.getsize(self.folder.file(DATA_FILE)),
+            "file_bytes": self.file_size(),
             "map_bytes": info["map_size"],
             "readers": info["num_readers"],
             **self.usage.figures(),
@@ -525,6 +546,8 @@ class Environment:
         """
         current = self.lmdb.info()["map_size"]
         enough = current * SOFT_LIMIT_SHARE >= self.options.max_bytes + 2 * self.options.value_bytes_max
+        if FILE_SPANS_MAP and current < self.options.map_bytes:
+            enough = False
         if enough and not self.options.replicated:
             raise NoSpace(
                 f"The store {self.folder.path} has filled its map of {current:,} bytes. Nothing was written. Delete records, "

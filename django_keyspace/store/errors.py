@@ -9,7 +9,7 @@ from typing import Final
 
 import lmdb
 
-from django_keyspace._platform import file_size_limit
+from django_keyspace._platform import errno_of, file_size_limit
 from django_keyspace._platform import free_disk_bytes as free_disk_bytes
 from django_keyspace.exceptions import DamagedStore, KeyspaceError, NoSpace, StorageError
 
@@ -91,7 +91,7 @@ def explain(error: lmdb.Error, path: str) -> KeyspaceError:
         return StorageError(
             f"All {2048} reader slots of {path} are taken by running processes. Use fewer processes and threads on one store."
         )
-    code = getattr(error, "code", 0)  # the store's own errors have none
+    code = errno_of(getattr(error, "code", 0))  # the store's own errors have none
     # Whatever there is by now: somebody may have made room in between.
     has_no_room = isinstance(error, lmdb.DiskError) or code in _NO_ROOM
     if has_no_room or isinstance(error, lmdb.MapFullError) or code == errno.EIO:

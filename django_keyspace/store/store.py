@@ -27,6 +27,7 @@ from typing import Any, Final, TypeVar
 
 import lmdb
 
+from django_keyspace._platform import FILE_SPANS_MAP, REPLACES_OPEN_FILES
 from django_keyspace._utils.process_id import process_id
 from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
 from django_keyspace.operations import Call
@@ -237,12 +238,13 @@ class Store:
         elif isinstance(error, UnsyncedFile) and lock is not None:
             self._set_flag(META_CLEAN, self.folder.mark_clean, held=lock)
             self.folder.mark_keeps_records()  # so that commits which only make room are covered, too
-        elif isinstance(error, lmdb.MapResizedError):
+        elif isinstance(error, lmdb.MapResizedError) and not FILE_SPANS_MAP:
             self.handle.resize(0)
         elif isinstance(error, OutgrownFile) and environment is not None:
             if renew(environment):
                 self._close(close_lock=False)
-        elif isinstance(error, RetiredFile | LostDescriptors):
+        elif isinstance(error, RetiredFile | LostDescriptors | lmdb.MapResizedError):
+            # Where mapping sets the length of the file, that needs the writer lock, which opening takes.
             self._close(close_lock=lock is None)
         elif isinstance(error, lmdb.PanicError):
             # LMDB could not write a meta page. It refuses everything until the environment is opened again.
@@ -297,6 +299,8 @@ class Store:
             environment = self._environment
             if environment is not None and self.folder.identity() == environment.identity:
                 self.counters.damaged += 1
+                if not REPLACES_OPEN_FILES and not self.folder.holds_kept_records():
+                    self._close()
                 self.folder.set_aside(str(error))
 
         self._with_lock(set_aside)

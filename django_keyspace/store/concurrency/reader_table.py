@@ -15,7 +15,14 @@ from typing import Any, Final
 
 import lmdb
 
-from django_keyspace._platform import READER_OWNER_FORMAT, is_range_locked, load_thread_id, lock_byte, open_file
+from django_keyspace._platform import (
+    READER_COUNT_FORMAT,
+    READER_OWNER_FORMAT,
+    is_range_locked,
+    load_thread_id,
+    lock_byte,
+    open_file,
+)
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.store.files.closed_descriptors import (
     close_unless_reused,
@@ -31,8 +38,7 @@ _TRANSACTION: Final = struct.Struct("@N")
 _NO_TRANSACTION: Final = b"\xff" * _TRANSACTION.size
 _PIN_THREAD: Final = 0x70696E
 """Replaces the thread id in the slot for pins. LMDB only prints that id, and overwrites it when it reuses the slot."""
-_SLOTS_USED: Final = struct.Struct("@IINI")
-"""The start of the file: magic, format, last transaction, number of slots."""
+_SLOTS_USED: Final = struct.Struct(READER_COUNT_FORMAT)
 _HEADER_SLOTS_MAX: Final = 4
 _PROCESS_IDS: Final = 2**22
 """Process ids are smaller. A process that respects checkpoints locks a second byte, this far behind LMDB's."""
@@ -137,7 +143,7 @@ class ReaderTable:
     def _own_slots(self, table: mmap.mmap) -> set[int]:
         """Return the offset of the process id in each slot of this thread."""
         owner = _OWNER.pack(self._pid, _thread_id())
-        end = (_SLOTS_USED.unpack_from(table)[3] + _HEADER_SLOTS_MAX) * _SLOT_BYTES
+        end = (_SLOTS_USED.unpack_from(table)[0] + _HEADER_SLOTS_MAX) * _SLOT_BYTES
         offsets = range(_TRANSACTION.size, min(end, len(table)), _SLOT_BYTES)
         return {at for at in offsets if table[at : at + _OWNER.size] == owner}
 

@@ -15,11 +15,11 @@ import os
 
 import lmdb
 
-from django_keyspace._platform import free_disk_bytes, sync_file, sync_folder
+from django_keyspace._platform import REPLACES_OPEN_FILES, free_disk_bytes, replace_file, sync_file, sync_folder
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.store.environment import READERS_BYTES, Environment
 from django_keyspace.store.files.disk_space import create_with_room
-from django_keyspace.store.files.file_ownership import create_file
+from django_keyspace.store.files.file_ownership import create_file, ignore_os_errors
 from django_keyspace.store.files.folder import DATA_FILE, NEW_SUFFIX, READERS_FILE
 
 logger = logging.getLogger("django_keyspace.store")
@@ -29,17 +29,18 @@ def renew(environment: Environment) -> bool:
     """Replace the data file of a store that is in use, and retire the old one.
 
     The file stays while a process of an earlier release has it open, which would keep writing to the old one. It also stays if
-    it holds non-evictable records, whose readers must not lag. Both are copied when a process opens the store alone.
+    it holds non-evictable records, whose readers must not lag. On Windows it always stays. These are copied
+    when a process opens the store alone.
 
     Arguments:
         environment: the store, whose writer lock the caller holds.
     Returns:
         True if the environment has to be closed, since another file counts.
     """
-    size_bytes = os.path.getsize(environment.folder.file(DATA_FILE))
+    size_bytes = environment.file_size()
     readers = [line.strip() for line in str(environment.lmdb.readers()).splitlines()[1:]]
     must_stay = environment.folder.holds_kept_records() or environment.readers.has_earlier_releases()
-    if must_stay or not replace_file(environment):
+    if must_stay or not REPLACES_OPEN_FILES or not compact(environment):
         environment.outgrown_bytes = size_bytes * 5 // 4  # the next attempt
         return False
     environment.retire()
@@ -53,8 +54,11 @@ def renew(environment: Environment) -> bool:
     return True
 
 
-def replace_file(environment: Environment) -> bool:
-    """Put a copy of the data in the place of the data file. Return False if that was not possible."""
+def compact(environment: Environment) -> bool:
+    """Put a copy of the data in the place of the data file. Return False if that was not possible.
+
+    On Windows, this closes the environment.
+    """
     folder = environment.folder
     new = folder.file(DATA_FILE + NEW_SUFFIX)
     try:
@@ -63,11 +67,15 @@ def replace_file(environment: Environment) -> bool:
         if folder.state.clean is None:  # the checkpoint does not apply to the copy
             environment.sync()
             folder.mark_clean()
+        if not REPLACES_OPEN_FILES:
+            environment.close()
         create_with_room(folder.file(READERS_FILE), READERS_BYTES)  # the old table stays that of the old file
-        os.replace(new, folder.file(DATA_FILE))
+        replace_file(new, folder.file(DATA_FILE))
         sync_folder(folder.path)
     except (lmdb.Error, OSError) as error:
         reraise_interrupt(error)
+        with ignore_os_errors():
+            os.remove(new)
         logger.warning("The data of %s could not be copied into a smaller file: %s", folder.path, error)
         return False
     return True

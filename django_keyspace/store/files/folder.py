@@ -21,8 +21,10 @@ from typing import Final
 import lmdb
 
 from django_keyspace._platform import (
+    REPLACES_OPEN_FILES,
     is_mounted_read_only,
     read_boot_id,
+    read_file,
     remove_file,
     replace_file,
     sync_file,
@@ -361,10 +363,15 @@ class Folder:
         """Move a damaged data file aside, so that a cache can start empty.
 
         Raises:
-            DamagedStore: the store holds records that must not be dropped.
+            DamagedStore: the store holds records that must not be dropped, or Windows keeps its file in place.
         """
         if self.holds_kept_records():
             raise self._damaged(reason)
+        if not REPLACES_OPEN_FILES and self.is_in_use():
+            raise DamagedStore(
+                f"The cache {self.path} is damaged ({reason}), and its file cannot be replaced while other processes have it "
+                "open. Stop them, and the cache starts empty."
+            )
         with contextlib.suppress(FileNotFoundError):
             replace_file(self.file(DATA_FILE), self.file(DATA_FILE + DAMAGED_SUFFIX))
         self._remove_data()
@@ -492,8 +499,7 @@ class Folder:
     def _read_state(self, has_data: bool) -> FolderState | None:
         path = self.file(STATE_FILE)
         try:
-            with open(path, encoding="utf-8") as file:
-                fields = json.load(file)
+            fields = json.loads(read_file(path).decode())
             state_format = fields["format"]
         except FileNotFoundError:
             if has_data:

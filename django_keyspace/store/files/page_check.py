@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, Self
 
 import lmdb
 
-from django_keyspace._platform import open_file, pread, pwrite, sync_file
+from django_keyspace._platform import SYNC_ACCESS, open_file, pread, pwrite, sync_file
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.store.clock import steady_s
 
@@ -115,6 +115,7 @@ class LmdbFile:
     """
 
     def __init__(self, path: str, roots: bytes | None = None) -> None:
+        self._path = path
         self._file = open_file(path, os.O_RDONLY)
         try:
             self._use(roots or self._latest_roots())
@@ -147,6 +148,16 @@ class LmdbFile:
         self.page_bytes, _, _, self._free_root = _DATABASE.unpack(free)
         self._main_root = _DATABASE.unpack(main)[3]
         self._pages_there = os.fstat(self._file).st_size // self.page_bytes
+
+    @property
+    def engine(self) -> int:
+        """The major version of the LMDB that has written the file."""
+        return 1 if self._layout.has_transactions else 0
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the pages that were ever allocated."""
+        return int(self.last_page + 1) * self.page_bytes
 
     def read_roots(self, transaction: int) -> bytes:
         """Return the content of the meta page that a commit has written. The next commit but one overwrites it."""
@@ -200,7 +211,8 @@ class LmdbFile:
     def sync(self) -> None:
         """Bring the file to the disk. Raises ``lmdb.Error``."""
         try:
-            sync_file(self._file)
+            with open(open_file(self._path, SYNC_ACCESS), "rb", buffering=0) as file:
+                sync_file(file.fileno())
         except OSError as error:
             reraise_interrupt(error)
             raise lmdb.Error(f"fsync: {error.strerror}") from error

@@ -13,19 +13,20 @@ from typing import Final
 
 import lmdb
 
+from django_keyspace._platform import sync_folder
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import ConfigurationError, DamagedStore, StorageError
-from django_keyspace.operations import DATABASES_DEFAULT, KEY_BYTES_MAX, MODELS_BASE
+from django_keyspace.operations import DATABASES_DEFAULT, MODELS_BASE
 from django_keyspace.store import clock
 from django_keyspace.store.collections.salvage import SalvagedCollections
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.errors import advice, explain
 from django_keyspace.store.files.damaged_file import ALL_KEYS, DamagedFile, KeyRange, entries_of
-from django_keyspace.store.files.file_ownership import sync_folder
 from django_keyspace.store.files.folder import DATA_FILE, Folder
 from django_keyspace.store.files.open_elsewhere import is_present
 from django_keyspace.store.files.startup import open_environment
-from django_keyspace.store.options import MAP_BYTES_DEFAULT, Counters, StoreOptions
+from django_keyspace.store.key_limit import STORED_KEY_BYTES_MAX
+from django_keyspace.store.options import Counters, StoreOptions
 from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, revision_of, unpack_header
 from django_keyspace.store.sequences import skip_blocks
 from django_keyspace.store.write_transaction import WriteContext
@@ -80,9 +81,11 @@ def salvage(source: str, target: str) -> Report:
             is_synced = bool(old.refresh().clean) and not old.lacks_state() and not old.has_failed_sync()
             checkpoint = old.trusted_checkpoint(math.inf)
         with DamagedFile(old.file(DATA_FILE), checkpoint.roots if checkpoint else None) as file:
-            map_bytes = max(MAP_BYTES_DEFAULT, 3 * os.path.getsize(old.file(DATA_FILE)))
+            map_bytes = 3 * os.path.getsize(old.file(DATA_FILE))
             report = _Salvage(file, is_synced or checkpoint is not None).into(new, map_bytes)
         report.from_checkpoint = checkpoint is not None
+        if os.path.isdir(target):
+            os.rmdir(target)  # Windows does not replace an empty folder
         os.rename(new.path, target)
         sync_folder(os.path.dirname(target))
     except lmdb.Error as error:
@@ -129,8 +132,9 @@ class _Salvage:
         report = self._report
         databases = max([DATABASES_DEFAULT, *(number % MODELS_BASE + 1 for number in self._trees)])
         folder.create()
-        options = StoreOptions("commit", databases, map_bytes=map_bytes)
+        options = StoreOptions("commit", databases)
         with contextlib.closing(open_environment(folder, options, Counters())) as environment:
+            environment.lmdb.set_mapsize(max(map_bytes, environment.lmdb.info()["map_size"]))
             linked = self._write(environment, self._linked())
             if any(self._gaps.values()):
                 report.unlinked = self._write(environment, self._unlinked())
@@ -211,7 +215,7 @@ class _Salvage:
 
 
 def _is_intact(key: bytes, record: bytes) -> bool:
-    if not 0 < len(key) <= KEY_BYTES_MAX or len(record) < HEADER_BYTES:
+    if not 0 < len(key) <= STORED_KEY_BYTES_MAX or len(record) < HEADER_BYTES:
         return False
     tag, _, checksum, revision, _, _ = unpack_header(record)
     return tag in _TAGS and 0 < revision < 2**53 and checksum == crc32(record[HEADER_BYTES:])

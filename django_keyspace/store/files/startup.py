@@ -27,7 +27,8 @@ from django_keyspace.store.environment import (
     state_of_data,
 )
 from django_keyspace.store.errors import DAMAGE, MissingDatabases, advice, explain
-from django_keyspace.store.files.compaction import replace_file
+from django_keyspace.store.files.compaction import compact
+from django_keyspace.store.files.conversion import convert_if_foreign
 from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, Folder
 from django_keyspace.store.files.page_check import LmdbFile
 from django_keyspace.store.files.recovery import delete_slice, evictable_counts, start_recovery
@@ -100,6 +101,8 @@ def open_environment(folder: Folder, options: StoreOptions, counters: Counters) 
     is_new = folder.prepare()
     try:
         try:
+            if not is_new:
+                convert_if_foreign(folder)
             if folder.is_recovering:
                 _recover(folder, options)
             environment = Environment(folder, options, is_new=True) if is_new else _open_existing(folder, options)
@@ -127,8 +130,8 @@ def open_environment(folder: Folder, options: StoreOptions, counters: Counters) 
 
 def _open_existing(folder: Folder, options: StoreOptions) -> Environment:
     """Open a data file, and sync what a killed process has left. The only process that has it open also shrinks it."""
-    size_bytes = os.path.getsize(folder.file(DATA_FILE))
-    is_large = size_bytes > options.max_bytes * 5 // 4 + GROWTH_LEAST and not options.replicated
+    large_bytes = 2**63 if options.replicated else options.max_bytes * 5 // 4 + GROWTH_LEAST
+    is_large = os.path.getsize(folder.file(DATA_FILE)) > large_bytes
     is_alone = (is_large or folder.state.clean is None) and not folder.is_in_use()
     try:
         environment = Environment(folder, options, is_new=False)
@@ -140,7 +143,9 @@ def _open_existing(folder: Folder, options: StoreOptions) -> Environment:
             environment.checkpoints.catch_up()
         if environment.recovery.is_pending:
             options = _with_all_databases(folder, options)
-        elif not (is_alone and is_large and environment.is_mostly_free() and replace_file(environment)):
+        elif is_alone and environment.file_size() > large_bytes and environment.is_mostly_free():
+            compact(environment)
+        else:
             return environment
     except BaseException:
         environment.close()

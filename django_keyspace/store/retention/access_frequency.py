@@ -31,7 +31,7 @@ from itertools import combinations
 from threading import get_ident
 from typing import Any, Final
 
-from django_keyspace._platform import NO_FOLLOW, has_holes, open_file
+from django_keyspace._platform import NO_FOLLOW, has_holes, open_file, replace_mapped_file
 from django_keyspace._utils.checksum import crc32
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.operations.arguments import KEY_SCORES_MAX
@@ -398,7 +398,7 @@ class Usage:
             try:
                 _write(temporary, known, scores * _SLOT_BYTES - len(known), last_page)
                 if scores:
-                    os.replace(temporary, self._path)
+                    replace_mapped_file(temporary, self._path)
                 else:
                     os.link(temporary, self._path)
             finally:
