@@ -20,6 +20,9 @@ SYSTEM: Final[str] = "Linux" if _IS_LINUX else os.uname().sysname
 
 # ---------------------------------------------------------------------------------------------------- files
 
+LMDB_PAGE_BYTES: Final[int] = mmap.PAGESIZE
+"""The page size of new data files."""
+
 
 def sync_file(descriptor: int) -> None:
     """Sync a file's data and metadata to the disk. Raises OSError."""

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
+import re
 import resource
 import time
 from collections.abc import Callable
@@ -14,15 +16,37 @@ SYSTEM: Final[str] = "macOS"
 
 # ---------------------------------------------------------------------------------------------------- files
 
+# With Apple silicon's own pages of 16 kB, a value of 6 kB would often take a page to itself.
+LMDB_PAGE_BYTES: Final[int] = 4096
+
 _F_FULLFSYNC: Final = 51
+_UNSUPPORTED: Final = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY, errno.ENODEV)
+_MOUNT: Final = re.compile(r"^.+? on (/.*) \(([^,()]+)[^()]*\)$", re.MULTILINE)
+"""A line of ``mount``: ``//ada@server/files on /Volumes/My Files (smbfs, nodev, nosuid)``."""
 
 
 def sync_file(descriptor: int) -> None:
-    fcntl.fcntl(descriptor, _F_FULLFSYNC)  # fsync leaves the data in the drive's own memory
+    try:
+        fcntl.fcntl(descriptor, _F_FULLFSYNC)  # fsync leaves the data in the drive's own memory
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise  # after an I/O error, a second sync may succeed although the data is lost
+        os.fsync(descriptor)
 
 
 def sync_data(descriptor: int) -> None:
     sync_file(descriptor)
+
+
+def sync_folder(path: str) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        sync_file(descriptor)
+    except OSError as error:
+        if error.errno not in (*_UNSUPPORTED, errno.ENOSYS, errno.EBADF):
+            raise
+    finally:
+        os.close(descriptor)
 
 
 def preallocate(descriptor: int, size_bytes: int) -> bool:
@@ -30,7 +54,17 @@ def preallocate(descriptor: int, size_bytes: int) -> bool:
 
 
 def mount_table() -> str:
-    return ""
+    try:
+        mounts = _MOUNT.findall(_output_of("/sbin/mount"))
+    except OSError:
+        return ""
+    return "".join("device {} {}\n".format(point.replace(" ", r"\040"), kind) for point, kind in mounts)
+
+
+def _output_of(*command: str) -> str:
+    import subprocess
+
+    return os.fsdecode(subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False).stdout)
 
 
 # ---------------------------------------------------------------------------------------------------- clocks
@@ -43,10 +77,7 @@ real_time_ns: Final[Callable[[], int]] = partial(time.clock_gettime_ns, time.CLO
 
 @cache
 def read_boot_id() -> str:
-    import subprocess
-
-    command = ["/usr/sbin/sysctl", "-n", "kern.bootsessionuuid"]
-    return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+    return _output_of("/usr/sbin/sysctl", "-n", "kern.bootsessionuuid").strip()
 
 
 # ---------------------------------------------------------------------------------------------------- processes

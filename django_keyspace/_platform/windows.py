@@ -369,6 +369,7 @@ def count_open_files() -> int | None:
 
 LMDB_ENGINE: Final[int] = 0
 """LMDB 1.0 needs a kind of mapping that Wine lacks, so it could not be tested."""
+LMDB_PAGE_BYTES: Final[int] = 4096
 FILE_SPANS_MAP: Final[bool] = True
 READER_COUNT_FORMAT: Final[str] = "@48xI"
 READER_OWNER_FORMAT: Final[str] = "@iI"

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 NETWORK_FILESYSTEMS: Final = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "ceph", "glusterfs", "fuse.sshfs", "fuse.glusterfs", "lustre"}
+    | {"afpfs", "webdav"}  # macOS
 )
 _MODEL_PROBLEMS: Final = {"unordered": "keyspace.E103", "null-key": "keyspace.E104"}
 """The ids of what is found when a model's class is made."""
@@ -228,10 +229,22 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
 
 @register(Tags.caches, deploy=True)
 def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Run the checks that read the stores."""
+    """Check the operating system, and run the checks that read the stores."""
     from django_keyspace.checks.stores import check_stores
 
-    return check_stores()
+    return [*_check_system(), *check_stores()]
+
+
+def _check_system() -> Iterator[CheckMessage]:
+    from django_keyspace._platform import SYSTEM
+    from django_keyspace.aliases import keyspace_aliases
+
+    if SYSTEM != "Linux" and keyspace_aliases():
+        yield Warning(
+            f"django-keyspace supports {SYSTEM} for development only. Its guarantees about power cuts apply only to Linux.",
+            hint="Deploy on Linux, and run check --deploy there.",
+            id="keyspace.W024",
+        )
 
 
 def _alias_error(model: Any) -> CheckMessage:
@@ -282,11 +295,10 @@ def filesystem_of(path: Path, mounts: str | None = None) -> str:
         path: an existing path.
         mounts: the text of a mount table as Linux has it; read from the system if None.
     """
+    from django_keyspace._platform import mount_table
+
     if mounts is None:
-        try:
-            mounts = Path("/proc/self/mounts").read_text()
-        except OSError:
-            return ""
+        mounts = mount_table()
     real, best, filesystem = str(path.resolve()), "", ""
     for line in mounts.splitlines():
         fields = line.split()

@@ -10,10 +10,12 @@ are not evictable, next to LMDB's own entries for the named ones: its page is wr
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import struct
 import uuid
+from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 import lmdb
@@ -24,13 +26,14 @@ from django_keyspace.operations import MODELS_BASE, Limits
 from django_keyspace.operations.results import StoreStatus
 from django_keyspace.store import clock
 from django_keyspace.store.concurrency.reader_table import ReaderTable
+from django_keyspace.store.concurrency.writer_semaphore import WriterSemaphore
 from django_keyspace.store.errors import LostDescriptors, MissingDatabases, OutgrownFile
 from django_keyspace.store.files.checkpoints import STAMP, STAMP_KEY, Checkpoints
 from django_keyspace.store.files.closed_descriptors import find_descriptors, lowest_free, protect_strangers
 from django_keyspace.store.files.disk_space import create_with_room, fill_holes
 from django_keyspace.store.files.file_ownership import give_to_owner, occupy_standard_files
 from django_keyspace.store.files.folder import DATA_FILE, READERS_FILE, Folder, FolderState
-from django_keyspace.store.files.page_check import LmdbFile
+from django_keyspace.store.files.page_check import LmdbFile, preset_page_size
 from django_keyspace.store.files.recovery import MaskedTransaction, Recovery
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
 from django_keyspace.store.recent_changes import RecentChanges
@@ -127,6 +130,7 @@ class Environment:
         recovery: hides the records that were dropped after a power cut.
         page_bytes: size of a page of the file.
         readers: LMDB's table of readers.
+        semaphore: LMDB's writer lock, where it has to be guarded.
         checkpoints: protects the last synced state.
         opening_meta: the meta record when the environment was opened.
         changes: the keys of the latest writes.
@@ -152,17 +156,12 @@ class Environment:
         self.begin: Any = self.lmdb.begin
         self.identity = folder.identity()
         self.checkpoints = Checkpoints(self)
+        self.semaphore: WriterSemaphore | None = None
         try:
-            if not is_new:
-                self._check_length()
-            self._main = self.lmdb.open_db(None)
-            if is_new:
-                self._make_databases()
-            self._check_format()
-            self.databases = {
-                number: self.lmdb.open_db(name, create=False) for number, name in self._database_names().items()
-            }
-            self.deadlines, self.overlay, self.sessions = (self.lmdb.open_db(name, create=False) for name in _INDEXES)
+            if not read_only:
+                self.semaphore = self.readers.open_semaphore(folder.path, options.lock_wait_ms / 1000)
+            with self.guard_writes():
+                self._open_databases(is_new)
             if not read_only:
                 self._check_roots()
             self.lmdb.reader_check()
@@ -189,6 +188,8 @@ class Environment:
     def _open(self, is_new: bool) -> lmdb.Environment:
         occupy_standard_files()
         self._prepare_readers_file()
+        if is_new:
+            preset_page_size(self.folder.file(DATA_FILE))
         first = lowest_free()
         try:
             environment = self._map(is_new)
@@ -198,6 +199,29 @@ class Environment:
         finally:
             for name in (DATA_FILE, READERS_FILE):
                 give_to_owner(self.folder.file(name))
+
+    def _open_databases(self, is_new: bool) -> None:
+        if not is_new:
+            self._check_length()
+        self._main = self.lmdb.open_db(None)
+        if is_new:
+            self._make_databases()
+        self._check_format()
+        self.databases = {
+            number: self.lmdb.open_db(name, create=False) for number, name in self._database_names().items()
+        }
+        self.deadlines, self.overlay, self.sessions = (self.lmdb.open_db(name, create=False) for name in _INDEXES)
+
+    @contextlib.contextmanager
+    def guard_writes(self) -> Iterator[None]:
+        """Surround write transactions that do not come from ``WriterLock.begin``: see ``writer_semaphore.py``."""
+        try:
+            if self.semaphore is not None:
+                self.semaphore.acquire()
+            yield
+        finally:
+            if self.semaphore is not None:
+                self.semaphore.release()
 
     def _prepare_readers_file(self) -> None:
         """See to it that LMDB's table of readers has all its blocks: it is written through a mapping.
@@ -374,7 +398,7 @@ class Environment:
 
     def retire(self) -> None:
         """Tell all who have this file open that another one has taken its place."""
-        with self.lmdb.begin(write=True) as txn:
+        with self.guard_writes(), self.lmdb.begin(write=True) as txn:
             meta = self.read_meta(txn)
             self.write_meta(txn, meta._replace(flags=meta.flags | META_RETIRED))
 
@@ -403,6 +427,8 @@ class Environment:
 
     def _close_files(self) -> None:
         self.readers.release_slot()
+        if self.semaphore is not None:
+            self.semaphore.close()
         with protect_strangers(self._descriptors | self.readers.descriptors):
             self.lmdb.close()
             self.readers.close()

@@ -482,7 +482,7 @@ class Store:
         """Run the transaction of :meth:`_write_one`, which cleans up after an interrupt."""
         result = _NOT_DONE
         try:
-            txn = context.txn = (lock.begin or lock.bind(context.store.begin))()
+            txn = context.txn = (lock.begin or lock.bind(context.store))()
             txn_id = txn.id()
             expected_id, meta = self._last_commit
             if expected_id != txn_id:
@@ -604,7 +604,7 @@ class Store:
         if lock is None:
             raise lmdb.Error("The store was closed by a reentrant call.")
         environment.check_descriptors()
-        txn = (lock.begin or lock.bind(environment.begin))()
+        txn = (lock.begin or lock.bind(environment))()
         lock.check_not_overtaken()
         return txn, lock
 

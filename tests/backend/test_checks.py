@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import sys
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -257,12 +258,26 @@ def test_filesystems_are_told_by_the_longest_mount_point(path: str, wanted: str)
     assert checks.filesystem_of(Path(path), MOUNTS) == wanted
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_the_systems_own_mount_table(monkeypatch: pytest.MonkeyPatch) -> None:
-    if Path("/proc/self/mounts").exists():
-        assert checks.filesystem_of(Path("/proc")) == "proc"
+    assert checks.filesystem_of(Path("/proc")) == "proc"
 
     def missing(self: Path) -> str:
         raise FileNotFoundError
 
     monkeypatch.setattr(Path, "read_text", missing)
     assert checks.filesystem_of(Path("/")) == ""
+
+
+@pytest.mark.parametrize(
+    ("system", "wanted"), [("Linux", []), ("macOS", ["keyspace.W024"]), ("Windows", ["keyspace.W024"])]
+)
+def test_deploying_on_another_system_than_linux_is_a_warning(
+    check: Any, settings: Any, monkeypatch: pytest.MonkeyPatch, system: str, wanted: list[str]
+) -> None:
+    monkeypatch.setattr("django_keyspace._platform.SYSTEM", system)
+    assert check("keyspace://127.0.0.1:1/0") == []
+    messages = checks.check_deployment()
+    assert [message.id for message in messages] == wanted and all(system in message.msg for message in messages)
+    settings.CACHES = {"default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}}
+    assert checks.check_deployment() == []

@@ -22,7 +22,7 @@ import threading
 import time
 from collections.abc import Callable
 from functools import lru_cache, partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import lmdb
 
@@ -33,6 +33,9 @@ from django_keyspace.store.clock import steady_s
 from django_keyspace.store.errors import advice
 from django_keyspace.store.files.closed_descriptors import close_unless_reused, identity_of
 from django_keyspace.store.files.file_ownership import create_file, move_up, this_user
+
+if TYPE_CHECKING:
+    from django_keyspace.store.environment import Environment
 
 _CLOSE_WAIT_S = 5.0
 _YIELDS: Final = 3
@@ -191,23 +194,19 @@ class WriterLock:
             self._wait_for_file(wait_s)
             self.overtaken = False
 
-    def bind(self, begin: Any) -> Any:
-        """Attach the lock to an LMDB environment.
-
-        Arguments:
-            begin: LMDB's ``begin``.
-        Returns:
-            :attr:`begin`.
-        """
+    def bind(self, environment: Environment) -> Any:
+        """Attach the lock to an environment, and return :attr:`begin`."""
+        begin, semaphore = partial(environment.begin, None, None, True), environment.semaphore
         # lru_cache stores the transaction atomically with the call. A signal handler can run between a call and the
         # assignment of its result, and must be able to find the transaction.
-        self.begin = lru_cache(maxsize=None)(partial(begin, None, None, True))
+        self.begin = lru_cache(maxsize=None)(begin) if semaphore is None else semaphore.guard(begin)
         return self.begin
 
     def abort(self) -> None:
         """Abort the write transaction that :attr:`begin` has begun, if it has not ended. The calling thread holds the lock."""
-        if self.begin is not None and self.begin.cache_info().currsize:
-            self.begin().abort()
+        if self.begin is not None:
+            if self.begin.cache_info().currsize:
+                self.begin().abort()
             self.begin.cache_clear()
 
     def close(self) -> None:

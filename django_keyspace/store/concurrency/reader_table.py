@@ -16,14 +16,17 @@ from typing import Any, Final
 import lmdb
 
 from django_keyspace._platform import (
+    IS_WINDOWS,
     READER_COUNT_FORMAT,
     READER_OWNER_FORMAT,
     is_range_locked,
     load_thread_id,
     lock_byte,
     open_file,
+    pread,
 )
 from django_keyspace._utils.interrupts import reraise_interrupt
+from django_keyspace.store.concurrency.writer_semaphore import HEADER_BYTES, WriterSemaphore, semaphore_name
 from django_keyspace.store.files.closed_descriptors import (
     close_unless_reused,
     find_descriptors,
@@ -42,6 +45,7 @@ _SLOTS_USED: Final = struct.Struct(READER_COUNT_FORMAT)
 _HEADER_SLOTS_MAX: Final = 4
 _PROCESS_IDS: Final = 2**22
 """Process ids are smaller. A process that respects checkpoints locks a second byte, this far behind LMDB's."""
+_SEMAPHORE_GUARD: Final = 2 * _PROCESS_IDS
 _POSITION: Final = 0x4B53_5250
 """Our descriptor stays at this position, which tells it from another file's more cheaply than ``fstat``."""
 
@@ -82,6 +86,13 @@ class ReaderTable:
             table.close()
         file, self._file = self._file, -1
         close_unless_reused(file, self._identity)
+
+    def open_semaphore(self, folder: str, wait_s: float) -> WriterSemaphore | None:
+        """Open LMDB's writer lock if it is a semaphore. Takes arguments of :class:`WriterSemaphore`, and raises OSError."""
+        name = None if IS_WINDOWS else semaphore_name(pread(self._file, HEADER_BYTES, 0))
+        if name is None:
+            return None
+        return WriterSemaphore(name, self._file, _SEMAPHORE_GUARD, self.has_earlier_releases, folder, wait_s)
 
     def is_lost(self) -> bool:
         """Return whether the program has closed this descriptor, and so LMDB's, which were opened just before it."""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import mmap
 import struct
 from collections.abc import Iterator
 from typing import Final
 
 import lmdb
 
+from django_keyspace._platform import LMDB_PAGE_BYTES
 from django_keyspace.store.files.page_check import _DATABASE, _LEAF, _MAGIC, _META, _METAS, _NO_PAGE, LmdbFile
 from django_keyspace.store.record import META_KEY
 
@@ -33,7 +33,7 @@ class DamagedFile(LmdbFile):
         try:
             return super()._latest_roots()
         except lmdb.CorruptedError:
-            empty = _DATABASE.pack(mmap.PAGESIZE, 0, 0, _NO_PAGE)
+            empty = _DATABASE.pack(LMDB_PAGE_BYTES, 0, 0, _NO_PAGE)
             return _META.pack(_MAGIC, 3, empty, empty, _NO_PAGE, _NO_PAGE)  # as this package makes files
 
     def catalogue(self) -> tuple[dict[bytes, bytes], bool]:

@@ -10,6 +10,7 @@ transaction, so only a page that the trees use has to be there.
 from __future__ import annotations
 
 import math
+import mmap
 import os
 import struct
 from collections.abc import Iterable, Iterator
@@ -17,9 +18,10 @@ from typing import Final, NamedTuple, Self
 
 import lmdb
 
-from django_keyspace._platform import SYNC_ACCESS, open_file, pread, pwrite, sync_file
+from django_keyspace._platform import LMDB_PAGE_BYTES, SYNC_ACCESS, open_file, pread, pwrite, sync_file
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.store.clock import steady_s
+from django_keyspace.store.files.file_ownership import create_file
 
 # Integers are in the host's byte order: LMDB's files do not move between architectures.
 _MAGIC: Final = 0xBEEFC0DE
@@ -35,7 +37,8 @@ _METAS: Final = 2
 _CHECKED_PAGES_MIN: Final = 256
 _OVERFLOW_PAGES_AND_ROOT = struct.Struct("=24xQ8xQ")
 
-_BRANCH, _LEAF, _OVERFLOW = 0x01, 0x02, 0x04
+_BRANCH, _LEAF, _OVERFLOW, _META_PAGE = 0x01, 0x02, 0x04, 0x08
+_INTEGER_KEYS: Final = 0x08
 _KINDS: Final = 0x6F
 """The bits of a page's flags that say what it is."""
 _IN_OVERFLOW, _IS_DATABASE = 0x01, 0x02
@@ -60,6 +63,21 @@ _LAYOUTS: Final = {
     1: _Layout(struct.Struct("=QHHHH"), 0, False),
     3: _Layout(struct.Struct("=QQHHHH"), 24, True),
 }
+
+
+def preset_page_size(path: str) -> None:
+    """Create an empty data file if LMDB would choose another page size than ``LMDB_PAGE_BYTES``. Raises OSError.
+
+    LMDB 1.0 supports any page size, but its Python binding has no argument for it. An existing file keeps its own.
+    """
+    if LMDB_PAGE_BYTES == mmap.PAGESIZE:
+        return
+    free, main = _DATABASE.pack(LMDB_PAGE_BYTES, _INTEGER_KEYS, 0, _NO_PAGE), _DATABASE.pack(0, 0, 0, _NO_PAGE)
+    roots = _META.pack(_MAGIC, 3, free, main, _METAS - 1, 0)
+    pages = (_LAYOUTS[3].header.pack(number, 0, 0, _META_PAGE, 0, 0) + roots for number in range(_METAS))
+    with open(create_file(path), "wb") as file:
+        if not os.fstat(file.fileno()).st_size:
+            file.write(b"".join(page.ljust(LMDB_PAGE_BYTES, b"\0") for page in pages))
 
 
 def write_roots(path: str, roots: bytes) -> None:

@@ -175,7 +175,7 @@ def _current_meta(environment: Environment, has_rebooted: bool) -> Meta:
 def _write_meta(folder: Folder, options: StoreOptions, meta: Meta) -> None:
     with closing(_open_synced(folder, options)) as environment:
         environment.checkpoints.catch_up()
-        with environment.begin(write=True) as txn:
+        with environment.guard_writes(), environment.begin(write=True) as txn:
             environment.write_meta(txn, meta)
 
 
@@ -216,7 +216,7 @@ def _commit_recovery(environment: Environment, records_max: int) -> int:
     Returns:
         The number of dropped records.
     """
-    with environment.begin(write=True) as txn:
+    with environment.guard_writes(), environment.begin(write=True) as txn:
         meta = environment.read_meta(txn)
         log_ms, boot_ms = clock.restarted(meta.log_ms)
         revision = max(meta.revision + _LOST_COMMITS_MAX, clock.revision_floor(meta.log_ms))
