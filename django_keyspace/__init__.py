@@ -10,5 +10,6 @@ from django_keyspace.former_names import FormerNames
 __version__ = "0.3.0"
 
 sys.meta_path.append(FormerNames())
-# By name, because this is no dependency of the layers that import the version: the hooks load nothing until tests run.
+# Imported by name, so that modules which import the version do not depend on it. The hooks load nothing until tests
+# run.
 import_module("django_keyspace.testing.hooks").install()

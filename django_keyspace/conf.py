@@ -1,4 +1,4 @@
-"""From an entry of ``settings.CACHES`` to one frozen :class:`Config`: every option checked, none ignored.
+"""Converts an entry of ``settings.CACHES`` to a frozen :class:`Config`. Every option is checked, and none is ignored.
 
 An unknown option is an error that names the nearest known one. :data:`OPTIONS` is the table that the code, the error and
 docs/settings.md share.
@@ -78,7 +78,7 @@ class Config:
         location: the folder's path, or the node's URL.
         is_remote: whether ``location`` is a URL.
         store: how the embedded store is opened.
-        tls: how to use TLS, None for a location without.
+        tls: the TLS settings; None for a location without TLS.
         replica_by_default: whether ``replica`` was chosen by default, not by the site.
         is_relative: whether the folder in ``LOCATION`` depends on the working directory.
         original: in tests, the site's configuration that this one replaces.
@@ -276,7 +276,7 @@ _PLAIN_OPTIONS: Final = (
 
 
 def _meant(name: str, value: object) -> str:
-    """Return a hint for an option that is no integer: the integer that was meant."""
+    """Return a hint for an option that is not an integer, with the integer that was probably meant."""
     if isinstance(value, str) and _WHOLE.fullmatch(value):
         return f": write {int(value)}"
     if isinstance(value, timedelta) and name.endswith("_ms"):
@@ -307,9 +307,9 @@ def _unknown(name: str) -> str:
 
 
 def _replica(place: Any, address: str) -> str | None:
-    """The data folder of the node whose store is read, or its socket, absolute; or the word ``auto``; None: no node's."""
+    """Return the absolute path of the replica node's data folder or socket, or ``auto``; None for no replica."""
     found = os.fspath(place) if isinstance(place, os.PathLike) else place
-    if found is None:  # a Unix socket is of this host, and so is the store beside it
+    if found is None:  # a Unix socket is on this host, and so is the node's store
         return "auto" if address.startswith("keyspace+unix:") else None
     if found is False:
         return None

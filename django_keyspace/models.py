@@ -39,9 +39,9 @@ if apps.is_installed("django.contrib.admin"):
             return str(self.alias)
 
     class _NotForTheShell(str):
-        """A module name that is false only in a shell command, which then does not import the model.
+        """A module name that is falsy only in a shell command, which then does not import the model.
 
-        Other tools, such as mypy with django-stubs, need a true one.
+        Other tools, such as mypy with django-stubs, need a truthy name.
         """
 
         __slots__ = ()

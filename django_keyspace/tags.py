@@ -92,7 +92,7 @@ def invalidate(*tags: object) -> bool:
     """Invalidate tags in every evictable alias. See ``KeyspaceCache.invalidate_tags``.
 
     Raises:
-        KeyspaceError: a store is out of reach. The other aliases are done, and this process keeps retrying.
+        KeyspaceError: a store is unreachable. The other aliases were invalidated, and this process keeps retrying.
     """
     names = names_of(tags)
     for connection in transactions.open_transactions():
@@ -166,7 +166,7 @@ def _object_changed(sender: type, instance: object, using: str, **details: objec
 def _relation_changed(
     sender: Any, instance: Any, action: str, model: Any, pk_set: Collection[object] | None, using: str, **details: Any
 ) -> None:
-    if action == "pre_clear":  # afterwards, nothing says which objects were related
+    if action == "pre_clear":  # afterwards, the related objects can no longer be found
         is_reverse = details["reverse"]
         fields = (model if is_reverse else type(instance))._meta.many_to_many
         field = next(field for field in fields if field.remote_field.through is sender)

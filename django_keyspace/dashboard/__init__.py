@@ -1,1 +1,1 @@
-"""The page in Django's admin: what stores hold, how they do, and a look at single keys."""
+"""The page in Django's admin: the contents and health of stores, and single keys."""

@@ -50,7 +50,7 @@ def find_page(keys: Keys, stored: bytes, cursor: str = "", *, forward: bool = Tr
     """Return the keys with a stored prefix that come after a cursor, or before it. Raises ``Http404`` for an invalid cursor."""
     signer, start = Signer(salt=_SALT), b""
     if cursor:
-        try:  # signed, because a free choice of the start would find an id by bisection
+        try:  # signed, because a freely chosen start would reveal an id by bisection
             name = signer.unsign(cursor)
         except BadSignature as error:
             raise Http404("This link to a page of keys is not valid. Search again.") from error

@@ -10,7 +10,7 @@ from typing import Final
 WIDTH: Final = 600
 HEIGHT: Final = 100
 GAP_MS: Final = 5 * 60_000
-"""Where the history has such a gap, the line has one, too."""
+"""A gap of this length in the history breaks the line."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +22,7 @@ class Chart:
         lines: the points of each unbroken part, as ``polyline`` takes them.
         latest: the last value, for display.
         period: the time that the last value covers, for display.
-        begin, end: what time the chart covers, for display.
+        begin, end: the period that the chart covers, for display.
     """
 
     title: str
@@ -36,7 +36,7 @@ class Chart:
 
 
 def polylines(points: Sequence[tuple[int, float]]) -> tuple[str, ...]:
-    """The parts of a line from 0 to 1 over time.
+    """Return the unbroken parts of a line whose values range from 0 to 1.
 
     Arguments:
         points: ``(milliseconds, share)``, in order of time.
@@ -63,7 +63,7 @@ def fill(history: Sequence[dict[str, int]]) -> list[tuple[int, float]]:
 
 
 def hit_ratio(history: Sequence[dict[str, int]]) -> list[tuple[int, float]]:
-    """The share of reads that found something, between one line and the next. A counter that was reset is left out."""
+    """Return the hit ratio between consecutive history lines. An interval with a counter reset is left out."""
     points = []
     for before, after in pairwise(history):
         hits, misses = after["hits"] - before["hits"], after["misses"] - before["misses"]

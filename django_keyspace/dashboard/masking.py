@@ -1,4 +1,7 @@
-"""Hides session ids from the admin's pages. A session id is a credential: it logs its reader in as that visitor."""
+"""Hides session ids from the admin's pages.
+
+A session id is a credential: anyone who sees it can log in as that visitor.
+"""
 
 from __future__ import annotations
 

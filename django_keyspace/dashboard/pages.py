@@ -18,10 +18,10 @@ _ROUTES: Final = {
 
 
 class StoreAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
-    """Stores of the site's aliases. Nothing of them is in the database."""
+    """The stores of the site's aliases. They have no rows in the database."""
 
     def has_add_permission(self, request: HttpRequest) -> bool:
-        """Stores are made by settings."""
+        """Return False: stores are defined in the settings."""
         return False
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:

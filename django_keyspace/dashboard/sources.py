@@ -56,7 +56,7 @@ def overview(alias: str) -> dict[str, Any]:
 
 
 def figures_of_alias(target: Target) -> dict[str, Any]:
-    """Figures of a store, with texts for display."""
+    """Return a store's statistics, formatted for display."""
     figures = target.status()
     used, most, ratio = figures["used_bytes"], figures["max_bytes"], figures.get("hit_ratio")
     return {
@@ -123,7 +123,7 @@ def contents_of(target: Target, *, counts_calls: bool) -> dict[str, Any]:
     """The largest prefixes and the hottest keys. Reads the whole store.
 
     Arguments:
-        counts_calls: also of a folder, where that takes some seconds.
+        counts_calls: also count the calls of a folder, which takes a few seconds.
     """
     is_counted = counts_calls or target.nodes is not None
     found = measure_top(target, SURVEY_MS if is_counted else 0)
@@ -146,7 +146,7 @@ def contents_of(target: Target, *, counts_calls: bool) -> dict[str, Any]:
 
 
 def _is_searchable(prefix: str) -> bool:
-    """Return whether a row's label is the beginning of its keys, unlike that of a model or of "all others"."""
+    """Return whether a row's label is a prefix of its keys, unlike that of a model or of "all others"."""
     return ":" in prefix and not prefix.startswith("model ") and display(prefix) == prefix
 
 

@@ -204,12 +204,13 @@ def _keys_of(alias: str) -> Keys:
 def _interpret(alias: str, prefix: str) -> tuple[str, Keys, bytes]:
     """Return the alias, its keys and the stored prefix that a search means.
 
-    The site's own spelling comes first. The page's tables show stored keys of all databases, so that spelling is tried next.
+    The site's own form of a key is tried first. The page's tables show the stored keys of all databases, so that form
+    is tried next.
     """
     keys, pasted = _keys_of(alias), prefix.strip().encode()
     try:
         own = keys.stored_prefix(prefix)
-    except NotSupported:  # a KEY_FUNCTION hides the site's spelling
+    except NotSupported:  # with a KEY_FUNCTION, the site's form of a key is unknown
         own = pasted
     if pasted and not find_page(keys, own).keys:
         for name in keys.target.aliases():
