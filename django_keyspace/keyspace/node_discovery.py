@@ -9,6 +9,7 @@ from time import monotonic, sleep
 from typing import Any, Final
 from urllib.parse import quote
 
+from django_keyspace._platform.features import require_unix_sockets
 from django_keyspace.client.embedded import EmbeddedEngine, Engine, open_for_records
 from django_keyspace.client.errors import time_is_over
 from django_keyspace.client.remote import RemoteEngine, check_timeout_ms, meet_node, remote_engine
@@ -203,6 +204,7 @@ def _endpoints(nodes: Any) -> tuple[Endpoint, ...]:
     found = []
     for node in nodes:
         if node.startswith("/"):
+            require_unix_sockets()
             found.append(Endpoint(path=node))
         elif "/" in node or "," in node:
             raise ConfigurationError(

@@ -6,6 +6,7 @@ import json
 import re
 import subprocess
 import sys
+import urllib.error
 import urllib.request
 from pathlib import Path
 
@@ -43,6 +44,8 @@ def visits(port: int, path: str) -> int | None:
             f"http://127.0.0.1:{port}/{path}"
         ) as page:
             return json.load(page)["visits"]
+    except urllib.error.HTTPError:
+        raise
     except OSError:
         return None
 
@@ -69,6 +72,7 @@ def test_runserver_reloads_and_stops_with_ctrl_c(site: Site) -> None:
             return "reloading" in server.output
 
         await_condition(reloads)
+        server.await_text("Quit the server", times=2)
         assert await_condition(lambda: visits(port, "second")) == 2
         assert server.press_ctrl_c() == 0
     assert "Traceback" not in server.output

@@ -41,7 +41,10 @@ def test_commands_make_no_members(command: str, tmp_path: Path, monkeypatch: pyt
 def test_the_test_helpers_make_no_members() -> None:
     with pytest.raises(NotSupported, match=NO_MEMBERS), running_cluster():
         pass
-    with pytest.raises(NodeDidNotStart, match=f"exit code 2.*{NO_MEMBERS}"), running_node(join="127.0.0.1:1"):
+    with (
+        pytest.raises(NodeDidNotStart, match=f"exit code 2.*{NO_MEMBERS}"),
+        running_node(listen="127.0.0.1:1", join="127.0.0.1:2"),
+    ):
         pass
 
 
@@ -71,4 +74,4 @@ def test_settings_are_refused_and_checked(location: str, options: dict, remedy: 
 
 def test_a_client_refuses_a_unix_socket() -> None:
     with pytest.raises(NotSupported, match="Use the node's TCP address"):
-        Client(["/node.sock"]).get("key")
+        Client(["/node.sock"])

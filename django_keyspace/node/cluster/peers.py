@@ -422,7 +422,7 @@ class Peers:
             except Exception as fault:
                 # Keep trying after any error, since the cluster may need that node.
                 logger.exception("Unexpected error while connecting to node %s", name_of(node))
-                error = NoConnection(f"OutgoingHandshake failed: {fault!r:.100}")
+                error = NoConnection(f"Connecting failed: {fault!r:.100}")
             if monotonic() - began_s > IDLE_S:
                 delay_s = REDIAL_FIRST_S
             self._tell(node, error)
