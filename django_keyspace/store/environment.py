@@ -252,7 +252,7 @@ class Environment:
                     mode=0o600,
                     readahead=False,
                     readonly=self._read_only,
-                    create=not self._read_only,
+                    create=False,  # on Windows, the binding cannot create a folder whose path is not ASCII
                     lib_version=LMDB_ENGINE if is_new else _AS_THE_FILE_IS,
                 )
             except lmdb.MemoryError:

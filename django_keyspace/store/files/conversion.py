@@ -30,7 +30,6 @@ _COMMIT_BYTES: Final = 16 * 2**20
 _ROW_BYTES: Final = 16
 _NAME_BYTES: Final = 3
 """What precedes a key in the first of its two entries in the expiry overlay."""
-_AS_THE_FILE_IS: Any = None  # lmdb documents None; its stub says int
 
 Row = tuple[bytes, bytes]
 
@@ -52,11 +51,11 @@ def convert_if_foreign(folder: Folder) -> None:
         if META_KEY not in main:
             return  # not ours, which opening it reports
         file.check_length()
-        size_bytes = file.size_bytes
+        engine, size_bytes = file.engine, file.size_bytes
         file.sync()
     _discard(new)
     try:
-        _copy(folder.path, new, [name.rstrip(b"\0") for name in main if name[0]], size_bytes)
+        _copy(folder.path, engine, new, [name.rstrip(b"\0") for name in main if name[0]], size_bytes)
         give_to_owner(new)
         if not folder.is_recovering:
             folder.mark_clean()  # both files are synced, and the checkpoint does not apply to the new one
@@ -74,11 +73,11 @@ def _discard(path: str) -> None:
         remove_file(path)
 
 
-def _copy(folder: str, path: str, names: list[bytes], size_bytes: int) -> None:
-    """Copy all databases of a folder into a new, synced file."""
+def _copy(folder: str, engine: int, path: str, names: list[bytes], size_bytes: int) -> None:
+    """Copy all databases of a folder, which ``engine`` has written, into a new, synced file."""
     options: dict[str, Any] = {"subdir": False, "lock": False, "max_dbs": len(names), "map_size": size_bytes}
     with (
-        lmdb.open(os.path.join(folder, DATA_FILE), readonly=True, lib_version=_AS_THE_FILE_IS, **options) as source,
+        lmdb.open(os.path.join(folder, DATA_FILE), readonly=True, lib_version=engine, **options) as source,
         lmdb.open(path, sync=False, mode=0o600, lib_version=LMDB_ENGINE, **options) as target,
     ):
         handles = {name: source.open_db(name, create=False) for name in names}
