@@ -4,17 +4,37 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.backend import alias
+from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv import registry as models
 from django_keyspace.store import forget_store, registry
 from tests import compiled_form
+
+PROMISED_ON_WINDOWS = ("contract", "dashboard", "kv", "platforms", "project", "test_docs.py", "test_isolation.py")
+if IS_WINDOWS:  # the other tests need forks, signals, Unix sockets or clusters
+    collect_ignore = [path.name for path in Path(__file__).parent.iterdir() if path.name not in PROMISED_ON_WINDOWS]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, Any]:
+    """On Windows, skip a test that is refused Lua, a cluster or local reads. The refusal is the reason."""
+    report = yield
+    error = call.excinfo and call.excinfo.value
+    while IS_WINDOWS and error is not None:
+        if isinstance(error, NotSupported) and "on Windows" in str(error):
+            reason = str(error).partition(". ")[0]
+            report.outcome, report.longrepr = "skipped", (str(item.path), 0, f"Skipped: {reason}")
+            break
+        error = error.__cause__
+    return report
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -60,7 +60,7 @@ PAGES = [
 TESTED_ELSEWHERE = {"docs/keyspace-api.md", "docs/kyoto-api.md"}  # on every engine, by tests/keyspace/ and tests/kyoto/
 EXECUTED = [
     name
-    for name, text in ((str(page.relative_to(ROOT)), page.read_text(encoding="utf-8")) for page in PAGES)
+    for name, text in ((page.relative_to(ROOT).as_posix(), page.read_text(encoding="utf-8")) for page in PAGES)
     if "```python" in text and name not in TESTED_ELSEWHERE
 ]
 
@@ -537,7 +537,7 @@ def broken_links(page: Path, text: str) -> list[str]:
     return found
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
 def test_links_lead_somewhere(page: Path) -> None:
     assert broken_links(page, page.read_text(encoding="utf-8")) == []
 
@@ -580,7 +580,7 @@ def missing_files(text: str) -> list[str]:
     return [name for name in named if not any((start / name).exists() for start in (ROOT, ROOT / "django_keyspace"))]
 
 
-@pytest.mark.parametrize("page", INTERNALS, ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.parametrize("page", INTERNALS, ids=lambda page: page.relative_to(ROOT).as_posix())
 def test_files_that_internals_name_exist(page: Path) -> None:
     assert missing_files(page.read_text(encoding="utf-8")) == []
 

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.alias import AliasState
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
@@ -322,6 +323,8 @@ GUARDED: dict[str, Factory] = {
 
 ON_REQUEST = frozenset({"cluster-beside", "fleet", "fleet-beside", "elsewhere"})
 """Engines that are left out unless somebody names them: much of what they do others do as well, or they need a program."""
+if IS_WINDOWS:
+    ON_REQUEST |= {"node-beside", "cluster"}
 
 LONG_LIVED = frozenset({"node", *GUARDED})
 """Engines whose place is made once per session and emptied for each test."""
