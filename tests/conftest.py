@@ -32,6 +32,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
         if isinstance(error, NotSupported) and "on Windows" in str(error):
             reason = str(error).partition(". ")[0]
             report.outcome, report.longrepr = "skipped", (str(item.path), 0, f"Skipped: {reason}")
+            item.own_markers = [marker for marker in item.own_markers if marker.name != "covers"]
             break
         error = error.__cause__
     return report

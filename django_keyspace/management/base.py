@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import copy
+import io
 import json
 import os
+import sys
 from argparse import SUPPRESS, ArgumentParser, _SubParsersAction
 from collections.abc import Iterable
 from typing import Any, ClassVar, Final, Literal
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.output.tables import plain
 
@@ -75,6 +78,12 @@ class KeyspaceCommand(BaseCommand):
             parser.add_argument("--json", action="store_true", help=self.json_help)
         _add_standard_flags(parser)
         return parser
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Run from a shell. Redirected output is UTF-8 on Windows too, where it would use a code page."""
+        if IS_WINDOWS and isinstance(sys.stdout, io.TextIOWrapper):
+            sys.stdout.reconfigure(encoding="utf-8", errors=sys.stdout.errors)
+        super().run_from_argv(argv)
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the command, and turn the package's errors into ``CommandError``."""

@@ -21,9 +21,11 @@ from django_keyspace.backend.alias import AliasState
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.client.remote import remote_engine
 from django_keyspace.keyspace import Client
+from django_keyspace.operations import KEY_BYTES_MAX
 from django_keyspace.protocol.addresses import SOCKET_FILE
 from django_keyspace.protocol.security import make_security
 from django_keyspace.store import StoreOptions, open_store
+from django_keyspace.store.key_limit import STORED_KEY_BYTES_MAX
 from django_keyspace.testing import running_node
 from django_keyspace.testing.cluster import RunningCluster, await_found, running_cluster
 from tests.certificates import Certificates
@@ -48,12 +50,14 @@ class Place:
         engine: carries operations out there.
         orders_writes: whether this process is the orderer of writes, who may also sweep and evict.
         nodes: how many there are; 0 for a store in this process.
+        key_bytes_max: the longest key that its store can hold.
         options: OPTIONS that every cache here has.
     """
 
     engine: Engine
     orders_writes = False
     nodes = 0
+    key_bytes_max = STORED_KEY_BYTES_MAX
     options: dict[str, Any] = {"value_bytes_max": VALUE_BYTES_MAX}
 
     def location(self, database: int = 0) -> str:
@@ -299,8 +303,9 @@ def fleet_beside(folder: Path) -> Iterator[Place]:
 
 @contextlib.contextmanager
 def elsewhere(folder: Path) -> Iterator[Place]:
-    """A node that another program has started, for example on another system."""
+    """A node that another program has started, on Linux."""
     place = NodePlace(os.environ[ELSEWHERE])
+    place.key_bytes_max = KEY_BYTES_MAX
     yield place
     place.engine.close()
 

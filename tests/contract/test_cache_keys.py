@@ -9,6 +9,7 @@ import pytest
 from django.core.cache.backends.base import CacheKeyWarning
 
 from django_keyspace.exceptions import InvalidKey, KeyTooLong
+from tests.contract.engines import Place
 from tests.contract.faces import Face
 
 pytestmark = pytest.mark.contract
@@ -79,12 +80,13 @@ def test_bad_keys_are_refused_by_every_method_and_change_nothing(
 
 @covers("set", "get")
 @pytest.mark.filterwarnings("ignore::django.core.cache.backends.base.CacheKeyWarning")
-def test_the_longest_key_works(face: Face) -> None:
-    for key in ("k" * 1021, "ü" * 510):
+def test_the_longest_key_works(face: Face, place: Place) -> None:
+    longest = place.key_bytes_max - len(":1:")
+    for key in ("k" * longest, "ü" * (longest // 2)):
         face.set(key, 1)
         assert face.get(key) == 1
         assert face.keys(key) == [key]
-    assert face.delete_pattern("k" * 1000 + "*") == 1
+    assert face.delete_pattern("k" * (longest - 21) + "*") == 1
 
 
 @covers("set", "get", "get_many")

@@ -14,6 +14,7 @@ import pytest
 from django_keyspace.backend.locks import Lock
 from django_keyspace.exceptions import CannotSerialize, InvalidArgument, InvalidKey, LockLost, LockNotAcquired
 from django_keyspace.status_codes import Status
+from tests.contract.engines import Place
 from tests.contract.faces import AsyncFace, Face
 from tests.contract.records import about
 from tests.waiting import await_condition
@@ -282,8 +283,9 @@ def test_the_same_goes_for_a_maker_of_a_new_value_over_a_stale_one(
 
 @covers("get_or_set")
 @pytest.mark.filterwarnings("ignore::django.core.cache.backends.base.CacheKeyWarning")
-def test_keys_of_every_length_and_kind_have_a_lease(face: Face) -> None:
-    for key in ("k" * 1000, "with spaces", "ü" * 400, 17):
+def test_keys_of_every_length_and_kind_have_a_lease(face: Face, place: Place) -> None:
+    long = place.key_bytes_max - 24
+    for key in ("k" * long, "with spaces", "ü" * (long * 2 // 5), 17):
         assert face.get_or_set(key, "v", lock=True) == "v" == face.get(key)
     for bad in (None, "", b"k", "k" * 1022):
         with pytest.raises(InvalidKey):

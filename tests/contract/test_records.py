@@ -243,7 +243,8 @@ KEYS = [b"\x00", b"\xff", b"\xff" * 1024, b"k" * 1024, "schlüssel".encode(), b"
 
 @covers("set", "get", "delete")
 @pytest.mark.parametrize("key", KEYS)
-def test_any_bytes_are_a_key(do: Do, key: bytes) -> None:
+def test_any_bytes_are_a_key(do: Do, place: Place, key: bytes) -> None:
+    key = key[: place.key_bytes_max]
     put(do, key, key, expire=60_000)
     put(do, key, key, expire=70_000)
     assert payload(do("get", DB, key)) == key

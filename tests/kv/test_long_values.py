@@ -9,8 +9,11 @@ import pytest
 from django.db import models as f
 
 from django_keyspace import kv
+from django_keyspace.store.key_limit import STORED_KEY_BYTES_MAX
 from tests.kv.conftest import Place
 from tests.kv.drift import drift
+
+pytestmark = pytest.mark.skipif(STORED_KEY_BYTES_MAX < 1024, reason="a store on Windows has shorter keys")
 
 
 class Link(kv.Model):

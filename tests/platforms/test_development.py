@@ -92,6 +92,12 @@ def test_the_development_node_stops_with_ctrl_c_and_keeps_its_data(site: Site) -
         assert not re.search("Traceback|WARNING|ERROR", node.output)
 
 
+def test_a_redirected_dump_is_utf_8(site: Site) -> None:
+    site.shell(r"Player.objects.create(name='\u00e9\u65e5')")
+    command = [sys.executable, "manage.py", "keyspace_dump_models"]
+    assert "é日" in subprocess.check_output(command, cwd=site.root, env=site.environment).decode()
+
+
 def test_a_killed_node_keeps_its_data_and_its_port() -> None:
     with running_node() as node:
         cache = KeyspaceCache(node.location, {})
