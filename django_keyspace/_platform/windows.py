@@ -6,6 +6,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
+import io
 import msvcrt
 import os
 import shutil
@@ -187,21 +188,20 @@ class Channel:
     """A pipe, because a socket is not a file here."""
 
     def __init__(self) -> None:
-        self._receiving, self.descriptor = os.pipe()
+        receiving, self.descriptor = os.pipe()
+        self._receiving, self._sending = io.FileIO(receiving), io.FileIO(self.descriptor, "w")
         self._reading = threading.RLock()  # closing must not free the number under a reader
 
     def receive(self, size_bytes: int) -> bytes:
         with self._reading:
-            return os.read(self._receiving, size_bytes) if self._receiving >= 0 else b""
+            return b"" if self._receiving.closed else self._receiving.read(size_bytes)
 
     def finish(self) -> None:
-        os.close(self.descriptor)
+        self._sending.close()
 
     def cancel(self) -> None:
         with self._reading:
-            receiving, self._receiving = self._receiving, -1
-            if receiving >= 0:
-                os.close(receiving)
+            self._receiving.close()
 
     def close(self) -> None:
         self.cancel()

@@ -584,6 +584,8 @@ class Environment:
             raise NoSpace(
                 f"The disk of {self.folder.path} has {free_bytes:,} bytes left. Nothing was written. Make room there."
             )
+        if FILE_SPANS_MAP:  # another process may have a larger map, and its file cannot be cut
+            return max(current * 2, os.path.getsize(self.folder.file(DATA_FILE)))
         return current * 2
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import re
-import shlex
 from typing import Final
 
 import lmdb
@@ -64,9 +63,11 @@ class UnsyncedFile(lmdb.Error):
 
 def salvage_advice(path: str) -> str:
     """Return what to do about a store that cannot be opened and must not be dropped."""
+    from django_keyspace._platform.processes import shell_command
+
     return (
         "Restore a backup, or copy the readable records into a new folder with: "
-        f"python manage.py keyspace_salvage {shlex.quote(path)} --to NEW_FOLDER"
+        f"python manage.py keyspace_salvage {shell_command([path])} --to NEW_FOLDER"
     )
 
 

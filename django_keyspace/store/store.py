@@ -234,7 +234,7 @@ class Store:
         environment = self._environment
         if isinstance(error, lmdb.MapFullError) and lock is not None and environment is not None:
             if not environment.checkpoints.catch_up():  # which frees the pages of the last checkpoint
-                self.handle.resize(environment.grown_map_bytes())
+                self._grow_map(environment)
         elif isinstance(error, UnsyncedFile) and lock is not None:
             self._set_flag(META_CLEAN, self.folder.mark_clean, held=lock)
             self.folder.mark_keeps_records()  # so that commits which only make room are covered, too
@@ -262,6 +262,14 @@ class Store:
             trouble = explain(error, self.path)
             if lock is None or not isinstance(trouble, NoSpace) or not self._make_room():
                 raise trouble from error
+
+    def _grow_map(self, environment: Environment) -> None:
+        """Enlarge a full map. The caller holds the writer lock."""
+        try:
+            self.handle.resize(environment.grown_map_bytes())
+        except lmdb.Error as error:
+            self._close()  # LMDB has given up the old map already
+            raise explain(error, self.path) from error
 
     def _make_room(self) -> bool:
         """After the disk has refused a write: let the next attempt evict. Return False if there is no point in it."""

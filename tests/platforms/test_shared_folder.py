@@ -15,8 +15,9 @@ import pytest
 
 from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.exceptions import KeyTooLong
+from django_keyspace.exceptions import KeyTooLong, StorageError
 from django_keyspace.store import Store
+from django_keyspace.store.environment import Environment
 from django_keyspace.store.files.checkpoint_file import read_checkpoint
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE_FILE
 from django_keyspace.store.files.salvage import salvage
@@ -146,6 +147,26 @@ def test_all_processes_follow_a_growing_map(start: Start, store_folder: Path, op
     assert os.path.getsize(store_folder / DATA_FILE) <= 128 * MIB
 
 
+def test_a_small_map_grows_beside_a_much_larger_one(start: Start) -> None:
+    (small,), (large,) = start(1, map_bytes=MIB, compressor=None), start(1)
+    small("cache.set('first', 1)")
+    assert large("cache.incr('first')") == 2
+    small("fill('', 40, 100_000)")
+    assert large("len(cache.get('39'))") == 100_000
+
+
+@pytest.mark.skipif(not IS_WINDOWS, reason="other systems replace the file at once")
+def test_a_damaged_cache_starts_empty_once_the_other_processes_have_ended(start: Start, store_folder: Path) -> None:
+    one, other = workers = start(2, compressor=None)
+    together(workers, "fill('', 20, 100)")
+    with open(store_folder / DATA_FILE, "r+b") as file:
+        file.seek(2 * 4096)
+        file.write(bytes(MIB))
+    assert "Stop them" in one.error_of("cache.get('1')")
+    other.kill()
+    assert one("cache.get('1'), cache.add('1', 1)") == [None, True]
+
+
 def test_a_full_cache_keeps_what_another_process_reads(start: Start, store_folder: Path) -> None:
     reader, writer = start(2, max_bytes=4 * MIB, compressor=None)
     reader("fill('hot:', 20, 3000)")
@@ -219,6 +240,17 @@ def test_a_copy_is_complete_or_can_be_left_early(tmp_path: Path) -> None:
 def store(tmp_path: Path) -> Iterator[Store]:
     yield (made := make(tmp_path))
     made.shutdown()
+
+
+def test_a_store_works_again_after_its_map_could_not_grow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = make(tmp_path, map_bytes=MIB)
+    put(store, b"k")
+    with monkeypatch.context() as patch, pytest.raises(StorageError, match="Nothing was written"):
+        patch.setattr(Environment, "grown_map_bytes", lambda _: 2**62)
+        put(store, b"large", bytes(2 * MIB))
+    put(store, b"large", bytes(2 * MIB))
+    assert got(store, b"k") == b"v"
+    store.shutdown()
 
 
 def test_the_longest_key_can_expire(store: Store) -> None:

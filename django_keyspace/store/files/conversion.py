@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 import lmdb
@@ -95,7 +95,7 @@ def _copy(folder: str, engine: int, path: str, names: list[bytes], size_bytes: i
         os.close(descriptor)
 
 
-def _fitting(folder: str, name: bytes, rows: Iterator[Row]) -> Iterator[Row]:
+def _fitting(folder: str, name: bytes, rows: Iterable[Row]) -> Iterator[Row]:
     """Yield the rows of a database without the evictable records whose keys are too long, and without their deadlines."""
     is_numbered = name[-1:].isdigit()
     for key, value in rows:
