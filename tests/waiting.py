@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 WAIT_S = 60
@@ -23,3 +26,14 @@ def await_condition(holds: Callable[[], Any], wait_s: float = WAIT_S, what: str 
         assert time.monotonic() < give_up_s, what
         time.sleep(0.002)
     return found
+
+
+def has_ended(pid: int) -> bool:
+    """Return whether a process has ended, even if its parent has not waited for it yet."""
+    if sys.platform != "linux":
+        state = subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, text=True).stdout
+        return state.strip()[:1] in "ZX"
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] in "ZX"
+    except (FileNotFoundError, ProcessLookupError):
+        return True

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import os
 import threading
 from pathlib import Path
 from typing import Any
@@ -13,13 +12,14 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.core.cache import caches
 
+from django_keyspace._platform import count_open_files
 from django_keyspace.backend import KeyspaceCache, alias
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.status_codes import Status, status_of_error
 
 
 def descriptors() -> int:
-    return len(os.listdir("/proc/self/fd")) if os.path.exists("/proc/self/fd") else 0
+    return count_open_files() or 0
 
 
 def make(folder: Path, **options: Any) -> KeyspaceCache:

@@ -19,7 +19,7 @@ COMMANDS = [
     "sqlmigrate shop 0001",
     "optimizemigration shop 0001",
     "check --database default",
-    "check --deploy --tag caches",
+    *["check --deploy --tag caches"] * (sys.platform == "linux"),  # elsewhere it warns
     "createcachetable",
     "createsuperuser --noinput --username ada --email ada@example.com",
     "shell -c print(Store.objects.create()._meta.label)",

@@ -28,25 +28,13 @@ from django_keyspace.kyoto import (
     TokyoTyrant,
 )
 from django_keyspace.kyoto.embedded_server import PORTS, free_port, node_flags
-from tests.waiting import await_condition
+from tests.waiting import await_condition, has_ended
 
 pytestmark = pytest.mark.node
 
 ROOT = Path(__file__).resolve().parents[2]
 WAIT_S = 30.0
 Make = Callable[..., Any]
-
-
-def is_alive(pid: int) -> bool:
-    """Whether there is such a process. One that has ended and that nobody has waited for counts as gone."""
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    try:
-        return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
-    except FileNotFoundError:
-        return True
 
 
 def monitors() -> list[threading.Thread]:
@@ -79,14 +67,14 @@ def test_the_documented_example(cls: Any, client_class: Any, answer: Any, server
     assert embedded.pid is None
     assert embedded.run() is True
     pid = embedded.pid
-    assert pid is not None and is_alive(pid)
+    assert pid is not None and not has_ended(pid)
     assert PORTS[0] <= embedded.port <= PORTS[1]
     client = embedded.client
     assert type(client) is client_class and embedded.client is client
     assert client.set("k1", "v1") == answer
     assert client.get("k1") == "v1"
     assert embedded.stop() is True
-    assert embedded.pid is None and not is_alive(pid)
+    assert embedded.pid is None and has_ended(pid)
 
 
 def test_a_server_that_is_not_running(server: Make, caplog: pytest.LogCaptureFixture) -> None:
@@ -165,7 +153,7 @@ def test_a_server_that_dies_is_started_again(cls: Any, server: Make, caplog: pyt
     await_condition(answers, what="no answer came")
     assert embedded.client is client and embedded.pid == second != first
     assert "being restarted" in caplog.text
-    assert embedded.stop() is True and not is_alive(second)
+    assert embedded.stop() is True and has_ended(second)
 
 
 @pytest.mark.slow
@@ -179,7 +167,7 @@ def test_a_run_right_after_a_stop_has_one_process(server: Make, caplog: pytest.L
     pids.append(embedded.pid)
     assert len(monitors()) == 1
     embedded.stop()
-    assert pids[0] != pids[1] and not any(map(is_alive, pids))
+    assert pids[0] != pids[1] and all(map(has_ended, pids))
     assert not monitors() and "being restarted" not in caplog.text
 
 
@@ -270,7 +258,7 @@ def test_it_stops_at_exit() -> None:
     """)
     pid, folder = done.stdout.split()
     assert done.returncode == 0, done.stderr
-    assert not is_alive(int(pid)) and not os.path.exists(folder)
+    assert has_ended(int(pid)) and not os.path.exists(folder)
 
 
 def test_it_does_not_outlive_a_process_that_is_killed() -> None:
@@ -283,7 +271,7 @@ def test_it_does_not_outlive_a_process_that_is_killed() -> None:
         os.kill(os.getpid(), signal.SIGKILL)
     """)
     assert done.returncode == -signal.SIGKILL, done.stderr
-    await_condition(lambda: not is_alive(int(done.stdout)), what="the server did not end")
+    await_condition(lambda: has_ended(int(done.stdout)), what="the server did not end")
 
 
 @pytest.mark.slow

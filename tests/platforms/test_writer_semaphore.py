@@ -10,13 +10,12 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import lmdb
 import pytest
 
 from django_keyspace.exceptions import LockTimeout
 from django_keyspace.store import Store, open_store
 from django_keyspace.store.concurrency.writer_semaphore import semaphore_name
-from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE
+from django_keyspace.store.files.folder import LOCK_FILE
 from tests.store.helpers import got, put, small_options
 
 on_macos = pytest.mark.skipif(sys.platform != "darwin", reason="needs macOS or .ci/macos")
@@ -152,26 +151,6 @@ def test_a_living_holder_keeps_it_even_without_the_lock_file(
 
 
 @on_macos
-def test_files_of_the_older_lmdb_are_guarded(store: Store, store_folder: Path, start: Start, tmp_path: Path) -> None:
-    store.shutdown()
-    with (
-        lmdb.open(str(store_folder), max_dbs=16) as new,
-        lmdb.open(str(tmp_path / "old"), max_dbs=16, lib_version=0) as old,
-    ):
-        with new.begin() as reading, old.begin(write=True) as writing:
-            for key, value in reading.cursor():
-                if key[0]:
-                    old.open_db(key.rstrip(b"\0"), txn=writing)
-                else:
-                    writing.put(key, value)
-    (tmp_path / "old" / DATA_FILE).replace(store_folder / DATA_FILE)
-    put(store, b"ours")
-    kill(start(IN_A_WRITE))
-    put(store, b"after")
-    assert store.handle.environment.lmdb.lib_version()[0] == 0
-
-
-@on_macos
 @pytest.mark.slow
 def test_processes_count_exactly_while_signal_handlers_write(start: Start) -> None:
     processes = [start(COUNTING) for _ in range(3)]
@@ -185,7 +164,7 @@ def test_processes_count_exactly_while_signal_handlers_write(start: Start) -> No
     ("header", "wanted"),
     [
         ("dec0efbe 02005728 0000000000000000 0100000000000000 c89188b446f02da6", b"/MDBw@yTb_IJdxp"),
-        ("dec0efbe 01000100" + b"/MDBr0123456789\0/MDBw0123456789\0".hex(), b"/MDBw0123456789"),
+        ("dec0efbe 01000100", None),  # LMDB 0.9
         ("", None),
     ],
 )

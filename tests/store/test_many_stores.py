@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import threading
 from pathlib import Path
 
 import pytest
 
+from django_keyspace._platform import count_open_files
 from django_keyspace.store import forget_store, open_store, registry
 from tests.store.helpers import got, put, small_options
 from tests.waiting import await_condition
 
 
-@pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts descriptors in /proc")
+@pytest.mark.skipif(count_open_files() is None, reason="the system does not count open files")
 def test_stores_that_are_not_used_any_more_are_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "_OPEN_MAX", 4)
-    before = len(os.listdir("/proc/self/fd")), threading.active_count()
+    before = count_open_files(), threading.active_count()
     stores = [open_store(tmp_path / str(number), small_options()) for number in range(20)]
     for store in stores:
         put(store, b"k")
     assert sum(store.is_open for store in stores) <= 4
-    after = len(os.listdir("/proc/self/fd")), threading.active_count()
+    after = count_open_files(), threading.active_count()
     assert after[0] - before[0] <= 4 * 8 and after[1] - before[1] <= 4 * 2
     for store in stores:
         assert got(store, b"k") == b"v", "a closed store opens again"

@@ -10,7 +10,6 @@ would have to take the guard, and a paused reader would then block the others.
 
 from __future__ import annotations
 
-import re
 import string
 import struct
 import time
@@ -26,9 +25,9 @@ from django_keyspace.store.clock import steady_s
 
 T = TypeVar("T")
 
-HEADER_BYTES: Final = 128
 _HEADER: Final = struct.Struct("@IINIQ")
 """The start of ``lock.mdb`` in LMDB 1.0: magic, format, last transaction, number of slots, id of the semaphores."""
+HEADER_BYTES: Final = _HEADER.size
 _SEMAPHORE_LOCK_TYPES: Final = (4, 5)
 _BASE_85: Final = (string.digits + string.ascii_uppercase + string.ascii_lowercase + "!#$%&()*+-;<=>?@^_`{|}~").encode()
 _PREFIX: Final = b"/MDBw"
@@ -37,8 +36,6 @@ _PAUSE_S: Final = 0.001
 
 def semaphore_name(header: bytes) -> bytes | None:
     """Return the name of the writers' semaphore, given the start of ``lock.mdb``. None if LMDB locks in another way."""
-    if written := re.search(_PREFIX + rb"[!-~]+", header):  # LMDB 0.9 stores the name itself
-        return written[0]
     _, lock_format, _, _, number = _HEADER.unpack_from(header.ljust(_HEADER.size, b"\0"))
     if (lock_format >> 12 & 0x7FFF) // 270 not in _SEMAPHORE_LOCK_TYPES:  # see MDB_lock_desc in LMDB's source
         return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import os
 import signal
 import subprocess
 import sys
@@ -58,8 +59,7 @@ def test_a_store_that_has_to_be_changed_waits_for_the_lock(folder: Path, tmp_pat
 def test_a_writer_that_is_paused_within_lmdb(folder: Path) -> None:
     paused = subprocess.Popen([sys.executable, "-c", PAUSED, str(folder)])
     try:
-        while "State:\tT" not in Path(f"/proc/{paused.pid}/status").read_text():
-            pass
+        assert os.WIFSTOPPED(os.waitpid(paused.pid, os.WUNTRACED)[1])
         with (folder / LOCK_FILE).open("r+") as held:
             fcntl.flock(held, fcntl.LOCK_EX)
             store = open_store(folder, StoreOptions(lock_wait_ms=400))

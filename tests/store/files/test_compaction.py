@@ -106,7 +106,7 @@ def test_without_room_for_a_copy_the_store_goes_on_as_it_is(tmp_path: Path, monk
 
 def test_the_table_of_readers_has_its_blocks_before_it_is_mapped(tmp_path: Path) -> None:
     store = make(tmp_path)
-    for _ in range(2):
+    for _ in range(2 if hasattr(os, "posix_fallocate") else 1):  # holes are filled only with that call
         assert got(store, b"k") is None
         found = (tmp_path / READERS_FILE).stat()
         assert found.st_blocks * 512 >= found.st_size > 100_000

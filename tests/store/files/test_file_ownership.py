@@ -109,7 +109,7 @@ def write_as(user: int, group: int, folder: Path) -> int:
 
 @as_root
 def test_users_of_a_group_share_a_folder_that_is_shared(tmp_path: Path) -> None:
-    with tempfile.TemporaryDirectory() as open_to_all:
+    with tempfile.TemporaryDirectory(dir="/tmp") as open_to_all:  # on macOS, the default folder is private
         os.chmod(open_to_all, 0o755)
         folder, group = Path(open_to_all, "cache"), 60_000
         folder.mkdir()
@@ -147,7 +147,7 @@ from tests.store.helpers import got, put, small_options
 store = Store(sys.argv[1], small_options(durability="interval"))
 put(store, b"k")
 for number in (0, 1, 2):
-    if os.path.exists(f"/proc/self/fd/{number}") and not os.readlink(f"/proc/self/fd/{number}").startswith("/dev/"):
+    if os.path.isfile(number):
         os._exit(3)
 os.system("echo words that nobody reads; echo more >&2")
 store.shutdown()

@@ -61,7 +61,10 @@ def test_no_other_boot_is_assumed_when_nothing_can_be_opened(
     put(store, b"k")
     kill(store)
     with monkeypatch.context() as starved:
-        starved.setattr(Path, "read_text", lambda *_: (_ for _ in ()).throw(OSError(code, os.strerror(code))))
+        starved.setattr(
+            "django_keyspace.store.files.folder.read_boot_id",
+            lambda: (_ for _ in ()).throw(OSError(code, os.strerror(code))),
+        )
         with pytest.raises(StorageError, match="boot id of this machine"):
             got(make(tmp_path), b"k")
     again = make(tmp_path)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from django_keyspace.exceptions import UncleanStore
-from django_keyspace.store import Store
+from django_keyspace.store import Store, clock
 from django_keyspace.store.files import folder
 from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, READERS_FILE, STATE_FILE
 from tests.store.helpers import got, put, small_options
@@ -154,7 +154,7 @@ def test_an_unknown_boot_is_not_the_same_if_the_file_is_older_than_it(
     store = make(tmp_path)
     put(store, b"k")
     store._close()
-    before_start_s = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) - 3600
+    before_start_s = time.time() - clock.boot_ms() / 1000 - 3600
     os.utime(tmp_path / DATA_FILE, (before_start_s, before_start_s))
     monkeypatch.setattr(folder, "boot_id", lambda: now)
     with caplog.at_level(logging.WARNING, "django_keyspace.store"):

@@ -18,22 +18,9 @@ from django_keyspace.store import Store
 from django_keyspace.store.scripting import ScriptRunner, pool, script_call, script_result
 from django_keyspace.store.scripting.threads import ScriptThreads
 from tests.store.scripting.conftest import LONG_MS
-from tests.waiting import await_condition
+from tests.waiting import await_condition, has_ended
 
 ROOT = Path(__file__).resolve().parents[3]
-
-
-def is_gone(pid: int) -> bool:
-    """Whether a process has ended; one that nobody has waited for counts as ended."""
-    try:
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except FileNotFoundError:
-        try:
-            os.kill(pid, 0)
-        except ProcessLookupError:
-            return True
-        return sys.platform == "linux"
-    return state in "ZX"
 
 
 @pytest.fixture
@@ -61,7 +48,7 @@ def test_a_worker_is_kept_and_replaced_when_it_had_to_be_stopped(store: Store, w
         assert workers.pids() == [first]
     with pytest.raises(ScriptTimeout):
         runner.run(call("function f() while true do end end", 50))
-    assert workers.pids() == [] and is_gone(first)
+    assert workers.pids() == [] and has_ended(first)
     assert script_result(runner.run(call("function f() return 2 end"))) == 2
     assert workers.pids() not in ([], [first])
 
@@ -71,7 +58,7 @@ def test_a_worker_that_died_meanwhile_is_replaced(store: Store, workers: pool.Wo
     runner.run(call("function f() end"))
     (first,) = workers.pids()
     os.kill(first, signal.SIGKILL)
-    await_condition(lambda: is_gone(first))
+    await_condition(lambda: has_ended(first))
     assert script_result(runner.run(call("function f() return 2 end"))) == 2
     assert first not in workers.pids()
 
@@ -106,7 +93,7 @@ def test_a_frozen_worker_is_stopped_in_time(store: Store, workers: pool.WorkerPo
     large = script_call(0, "f", {"a": "x" * 2**20}, sources=[("t.lua", "function f() end")], time_ms=200)
     with pytest.raises(ScriptTimeout):
         runner.run(large)  # more than a pipe holds: writing must not hang either
-    assert is_gone(pid)
+    assert has_ended(pid)
 
 
 def test_a_worker_is_replaced_after_so_many_scripts(
@@ -117,7 +104,7 @@ def test_a_worker_is_replaced_after_so_many_scripts(
     runner.run(call("function f() end"))
     (first,) = workers.pids()
     runner.run(call("function f() end"))
-    assert is_gone(first)
+    assert has_ended(first)
 
 
 def test_who_finds_no_worker_waits_and_then_gives_up(workers: pool.WorkerPool, store: Store) -> None:
@@ -208,7 +195,7 @@ def test_workers_end_with_their_process(store_folder: Path) -> None:
     process = other_process(store_folder, "")
     output, _ = process.communicate(timeout=100)
     assert process.returncode == 0
-    await_condition(lambda: is_gone(int(output)))
+    await_condition(lambda: has_ended(int(output)))
 
 
 @pytest.mark.slow
@@ -223,7 +210,7 @@ def test_workers_end_when_their_process_is_killed(store_folder: Path, source: st
     finally:
         process.kill()
         process.communicate(timeout=60)
-    await_condition(lambda: is_gone(worker))
+    await_condition(lambda: has_ended(worker))
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the limits of a process are read from /proc")
