@@ -88,7 +88,9 @@ def together(workers: list[Worker], expression: str) -> list[Any]:
     return [worker.result() for worker in workers]
 
 
-@pytest.mark.parametrize("options", [{}, {"evictable": False}, {"durability": "commit"}], ids=str)
+@pytest.mark.parametrize(
+    "options", [{}, {"evictable": False}, pytest.param({"durability": "commit"}, marks=pytest.mark.exhaustive)], ids=str
+)
 def test_three_processes_count_exactly_while_one_is_killed(start: Start, options: dict[str, Any]) -> None:
     victim, *others = workers = start(3, **options)
     assert sorted(together(workers, "cache.add('n', 0)")) == [False, False, True]
@@ -103,6 +105,7 @@ def test_three_processes_count_exactly_while_one_is_killed(start: Start, options
     assert start(1, **options)[0]("cache.incr('n')") == 501
 
 
+@pytest.mark.exhaustive
 def test_a_write_behind_a_stuck_writer_times_out_and_a_new_process_still_reads(start: Start) -> None:
     (stuck,) = start(1, evictable=False)
     stuck("cache.set('n', 1)")
@@ -133,7 +136,9 @@ def test_locks_tags_collections_and_clearing_reach_all_processes(start: Start) -
     assert together(workers, "cache.get('n')") == [None] * 3
 
 
-@pytest.mark.parametrize("options", [{}, {"map_bytes": MIB, "evictable": False}], ids=str)
+@pytest.mark.parametrize(
+    "options", [{}, pytest.param({"map_bytes": MIB, "evictable": False}, marks=pytest.mark.exhaustive)], ids=str
+)
 def test_all_processes_follow_a_growing_map(start: Start, store_folder: Path, options: dict[str, Any]) -> None:
     reader, *writers = start(3, compressor=None, **options)
     reader("cache.set('first', 1)")
@@ -147,6 +152,7 @@ def test_all_processes_follow_a_growing_map(start: Start, store_folder: Path, op
     assert os.path.getsize(store_folder / DATA_FILE) <= 128 * MIB
 
 
+@pytest.mark.exhaustive
 def test_a_small_map_grows_beside_a_much_larger_one(start: Start) -> None:
     (small,), (large,) = start(1, map_bytes=MIB, compressor=None), start(1)
     small("cache.set('first', 1)")
@@ -156,6 +162,7 @@ def test_a_small_map_grows_beside_a_much_larger_one(start: Start) -> None:
 
 
 @pytest.mark.skipif(not IS_WINDOWS, reason="other systems replace the file at once")
+@pytest.mark.exhaustive
 def test_a_damaged_cache_starts_empty_once_the_other_processes_have_ended(start: Start, store_folder: Path) -> None:
     one, other = workers = start(2, compressor=None)
     together(workers, "fill('', 20, 100)")

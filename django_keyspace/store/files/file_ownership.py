@@ -18,8 +18,7 @@ import stat
 from collections.abc import Iterator
 from typing import Final
 
-from django_keyspace._platform import change_mode, change_owner, duplicate_above, open_file, user_id
-from django_keyspace._platform import sync_folder as sync_folder
+from django_keyspace._platform import change_mode, change_owner, duplicate_above, open_file, sync_folder, user_id
 from django_keyspace._utils.interrupts import reraise_interrupt
 
 _STANDARD_FILES: Final = 3
