@@ -1,6 +1,6 @@
 """The processes of this host that have a file open: what ``lsof`` would say, with the site's settings module.
 
-Linux tells it in ``/proc``. Processes of other users are seen by root alone.
+The data comes from Linux's ``/proc``. Only root sees the processes of other users.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from django_keyspace.exceptions import NotSupported
 _PROC: Final = Path("/proc")
 _SITE: Final = b"DJANGO_SETTINGS_MODULE="
 _STARTED: Final = 19
-"""Place of the start time behind the name of a process in its ``stat``."""
+"""The index of the start time among the fields after the process name in ``stat``."""
 
 
 def users_of(path: str) -> list[dict[str, Any]]:
@@ -24,7 +24,7 @@ def users_of(path: str) -> list[dict[str, Any]]:
     Returns:
         For each its ``process`` (id), ``command``, ``site`` and for how many seconds it has been running, ``running_s``.
     Raises:
-        NotSupported: the system does not tell.
+        NotSupported: the system does not provide this information.
     """
     if not (_PROC / "self" / "fd").is_dir():
         raise NotSupported("Listing the processes that use a folder requires Linux. Use a node to see its clients.")
@@ -59,7 +59,7 @@ def _has_open(process: int, file: tuple[int, int]) -> bool:
 
 
 def _describe(process: int, uptime_s: float) -> dict[str, Any] | None:
-    """None if the process has ended."""
+    """Describe a process, or return None if it has exited."""
     folder = _PROC / str(process)
     try:
         command = (folder / "cmdline").read_bytes().replace(b"\0", b" ").strip()

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 _KEEPALIVE: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
-"""Seconds and attempts of the system's probes on idle connections: they keep entries in firewalls alive."""
+"""TCP keepalive settings (seconds and attempts) for idle connections. The probes keep firewall entries alive."""
 
 
 def enable_keepalive(connected: socket.socket) -> None:

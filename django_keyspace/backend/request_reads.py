@@ -47,7 +47,7 @@ _latest_request: Final[Latest] = [0]
 
 
 def _note_request(environ: object = None, **details: object) -> None:
-    """Only WSGI runs receivers in the request's own context. Other reads go by the process's latest request."""
+    """Only WSGI runs receivers in the request's own context. Other reads use the process's latest request."""
     note_now(_latest_request)
     if environ is None:
         note_now(any_key)
@@ -103,7 +103,7 @@ class RequestEngine(Steppable):
         request_started.connect(_note_request)
 
     def execute(self, name: str, *arguments: Any) -> Any:
-        """Do an operation. Raises KeyspaceError."""
+        """Run an operation. Raises KeyspaceError."""
         if name == "get" and arguments[0] == self._database and (records := self._from_memory(arguments[1:2])):
             return records[0]  # Fast path: saves the generators.
         if name in ("get", "get_many", "at", "status"):
@@ -184,9 +184,12 @@ class RequestEngine(Steppable):
             self._misses += len(keys) - hits
 
     def _fetch(self, keys: Sequence[bytes]) -> Steps[_Records | None]:
-        """Ask for the changes, and for the records that are not held or have changed. Returns None if the node cannot tell."""
+        """Ask for the changes, and for the records that are not held or have changed.
+
+        Returns None if the node cannot list them.
+        """
         copy, sent_ns = self._copy, boot_ns()
-        position = copy.position  # before the records, which are then at least as new
+        position = copy.position  # read before the records, so that they are at least as new
         records, lacking, _ = self._held_records(copy, keys, sent_ns)
         if not copy.confirmed_ns:  # without the node's log time, any record may have expired
             lacking = set(keys)
@@ -203,7 +206,7 @@ class RequestEngine(Steppable):
             self._ask_from_ns = sent_ns + _OLD_NODE_RETRY_NS
             self._hits = self._misses = 0
             return None
-        except ValueTooLarge:  # a get_many is split
+        except ValueTooLarge:  # fall back to a plain read, which can be split
             return None
         identity, revision, log_ms, changed, found = answer
         fetched = {}
@@ -220,7 +223,7 @@ class RequestEngine(Steppable):
                 lock.release()
         else:
             updated = None
-        if updated is None:  # the caller now knows a state that the copy may lag behind
+        if updated is None:  # the caller has now seen a state that may be ahead of the copy
             note_now(any_key)
         self._note((node, revision, 0))
         self._count(keys, len([record for record in records if record and not is_placeholder(record)]))

@@ -1,4 +1,4 @@
-"""One machine's data: an LMDB store, what operations do in it, and how it is opened. No network, no Django."""
+"""Local storage: opens an LMDB store and runs operations on it. Uses neither the network nor Django."""
 
 from __future__ import annotations
 

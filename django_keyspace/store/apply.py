@@ -1,11 +1,11 @@
 """Applies each write operation inside a write transaction.
 
-``apply(context, call)`` is a pure function of the stored state and the operation: no clock, no randomness, no
-look at page counts or free space. Time is ``context.log_time_ms``, decided by whoever orders the writes; eviction arrives
-here as an explicit list of keys. The same code runs in an embedded store, in a node and in a simulation.
+``apply(context, call)`` is a pure function of the stored state and the operation: it uses no clock, randomness, page
+counts or free space. Time is ``context.log_time_ms``, set by the process that orders the writes; eviction arrives here
+as an explicit list of keys. The same code runs in an embedded store, in a node and in a simulation.
 
-An operation that fails raises before it has changed anything, so that others in the same transaction go on. Only ``atomic``
-changes data first, in a child transaction.
+An operation that fails raises before it has changed anything, so that the other operations in the transaction can
+continue. Only ``atomic`` changes data first, in a child transaction.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ _PLAIN: Final = (0, bytes(12))
 
 
 def apply(context: WriteContext, call: Call) -> Any:
-    """Do one operation of the table.
+    """Apply one write operation.
 
     Arguments:
         context: the write transaction.
@@ -83,7 +83,7 @@ def apply(context: WriteContext, call: Call) -> Any:
     Returns:
         The operation's result; see ``operations.OPERATIONS``. On a node it may be a dropped reply: see ``replies.py``.
     Raises:
-        LocalError: the state does not allow it; nothing was changed.
+        LocalError: the stored data does not allow the operation; nothing was changed.
     """
     write = WRITES.get(call[0])
     if write is not None:
@@ -97,7 +97,7 @@ def apply(context: WriteContext, call: Call) -> Any:
 
 
 def set_value(context: WriteContext, database: int, key: bytes, value: Value, expire: Expire, presence: str) -> bool:
-    if presence == "always" and not isinstance(expire, str):  # the hot path: nothing depends on what is there
+    if presence == "always" and not isinstance(expire, str):  # Fast path: the old record does not matter
         stored = context.txn.get(key, None, context.databases[database])
         deadline_ms = context.log_time_ms + expire if type(expire) is int else context.deadline(expire)
     else:
@@ -121,14 +121,14 @@ def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, 
         return len(pairs)
     replace, handle = context.replace, context.databases[database]
     latest = (deadline_ms >> BUCKET_SHIFT) + 1 if deadline_ms else 0
-    values = dict(pairs)  # of a key that comes twice, the later value
+    values = dict(pairs)  # for a duplicate key, the later value wins
     unpack, pack, checksum = flags_and_bucket, pack_header, crc32
-    cursor = context.txn.cursor(handle)  # it writes where it has just read, without a second way down the tree
+    cursor = context.txn.cursor(handle)  # the write reuses the read's position, which saves a tree search
     read, put = cursor.get, cursor.put
     new_kept = payload_bytes = 0
     for key, (tag, flags, payload) in values.items():
         stored = read(key)
-        # Most records change neither the deadline index nor, by themselves, the number of kept ones: no call for these.
+        # Fast path: most records affect neither the deadline index nor the non-evictable count, so skip those calls.
         if stored is not None:
             old_flags, bucket = unpack(stored)
             if old_flags >= _PAGED:
@@ -177,7 +177,8 @@ def delete(context: WriteContext, database: int, key: bytes) -> bool:
 
 def delete_many(context: WriteContext, database: int, keys: Sequence[bytes]) -> int:
     live = kept = 0
-    cursor = context.txn.cursor(context.databases[database])  # it stays in its page where the next key lies there, too
+    # Skips the tree search if the next key is on the same page.
+    cursor = context.txn.cursor(context.databases[database])
     for key, stored in zip(keys, map(cursor.pop, keys), strict=True):
         if stored is None:
             continue
@@ -203,7 +204,7 @@ def _number_at(
     flags: int,
     accepted: dict[int, Callable[[bytes], Any]],
 ) -> tuple[Any, int, int, bytes | None]:
-    """``(number, flags, deadline, stored)``: what to count from, and what the record with the sum keeps of the old one."""
+    """Return ``(number, flags, deadline, stored)``: the number to add to, and what the new record inherits."""
     stored, live = context.find(database, key)
     if live is None:
         if default is None:
@@ -226,7 +227,7 @@ def _number_at(
 
 
 def _decimal(payload: bytes) -> int:
-    """The number in Keyspace's text: digits, perhaps after a minus sign; no text at all is 0."""
+    """Parse a number in Keyspace's format: digits with an optional minus sign. An empty payload is 0."""
     if not _DECIMAL_TEXT(payload):
         raise ValueError
     return int(payload or b"0")
@@ -299,7 +300,7 @@ def append(context: WriteContext, database: int, key: bytes, value: Value, expir
 
 
 def _holds(context: WriteContext, database: int, condition: Sequence[Any]) -> tuple[bool, bytes | None, bytes | None]:
-    """Return whether a condition holds, with what :meth:`WriteContext.find` says of its key."""
+    """Return whether a condition holds, and the result of :meth:`WriteContext.find` for its key."""
     kind, key = condition[0], condition[1]
     if kind == "range":
         found = range_digest(context.txn, context.store, context.log_time_ms, database, key, condition[2])
@@ -425,7 +426,7 @@ def evict(context: WriteContext, addresses: Sequence[tuple[int, bytes]]) -> int:
         keys: list[bytes] = []
         small: list[bytes] = []
         entries: list[tuple[int, bytes]] = []
-        cursor = txn.cursor(context.databases[database])  # it stays in its page where the next key lies there, too
+        cursor = txn.cursor(context.databases[database])  # skips the tree search if the next key is on the same page
         find, read, delete = cursor.set_key, cursor.value, cursor.delete
         for _, key in group:
             if not find(key):
@@ -502,8 +503,8 @@ def atomic(
 def _abort_child(context: WriteContext, outer: Any, error: BaseException) -> None:
     """Abort the transaction of an atomic block that has failed, and go back to the outer one.
 
-    The binding's ``abort`` waits until no other thread is inside LMDB, and one that copies the store stays there for long. A
-    transaction that nothing refers to any more is aborted at once.
+    The binding's ``abort`` waits until no other thread is inside LMDB, which takes long if one is copying the store.
+    Dropping the last reference to a transaction aborts it at once.
     """
     clear_frames(error.__traceback__)
     child, context.txn = context.txn, outer
@@ -541,5 +542,5 @@ WRITES: Final[dict[str, Callable[..., Any]]] = {
     "sweep": expiry.sweep,
     "evict": evict,
 }
-"""The function of each writing operation."""
+"""The function that applies each write operation."""
 WRITES.update(with_key_limit(WRITES))

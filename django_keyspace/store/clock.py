@@ -1,14 +1,15 @@
-"""The host's clocks, and the log clock that is made from them.
+"""The host's clocks, and the log clock derived from them.
 
-Deadlines are compared with the **log clock**: milliseconds since the epoch that never go back. It runs with the host's monotonic
-clock, so a wall clock that is set forward or back neither ends what was to last a minute nor prolongs it. While both agree to a
-second, the log clock shows the wall clock's time; otherwise it is drawn towards it by a thousandth of the time that passes.
+Deadlines are compared with the **log clock**: milliseconds since the epoch that never go back. It advances with the
+host's monotonic clock, so setting the wall clock neither shortens nor extends a timeout. While the two are within a
+second, the log clock follows the wall clock. Otherwise it slews towards the wall clock by a thousandth of the elapsed
+time.
 
-The last value and the monotonic clock's reading at that moment stand in the store, for all processes of the host. After a
-restart of the machine, only the wall clock tells how much time has passed: see :func:`restarted`.
+The last value and the monotonic clock's reading at that moment are saved in the store, for all processes of the host.
+After a restart of the machine, only the wall clock tells how much time has passed: see :func:`restarted`.
 
-**Frozen time.** freezegun and time-machine give a test's process another time than the host has. Records then expire by that
-time, also when it goes back, and the store's log clock does not see it.
+**Frozen time.** freezegun and time-machine fake the time in a test's process. Records then expire by the fake time,
+even if it goes back, but the store's log clock is not affected.
 
 Tests of this package replace :func:`wall_ms` and :func:`boot_ms`.
 """
@@ -22,7 +23,7 @@ from django_keyspace._platform import real_time_ns
 from django_keyspace._platform import steady_s as steady_s
 
 _SAME_PACE_MS = 1000
-"""Over so short a time the two clocks are taken to have run alike, which saves busy writers a system call."""
+"""Within this interval, both clocks are assumed to have advanced equally, which saves busy writers a system call."""
 
 
 def wall_ms() -> int:
@@ -31,24 +32,24 @@ def wall_ms() -> int:
 
 
 def boot_ms() -> int:
-    """A clock that never goes back and is the same for all processes of the host, in milliseconds. It counts time in suspend."""
+    """A clock in milliseconds that never goes back, is the same for all processes of the host, and includes suspend."""
     return boot_ns() // 1_000_000
 
 
 _AGREE_MS = 1000
-"""A wall clock that is no further from the log clock is followed: it was corrected a little, or the clocks' speeds differ."""
+"""The log clock follows a wall clock that is at most this far away, as after a small correction or drift."""
 _DRAW = 1000
-"""One part in so many of the time that passes, the log clock is drawn towards a wall clock that is further away."""
+"""The log clock slews towards a more distant wall clock by the elapsed time divided by this."""
 
 
 def log_time(last_ms: int, last_boot_ms: int) -> tuple[int, int, int]:
-    """The log clock of a store now.
+    """Return the current value of a store's log clock.
 
     Arguments:
         last_ms: the log clock at its last known moment.
         last_boot_ms: :func:`boot_ms` at that moment, in this boot of the machine.
     Returns:
-        ``(log_time_ms, boot_ms, now_ms)``: what is to be remembered for the next call, and the time by which records
+        ``(log_time_ms, boot_ms, now_ms)``: the two values to pass to the next call, and the time by which records
         expire. That is the log time unless a test has frozen time.
     """
     now_ms, now_boot_ms = wall_ms(), boot_ms()
@@ -57,48 +58,48 @@ def log_time(last_ms: int, last_boot_ms: int) -> tuple[int, int, int]:
         last_ms, last_boot_ms = restarted(last_ms)
         passed_ms = now_boot_ms - last_boot_ms
     ahead_ms = now_ms - last_ms - passed_ms
-    if -_AGREE_MS <= ahead_ms <= _AGREE_MS:  # nearly always: every write comes here
+    if -_AGREE_MS <= ahead_ms <= _AGREE_MS:  # Fast path: the usual case of every write
         if now_ms < last_ms:
             now_ms = last_ms
         return now_ms, now_boot_ms, now_ms
     log_ms = last_ms + passed_ms
     if is_frozen():
         return log_ms, now_boot_ms, now_ms
-    # Counted so that many short steps add up to the same as a long one.
+    # Divide before subtracting, so that many short steps add up to the same as one long step.
     most_ms = now_boot_ms // _DRAW - last_boot_ms // _DRAW
     log_ms += max(min(ahead_ms, most_ms), -most_ms)
     return log_ms, now_boot_ms, log_ms
 
 
 def restarted(last_ms: int) -> tuple[int, int]:
-    """The log clock after a restart of the machine, when the wall clock counts unless it would go back.
+    """Return the log clock after a reboot: the wall clock, unless that would move it back.
 
     Arguments:
-        last_ms: the log clock before; 0 for a new store.
+        last_ms: the log clock before the reboot; 0 for a new store.
     Returns:
-        ``(log_time_ms, boot_ms)``, to be remembered.
+        ``(log_time_ms, boot_ms)``, which the caller saves.
     """
     now_ms = real_time_ns() // 1_000_000 if is_frozen() else wall_ms()
     return max(now_ms, last_ms), boot_ms()
 
 
 def is_frozen() -> bool:
-    """Return whether a test has given this process another time than the host has."""
+    """Return whether a test has faked the time in this process."""
     return abs(time.time_ns() - real_time_ns()) > _AGREE_MS * 1_000_000
 
 
 def next_log_time(
     last_ms: int, last_boot_ms: int, given_wall_ms: int | None = None, given_boot_ms: int | None = None
 ) -> tuple[int, int]:
-    """The log clock now.
+    """Return the current value of the log clock.
 
     Arguments:
         last_ms: the log clock at its last known moment.
         last_boot_ms: :func:`boot_ms` at that moment.
-        given_wall_ms: the wall clock, for those who bring clocks of their own; default: :func:`wall_ms`.
-        given_boot_ms: the same for :func:`boot_ms`.
+        given_wall_ms: the wall clock, for callers with their own clocks; default: :func:`wall_ms`.
+        given_boot_ms: the monotonic clock, likewise; default: :func:`boot_ms`.
     Returns:
-        ``(log_time_ms, boot_ms)`` to be remembered for the next call.
+        ``(log_time_ms, boot_ms)``, to pass to the next call.
     """
     if not last_ms and given_wall_ms is None:
         return restarted(0)
@@ -106,7 +107,7 @@ def next_log_time(
     if 0 <= now_ms - last_ms < _SAME_PACE_MS:
         return now_ms, last_boot_ms + now_ms - last_ms
     now_boot_ms = boot_ms() if given_boot_ms is None else given_boot_ms
-    # A reading below the last one is another boot's: nothing is known about the time in between.
+    # A reading below the last one means a reboot, so the elapsed time is unknown.
     advance_ms = max(now_boot_ms - last_boot_ms, 0) * 9 // 10
     if now_ms >= last_ms + advance_ms:
         return now_ms, now_boot_ms

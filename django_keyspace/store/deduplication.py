@@ -1,9 +1,9 @@
 """The exactly-once table: keeps the results of writes that a client may retry.
 
-A client names each write by its session, a sequence number, and the lowest sequence whose answer it still waits for. The
-operation ``once`` applies the write and keeps its result, in the same transaction. A sequence that comes again gets the kept
-result and is not applied again; one below the lowest is over. So a write happens once, whatever is sent twice, and whoever
-is killed in between.
+A client identifies each write by its session, a sequence number, and the lowest sequence whose reply it still awaits.
+The operation ``once`` applies the write and saves its result in the same transaction. A repeated sequence gets the
+saved result and is not applied again; a sequence below the lowest is stale. So a write is applied once, despite retries
+and crashes.
 
 =============================  =========================================================================================
 ``session``                    when it was last used (log time), its lowest sequence, and its small results, one after the
@@ -11,16 +11,15 @@ is killed in between.
 ``session`` + ``sequence``     a result of more than :data:`SMALL_BYTES_MAX` bytes, by itself
 =============================  =========================================================================================
 
-A transaction with many writes of a session puts its record once. Whatever the client has acknowledged goes with the next
-one that is put.
+A transaction writes a session's record once, however many of its writes it holds. Acknowledged results are dropped the
+next time the record is written.
 
-A session's id begins with its *birth*: the log time that the node told the client in its hello. There is no call that
-opens a session: its first write does. That is safe because a session ends :data:`EXPIRY_MS` after its last use, which is
-not before its birth. So an unknown session that was born later than that was never here, and an older one is refused: it may
-have been.
+A session's id begins with its *birth*: the log time that the node told the client in its hello. A session is opened by
+its first write. That is safe because a session expires :data:`EXPIRY_MS` after its last use, which is never before its
+birth. So an unknown session younger than that is new. An older one is refused, because it may have existed and expired.
 
-Writes that changed nothing are kept only when they were sent again (``again``): before that, doing them at a later
-moment is as good. After that it is not, since the first copy may come later than the second.
+A write that changed nothing is recorded only if it is a retry (``again``). On a first attempt, applying it later would
+be equally valid. On a retry it would not, because the first attempt may still arrive afterwards.
 """
 
 from __future__ import annotations
@@ -47,18 +46,21 @@ if TYPE_CHECKING:
     from django_keyspace.store.write_transaction import WriteContext
 
 EXPIRY_MS = 3_600_000  # not Final, which the compiler would inline: the simulator shortens it
-"""A session ends so long after its last use, by the log clock."""
+"""A session expires this long after its last use, by the log clock."""
 SESSIONS_MAX: Final = 65_536
-"""More records than this, and no new session begins."""
+"""New sessions are refused when the table has more records than this."""
 SMALL_BYTES_MAX: Final = 256
 """A larger result has a record of its own."""
 SESSION_BYTES_MAX: Final = 4 * 2**20
 """The space for the results of one session. Beyond it, the store only remembers that a write was applied."""
 RESULTS_BYTES_MAX: Final = 2**26
-"""Large results of all sessions together may take so much before no more of them are kept. It is a sixteenth of the default
-``max_bytes``, and the same on all members of a cluster whatever their options say: what is kept is part of their state."""
+"""The total space for large results; beyond it, no more are saved.
+
+It is a sixteenth of the default ``max_bytes``. It cannot depend on options, because saved results are replicated state
+and must be equal on all members of a cluster.
+"""
 STORE_SHARE: Final = 16
-"""The same for a store that has no log: one part in so many of its ``max_bytes``."""
+"""In a store without a log, that space is ``max_bytes`` divided by this."""
 _CACHED_MAX: Final = 4_096
 
 _HEAD = struct.Struct("<QQ")
@@ -66,18 +68,18 @@ _SMALL = struct.Struct("<QH")
 _BIRTH = struct.Struct(">Q")
 _SEQUENCE = struct.Struct(">Q")
 _APART: Final = 0xFFFF
-"""In the place of a small result's length: it has a record of its own."""
+"""Replaces a small result's length to mark a result that has a record of its own."""
 _LOST: Final = b"L"
-"""A result that was too large to be kept."""
+"""Marks a result that was too large to save."""
 
 
 class Session:
     """The stored state of one session.
 
     Attributes:
-        used_ms: log time of the last write that was kept, or the birth if that is later.
-        lowest: sequences below are over.
-        small: by sequence, how the record says it: sequence, length, result.
+        used_ms: log time of the last recorded write, or of the session's birth if that is later.
+        lowest: lower sequences are acknowledged.
+        small: the packed entry (sequence, length, result) of each small result, by sequence.
         apart: bytes of each result that has a record of its own, by sequence.
     """
 
@@ -90,12 +92,12 @@ class Session:
         self.apart: dict[int, int] = {}
 
     def pack(self) -> bytes:
-        """The session's record."""
+        """Return the session's record."""
         return _HEAD.pack(self.used_ms, self.lowest) + b"".join(self.small.values())
 
     @classmethod
     def unpack(cls, record: bytes) -> Session:
-        """The session in a record."""
+        """Parse a session's record."""
         found = cls(*_HEAD.unpack_from(record))
         at = _HEAD.size
         while at < len(record):
@@ -110,7 +112,7 @@ class Session:
 
 
 Sessions = dict[bytes, Session]
-"""Sessions as a process remembers them from one transaction to the next."""
+"""A process's cache of sessions between transactions."""
 
 
 def once(
@@ -123,16 +125,16 @@ def once(
     call: Call,
     answer: bytes | None,
 ) -> Any:
-    """Do a write, or say what became of it: see the operation ``once``.
+    """Apply a write, or return its saved result: see the operation ``once``.
 
     Arguments:
-        apply: does an operation.
+        apply: the function that applies an operation.
         context: the write transaction.
-        session_id, sequence, lowest, again, call, answer: the operation's.
+        session_id, sequence, lowest, again, call, answer: the operation's arguments.
     Raises:
-        SessionExpired, StaleSequence, Overloaded: nothing was done.
-        UnknownOutcome: it was done before, and its result was too large to be kept.
-        LocalError: what the write raises, or raised when it was done.
+        SessionExpired, StaleSequence, Overloaded: the write was not applied.
+        UnknownOutcome: the write was applied earlier, and its result was too large to save.
+        LocalError: the write's error, from this attempt or the saved one.
     """
     if not 0 <= sequence - lowest < SESSION_WINDOW:
         raise InvalidArgument(
@@ -160,7 +162,7 @@ def once(
     if answer is not None:
         if not isinstance(result, UnknownOutcome) and not result[0]:
             context.changed |= changed
-            return None  # something came between what a script had read and this; it runs again
+            return None  # what the script read has changed, so the script runs again
         result = answer
     if context.changed or again:
         _keep(context, session_id, session, sequence, lowest, result)
@@ -171,7 +173,7 @@ def once(
 
 
 def is_kept(context: WriteContext, call: Call) -> bool:
-    """Return whether an operation is a ``once`` that was done before: it needs no space any more."""
+    """Return whether an operation is a ``once`` that was already applied, and so needs no more space."""
     if call[0] != "once":
         return False
     record = context.txn.get(call[1], db=context.store.sessions)
@@ -179,7 +181,7 @@ def is_kept(context: WriteContext, call: Call) -> bool:
 
 
 def kept_answer(txn: Any, environment: Any, session_id: bytes, sequence: int) -> Any:
-    """Return what is kept of a script's call: its result, or None."""
+    """Return the saved result of a script call, or None."""
     record = txn.get(session_id, db=environment.sessions)
     if record is None:
         return None
@@ -188,9 +190,9 @@ def kept_answer(txn: Any, environment: Any, session_id: bytes, sequence: int) ->
 
 
 def flush(context: WriteContext) -> None:
-    """Put the sessions that a transaction has used, just before it is committed."""
+    """Write the sessions that a transaction has used, just before it commits."""
     used = context.used_sessions
-    for session_id in used if len(used) == 1 else sorted(used):  # in an order that is the same everywhere
+    for session_id in used if len(used) == 1 else sorted(used):  # sorted, so that all nodes use the same order
         context.txn.put(session_id, context.sessions[session_id].pack(), True, True, False, context.store.sessions)
     used.clear()
     if len(context.sessions) > _CACHED_MAX:
@@ -201,7 +203,7 @@ def flush(context: WriteContext) -> None:
 
 
 def due(txn: Any, environment: Any, now_ms: int, most: int) -> list[bytes]:
-    """Ids of sessions that have ended, at most so many. Writes nothing."""
+    """Return the ids of up to ``most`` expired sessions. Writes nothing."""
     found: list[bytes] = []
     if not txn.stat(environment.sessions)["entries"]:
         return found
@@ -214,7 +216,7 @@ def due(txn: Any, environment: Any, now_ms: int, most: int) -> list[bytes]:
 
 
 def expire(context: WriteContext, session_ids: Sequence[bytes]) -> int:
-    """Delete those of the sessions that have ended by the log clock. Their number."""
+    """Delete those of the sessions that have expired by the log clock. Returns how many were deleted."""
     expired = 0
     for session_id in session_ids:
         session = _load(context, session_id)
@@ -242,7 +244,7 @@ def _load(context: WriteContext, session_id: bytes) -> Session | None:
 
 
 def _find(context: WriteContext, session_id: bytes) -> Session | None:
-    """The session, None for a new one. Raises SessionExpired, and Overloaded where no new one may begin."""
+    """Return the session, or None for a new one. Raises SessionExpired, or Overloaded if the table is full."""
     session, now_ms = _load(context, session_id), context.log_time_ms
     if session is not None:
         if session.used_ms + EXPIRY_MS > now_ms:
@@ -266,7 +268,7 @@ def _keep(
         session = context.sessions[session_id] = Session(birth_ms, lowest)
     if context.log_time_ms > session.used_ms:
         session.used_ms = context.log_time_ms
-    if lowest - session.lowest == 1 and not session.apart:  # Fast path: the client has had the previous answer
+    if lowest - session.lowest == 1 and not session.apart:  # Fast path: the previous reply is acknowledged
         session.small.pop(session.lowest, None)
         session.lowest = lowest
     elif lowest > session.lowest:
@@ -294,7 +296,7 @@ def _has_room(context: WriteContext, session: Session, size_bytes: int) -> bool:
         return False
     options = context.store.options
     most_bytes = RESULTS_BYTES_MAX if options.replicated else options.max_bytes // STORE_SHARE
-    # Counted, not taken from pages: how they lie differs from node to node.
+    # Use a counter, not the page count, because the page layout differs from node to node.
     return context.store.answers_bytes(context.txn) + size_bytes <= most_bytes
 
 
@@ -346,7 +348,7 @@ _CONSTANTS: Final[dict[Any, bytes]] = {None: b"N", True: b"T", False: b"F"}
 
 
 def encode(result: Any) -> bytes:
-    """The bytes of a result: what operations answer, or a :class:`LocalError`."""
+    """Encode an operation's result or a :class:`LocalError`."""
     kind = type(result)
     if result is None or kind is bool:
         return _CONSTANTS[result]
@@ -372,7 +374,7 @@ def _framed(parts: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def decode(content: bytes) -> Any:
-    """The result in bytes that :func:`encode` has made."""
+    """Decode the output of :func:`encode`."""
     letter, rest = content[:1], content[1:]
     if letter in _PLAIN:
         return _PLAIN[letter](rest)

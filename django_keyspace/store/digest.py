@@ -1,9 +1,9 @@
 """A digest of everything that a store holds, to compare nodes at the same log index.
 
-What counts is content: records with their headers, the deadline index, names' deadlines, clients' sessions, the counts of
-records that must not be evicted and of the bytes of results, and of the meta record the format, the revision, the log clock
-and whether there is an overlay. How pages lie, which boot it was, and whether the store was closed well do not count, and
-neither do databases without entries: a store that was opened with more of them holds no more.
+The digest covers content only: records with their headers, the deadline index, the expiry overlay, client sessions, and
+the counts of non-evictable records and of result bytes. From the meta record it covers the format, the revision, the
+log clock and the overlay flag. It ignores the page layout, the boot id and the clean flag. It also ignores empty
+databases, so the option ``databases`` does not affect it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _INDEXES_BASE: Final = 2**31
 
 
 def digest(txn: Any, environment: Environment) -> bytes:
-    """The digest of what a transaction sees.
+    """Return the digest of the data that a transaction sees.
 
     Arguments:
         txn: the transaction.

@@ -1,8 +1,8 @@
 """The LMDB environment of one store in one process: files, handles, meta record, sizes.
 
-What LMDB asks for is kept here and in ``store/store.py`` (reasons and measurements in docs/internals/store.md): never
-writemap; a large sparse map that grows rarely; files of our own making only; a file that was
-cut short is noticed before it is mapped; many reader slots, cleared when the store is opened.
+This module and ``store/store.py`` follow LMDB's rules (docs/internals/store.md has reasons and measurements): never use
+writemap; use a large sparse map that rarely grows; open only files that this package created; detect a truncated file
+before mapping it; provide many reader slots, and clear stale ones when the store is opened.
 
 The unnamed database of the environment holds the meta record (format, revision, log clock) and the count of records that
 are not evictable, next to LMDB's own entries for the named ones: its page is written by every commit anyway.
@@ -45,24 +45,24 @@ logger = logging.getLogger("django_keyspace.store")
 
 READERS_MAX: Final = 2048
 READERS_BYTES: Final = 64 * READERS_MAX + 128
-"""The size that LMDB gives the table of so many readers; it takes a file of that size as it is."""
+"""The size of LMDB's reader table for that many readers. LMDB uses an existing file of this size unchanged."""
 SOFT_LIMIT_SHARE: Final = 0.85
-"""Deletes need fresh pages too. Below this share of the map they always found some; see docs/internals/store.md."""
+"""Deletes need fresh pages too. Below this share of the map, tests always found some; see docs/internals/store.md."""
 _FIRST_SPAN_BYTES: Final = 16 * 2**20
 _DESCRIPTORS: Final = 3
-"""LMDB opens the table of readers once and the data file twice."""
+"""LMDB opens the reader table once and the data file twice."""
 _CHECKS_MAX: Final = 100
-"""How often a reader tries to see the file as it was at one commit, while others go on writing."""
+"""How often a reader tries to get a consistent view of the file while other processes write."""
 _AS_THE_FILE_IS: Any = None  # lmdb documents None; its stub says int
 
 _KEPT_KEYS: Final = (b"\0kept", b"\0kept-models")
-"""Counts of the numbered databases, and of those with models."""
+"""The counts of non-evictable records: for the numbered databases, and for the model databases."""
 _ANSWERS_KEY: Final = b"\0answers"
-"""Bytes of clients' kept results that have records of their own."""
+"""The total size of the saved results that have records of their own."""
 _COUNT = struct.Struct("<Q")
 _META = struct.Struct("<HHQQQ")
 pack_meta, unpack_meta = _META.pack, _META.unpack
-"""For each write: the fields of :class:`Meta` as a plain tuple."""
+"""Fast path: the fields of :class:`Meta` as a plain tuple, since every write needs them."""
 META_FORMAT: Final = 1
 META_FORMAT_RECOVERING: Final = 2
 """The format while dropped records are still in the file: see ``recovery.py``."""
@@ -71,17 +71,20 @@ _PAGES_OF_DATABASE = struct.Struct("=8xQQQ").unpack_from
 META_CLEAN: Final = 1
 """Flag of the meta record: an unsynced write that no checkpoint covers must first mark the state file dirty."""
 META_OVERLAY: Final = 2
-"""Flag of the meta record: the expiry overlay may have entries. Without it no write looks there."""
+"""Flag of the meta record: the expiry overlay may have entries. Without it, writes skip the overlay."""
 _INDEXES: Final = (b"deadlines", b"overlay", b"sessions")
 """LMDB's names of the databases that are not numbered."""
 
 
 META_RETIRED: Final = 4
-"""Flag of the meta record: another store has taken this one's place. Whoever has it open must leave it."""
+"""Flag of the meta record: another data file has replaced this one.
+
+Processes that have it open must reopen the store.
+"""
 
 
 GROWTH_LEAST: Final = 4 * 2**20
-"""So many bytes more than the data needs are no reason to copy it into another file."""
+"""Free space up to this size is not worth compacting the file."""
 
 
 def is_mostly_free(file_bytes: int, data_bytes: int) -> bool:
@@ -111,16 +114,16 @@ class Environment:
     """An open environment.
 
     Arguments:
-        folder: its folder, prepared, whose lock file this process holds.
+        folder: the prepared folder, whose writer lock this process holds.
         options: how to open it.
         is_new: there is no data file yet.
-        read_only: write nothing but this process's slots in the table of readers.
+        read_only: write nothing but this process's slots in the reader table.
     Raises:
-        lmdb.Error: it cannot be opened. Errors that say damage are ``errors.DAMAGE``.
-        ForeignStore: it is not ours.
+        lmdb.Error: it cannot be opened. Errors that indicate damage are in ``errors.DAMAGE``.
+        ForeignStore: the file is not a django-keyspace store.
 
     Attributes:
-        databases: handles of the numbered databases and of those with their models, by number.
+        databases: handles of the numbered databases and of their model databases, by number.
         deadlines: handle of the deadline index.
         overlay: handle of the expiry overlay.
         sessions: handle of the table of clients' sessions.
@@ -129,16 +132,16 @@ class Environment:
         begin_unchecked: the fast path of :meth:`begin_read`. After an error, the caller reads again with that method.
         recovery: hides the records that were dropped after a power cut.
         page_bytes: size of a page of the file.
-        readers: LMDB's table of readers.
+        readers: LMDB's reader table.
         semaphore: LMDB's writer lock, where it has to be guarded.
         checkpoints: protects the last synced state.
         opening_meta: the meta record when the environment was opened.
         changes: the keys of the latest writes.
-        history: the revisions of the past; only nodes add to it.
+        history: past revisions; only nodes add to it.
         usage: how often records are used.
-        file_bytes: pages of the file, used or free, when :meth:`used_bytes` looked last.
+        file_bytes: size of the file's pages, used or free, as last measured by :meth:`used_bytes`.
         opened_ms: when it was opened, by the wall clock.
-        outgrown_bytes: size from which another file should take the place of this one; see ``compaction.py``.
+        outgrown_bytes: file size at which the file should be compacted; see ``compaction.py``.
     """
 
     def __init__(self, folder: Folder, options: StoreOptions, is_new: bool, read_only: bool = False) -> None:
@@ -182,7 +185,7 @@ class Environment:
         self.page_bytes = int(self.lmdb.stat()["psize"])
         self.usage = Usage(folder.path, options.max_bytes, makes_file=not read_only)
         self.file_bytes = 0
-        self._size_checked_in = 0  # number of the last write transaction in which the file's size was looked at
+        self._size_checked_in = 0  # id of the last write transaction that checked the file's size
         self.outgrown_bytes = 2**63 if options.replicated else 2 * options.max_bytes + GROWTH_LEAST
 
     def _open(self, is_new: bool) -> lmdb.Environment:
@@ -224,7 +227,7 @@ class Environment:
                 self.semaphore.release()
 
     def _prepare_readers_file(self) -> None:
-        """See to it that LMDB's table of readers has all its blocks: it is written through a mapping.
+        """Allocate all blocks of LMDB's reader table, because it is written through a memory map.
 
         Raises:
             OSError: the disk has no room for it.
@@ -264,7 +267,7 @@ class Environment:
                 )
 
     def _spanned_bytes(self, is_new: bool) -> int:
-        """Return the size of the map where the data file is as long as the map, which therefore starts small and grows."""
+        """Return the map size on systems where the data file is as long as the map, which therefore starts small."""
         if is_new:
             return min(self.options.map_bytes, _FIRST_SPAN_BYTES)
         path = self.folder.file(DATA_FILE)
@@ -278,16 +281,18 @@ class Environment:
         return max(min(self.options.map_bytes, wanted_bytes), os.path.getsize(path))
 
     def file_size(self) -> int:
-        """Return the size of the data file in bytes, without an end that only spans the map."""
+        """Return the size of the data file in bytes, excluding padding that only fills the map."""
         if FILE_SPANS_MAP:
             return int(self.lmdb.info()["last_pgno"] + 1) * self.page_bytes
         return os.path.getsize(self.folder.file(DATA_FILE))
 
     def _check_length(self) -> None:
-        """Lengthen a file that LMDB has left short. One that lacks a page in use would kill the process when it is read.
+        """Extend a file that LMDB has left short.
 
-        The writer lock keeps the file as it is; a reader that does not hold it looks within a transaction, which protects the
-        pages of its state.
+        Reading a used page beyond the end of the file would kill the process.
+
+        The writer lock keeps the file unchanged. A reader without it checks inside a transaction, which protects the
+        pages of its snapshot.
         """
         path = self.folder.file(DATA_FILE)
         needed = (self.lmdb.info()["last_pgno"] + 1) * self.lmdb.stat()["psize"]
@@ -297,7 +302,7 @@ class Environment:
             if self._has_checked_length(path):
                 break
         if not self._read_only:
-            with self.lmdb.begin(write=True):  # nothing is written now: the file does not grow at the same time
+            with self.lmdb.begin(write=True):  # blocks other writers, so the file cannot grow meanwhile
                 os.truncate(path, max(needed, os.path.getsize(path)))
 
     def _has_checked_length(self, path: str) -> bool:
@@ -309,7 +314,7 @@ class Environment:
             return True
 
     def _check_roots(self) -> None:
-        """Look into each database, so that a damaged root page shows at once."""
+        """Read from each database, so that a damaged root page is detected at once."""
         with self.lmdb.begin() as txn:
             for handle in (self.deadlines, self.overlay, self.sessions, *self.databases.values()):
                 txn.cursor(handle).first()
@@ -318,7 +323,7 @@ class Environment:
         with self.lmdb.begin(write=True) as txn:
             for name in (*_INDEXES, *self._database_names().values()):
                 self.lmdb.open_db(name, txn=txn)
-            # The clock of a replicated store is its log's, which begins before the first entry.
+            # A replicated store takes its clock from the log, so it is zero before the first entry.
             log_ms, boot_ms = (0, 0) if self.options.replicated else clock.next_log_time(0, 0)
             self.write_meta(txn, Meta(META_FORMAT, META_CLEAN, 0, log_ms, boot_ms))
         self.sync()
@@ -327,10 +332,10 @@ class Environment:
         with self.begin_checked() as txn:
             record = txn.get(META_KEY)
             names = [*_INDEXES, *self._database_names().values()]
-            # LMDB 1.0 keeps a name with the zero at its end, and 0.9 without.
+            # LMDB 1.0 stores a name with its trailing zero byte, and 0.9 without.
             has_all = all(txn.get(name + b"\0") is not None or txn.get(name) is not None for name in names)
         if record is None and not self.lmdb.stat()["entries"]:
-            # The state file says that this is our store: whoever made it was killed just then, or the file was emptied.
+            # The state file says that this is our store, so its creator was killed early, or the file was emptied.
             raise lmdb.CorruptedError("the file holds nothing")
         if record is None or len(record) != _META.size:
             raise ForeignStore(
@@ -375,10 +380,10 @@ class Environment:
             raise
 
     def begin_checked(self) -> Any:
-        """Begin a read transaction whose errors do mean damage.
+        """Begin a read transaction, retrying on errors that only look like damage.
 
-        A reader that is held up between choosing its snapshot and copying the snapshot's roots finds those of a later one.
-        LMDB 1.0 refuses to mix them, but reports that as damage of the unnamed database.
+        A reader that is delayed between choosing its snapshot and copying the snapshot's roots gets the roots of a
+        later one. LMDB 1.0 refuses to mix them, but reports that as damage of the unnamed database.
         """
         for _ in range(_CHECKS_MAX):
             txn = None
@@ -397,13 +402,16 @@ class Environment:
         raise lmdb.BadTxnError("writers kept overtaking this reader")
 
     def retire(self) -> None:
-        """Tell all who have this file open that another one has taken its place."""
+        """Tell all processes that have this file open that it was replaced."""
         with self.guard_writes(), self.lmdb.begin(write=True) as txn:
             meta = self.read_meta(txn)
             self.write_meta(txn, meta._replace(flags=meta.flags | META_RETIRED))
 
     def sync(self) -> None:
-        """Bring every commit so far to the disk. A failure is remembered in the folder: a later success means nothing then."""
+        """Sync all commits to disk.
+
+        A failure is recorded in the folder, because a later success would prove nothing.
+        """
         self.check_descriptors()
         try:
             if self._read_only:  # LMDB refuses to sync these
@@ -445,7 +453,7 @@ class Environment:
         txn.put(META_KEY, _META.pack(*meta))
 
     def child_transaction(self, parent: Any) -> Any:
-        """A transaction within a write transaction, for ``atomic``."""
+        """Begin a nested write transaction, for ``atomic``."""
         if isinstance(parent, MaskedTransaction):
             return MaskedTransaction(self.child_transaction(parent.raw), self.recovery)
         return self.lmdb.begin(write=True, parent=parent)
@@ -463,7 +471,7 @@ class Environment:
         keeps = False
         for group, key in enumerate(_KEPT_KEYS):
             stored = txn.get(key) or b""
-            # A process with more databases may have counted further than this one knows: its counts stay.
+            # Another process may use more databases than this one, so preserve their counts.
             numbers = max(len(stored) // 8, self.options.databases)
             counts = list(struct.unpack(f"<{numbers}Q", stored.ljust(8 * numbers, b"\0")))
             changed = [
@@ -477,7 +485,7 @@ class Environment:
         return keeps
 
     def answers_bytes(self, txn: Any) -> int:
-        """Bytes of clients' results that are kept in records of their own."""
+        """Return the total size of the saved results that have records of their own."""
         stored = txn.get(_ANSWERS_KEY)
         return int(_COUNT.unpack(stored)[0]) if stored is not None else 0
 
@@ -486,13 +494,13 @@ class Environment:
         txn.put(_ANSWERS_KEY, _COUNT.pack(max(self.answers_bytes(txn) + change, 0)))
 
     def used_bytes(self, txn: Any, has_written: bool = True) -> int:
-        """Bytes of the pages that hold data now. (The file's size only says how many there once were.)
+        """Return the size of the pages that hold data now. The file's size shows only the peak.
 
         Arguments:
             txn: the transaction.
             has_written: False if it has written nothing yet, which is quicker to measure.
         Raises:
-            OutgrownFile: the first look of a write transaction finds that a smaller file should take the place of this one.
+            OutgrownFile: the file should be compacted. Checked on the first call in each write transaction.
         """
         used_bytes = self.data_bytes(txn) if has_written else self._data_bytes_before(txn)
         info = self.lmdb.info()
@@ -513,7 +521,7 @@ class Environment:
             return self.data_bytes(txn)
 
     def data_bytes(self, txn: Any) -> int:
-        """As :meth:`used_bytes`, whatever has become of the file."""
+        """Like :meth:`used_bytes`, but never raises ``OutgrownFile``."""
         pages = 0
         for handle in (self._main, self.deadlines, self.overlay, self.sessions, *self.databases.values()):
             stat = txn.stat(handle)
@@ -521,16 +529,16 @@ class Environment:
         return pages * self.page_bytes
 
     def _data_bytes_before(self, txn: Any) -> int:
-        """As :meth:`data_bytes`, from what the last commit has noted in the unnamed database."""
+        """Like :meth:`data_bytes`, but from the page counts that the last commit saved in the unnamed database."""
         stat = txn.stat(self._main)
         pages: int = stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]
         for name, record in txn.cursor(self._main):
-            if name[0]:  # ours begin with a zero byte
+            if name[0]:  # this package's own records begin with a zero byte
                 pages += sum(_PAGES_OF_DATABASE(record))
         return pages * self.page_bytes
 
     def footprint(self, size_bytes: int) -> int:
-        """About how many bytes of pages a record takes, with its key."""
+        """Estimate the page space that a record and its key take, in bytes."""
         whole, head = self.page_bytes, 16
         if size_bytes > whole // 2 - 24:  # LMDB gives it pages of its own
             return -(-(size_bytes + head) // whole) * whole
@@ -567,8 +575,8 @@ class Environment:
         """The size that a full map should grow to.
 
         Raises:
-            NoSpace: the soft limit does not ask for more, or the disk has no room. What the log of a cluster holds has to be
-                done, so there only the disk limits it.
+            NoSpace: the map is already large enough for the soft limit, or the disk is full. A replicated store must
+                apply every log entry, so only the disk limits it.
         """
         current = self.lmdb.info()["map_size"]
         enough = current * SOFT_LIMIT_SHARE >= self.options.max_bytes + 2 * self.options.value_bytes_max
@@ -597,7 +605,7 @@ def count_databases(main_records: dict[bytes, bytes]) -> int:
 def state_of_data(folder: Folder) -> FolderState | None:
     """Reconstruct a folder's state file from its data file. Return None if that is not one of our stores.
 
-    The file is read only. In which boot it was written is not known. Raises OSError if it cannot be opened.
+    The file is only read, and the boot in which it was written is unknown. Raises OSError if it cannot be opened.
     """
     try:
         with LmdbFile(folder.file(DATA_FILE)) as file:

@@ -13,18 +13,18 @@ from django_keyspace._platform import free_disk_bytes as free_disk_bytes
 from django_keyspace.exceptions import DamagedStore, KeyspaceError, NoSpace, StorageError
 
 DAMAGE: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.VersionMismatchError)
-"""Errors that say that a data file is not what LMDB wrote."""
+"""Errors that indicate a corrupted data file."""
 
 _LACKS_LMDB_1: Final = re.compile("this build has no LMDB 1|format v3 is not supported by this build")
 """The binding's errors for a new store and for an existing one. They have no class or code."""
 _SHORT_WRITE: Final = -30772
-"""LMDB 1.0's word for a disk that took only part of a page; lmdb has no class for it."""
+"""LMDB 1.0's error code for a partially written page; the binding has no class for it."""
 _NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, _SHORT_WRITE)
 _FULL_BELOW_BYTES: Final = 16 * 2**20
-"""A disk with less than that is full for LMDB, which says EIO or that its map is full where the system has refused a write."""
+"""A disk with less free space counts as full, because LMDB reports a refused write as EIO or as a full map."""
 
 OUT_OF_FILES: Final = (errno.EMFILE, errno.ENFILE)
-"""Errors that say nothing about a file, but that no more can be opened now."""
+"""Errors that mean too many open files, not a problem with the file itself."""
 _ADVICE: Final = {
     errno.EMFILE: "This process has too many open files. Raise its limit (ulimit -n, or LimitNOFILE of a systemd unit).",
     errno.ENFILE: "This machine has too many open files. Raise fs.file-max.",
@@ -46,7 +46,7 @@ class OutgrownFile(lmdb.Error):
 
 
 class RetiredFile(lmdb.Error):
-    """Another data file has taken the place of the one that is open: see ``environment.META_RETIRED``."""
+    """The open data file was replaced by another one: see ``environment.META_RETIRED``."""
 
 
 class LostDescriptors(lmdb.Error):
@@ -72,7 +72,7 @@ def salvage_advice(path: str) -> str:
 
 
 def explain(error: lmdb.Error, path: str) -> KeyspaceError:
-    """The error of ours for one of LMDB's.
+    """Translate an LMDB error into one of this package's.
 
     Arguments:
         error: what LMDB raised; nothing was committed.
@@ -93,7 +93,7 @@ def explain(error: lmdb.Error, path: str) -> KeyspaceError:
             f"All {2048} reader slots of {path} are taken by running processes. Use fewer processes and threads on one store."
         )
     code = errno_of(getattr(error, "code", 0))  # the store's own errors have none
-    # Whatever there is by now: somebody may have made room in between.
+    # Trust the error, not the current free space: space may have been freed since.
     has_no_room = isinstance(error, lmdb.DiskError) or code in _NO_ROOM
     if has_no_room or isinstance(error, lmdb.MapFullError) or code == errno.EIO:
         free_bytes = free_disk_bytes(path)
@@ -109,5 +109,5 @@ def explain(error: lmdb.Error, path: str) -> KeyspaceError:
 
 
 def advice(code: int | None) -> str:
-    """Return what to do about an error of the system, by its number."""
+    """Return advice for an ``errno`` value."""
     return _ADVICE.get(code or 0, "Check the disk and the system's log.")

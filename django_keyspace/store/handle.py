@@ -1,7 +1,7 @@
-"""Opens, closes and remaps a store's files in one process, and lets go of them after a fork.
+"""Opens, closes and remaps a store's files in one process, and releases them after a fork.
 
-LMDB's rules are kept here: one environment for each file and process, and no transaction while the map is resized, the
-environment is closed or the process forks.
+This module enforces LMDB's rules: one environment for each file and process, and no transaction while the map is
+resized, the environment is closed or the process forks.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class StoreHandle:
         begin: the environment's ``begin_unchecked``.
         pid: the process that has the store open, or 0. It is set last, so fast paths check only this.
         gate: every transaction runs inside it.
-        copies: the copies that are under way.
+        copies: the copies in progress.
         before_opening: called before each opening: see ``registry.py``.
     """
 
@@ -75,7 +75,7 @@ class StoreHandle:
         self.copies: set[StoreCopy] = set()
         self._opening: Any = threading.RLock()
         self._presence: Presence | None = None
-        self._identities: tuple[tuple[int, int], ...] = ()  # of the files that were there when it was opened
+        self._identities: tuple[tuple[int, int], ...] = ()  # of the files at the time the store was opened
 
     @property
     def current(self) -> Environment | None:
@@ -103,7 +103,7 @@ class StoreHandle:
     def _open_once(self) -> Environment | None:
         with self._opening:
             if self.environment is None:
-                self.gate.enter("open")  # a fork waits until the environment is either there or not
+                self.gate.enter("open")  # a fork waits until opening has finished or failed
                 try:
                     environment, lock = self._open_files()
                     self.environment, self.lock, self.begin = environment, lock, environment.begin_unchecked
@@ -125,7 +125,7 @@ class StoreHandle:
         caller = get_ident()
         lock = run_apart(lambda: self._close_environment(caller))
         if lock is not None and close_lock:
-            lock.close()  # outside the gate, at which the lock's holder may be waiting
+            lock.close()  # outside the gate, where the lock's holder may be waiting
 
     def _close_environment(self, caller: int) -> WriterLock | None:
         self.gate.shut(_QUIET_WAIT_S, caller)
@@ -161,7 +161,7 @@ class StoreHandle:
         return True
 
     def resize(self, map_bytes: int) -> None:
-        """Change the size of the map; 0 adopts what another process has made it."""
+        """Resize the map; 0 adopts the size that another process has set."""
         try:
             if running := self.pause():
                 raise StorageError(
@@ -175,17 +175,20 @@ class StoreHandle:
             raise
 
     def pause(self) -> dict[int, str]:
-        """Hold transactions back until ``gate.open()``. Return those that still run after a bounded wait, by thread id."""
+        """Block new transactions until ``gate.open()``.
+
+        Return those that still run after a bounded wait, by thread id.
+        """
         self.cancel_copies()
         return self.gate.shut(_QUIET_WAIT_S)
 
     def cancel_copies(self) -> None:
-        """End the copies that are under way, which would hold the gate for long. Their callers try again."""
+        """Cancel the copies in progress, which would delay shutting the gate. Their callers retry."""
         for copy in list(self.copies):
             copy.cancel()
 
     def after_fork(self, *, announced: bool) -> None:
-        """In a forked child: let go of everything inherited.
+        """Release everything that a forked child has inherited.
 
         Arguments:
             announced: whether :meth:`pause` ran in the parent, and found no transaction.
@@ -207,12 +210,12 @@ class StoreHandle:
             self.environment.close()
         self._reset()
         self._on_fork()
-        self.pid = 0  # last: until then, other threads wait in _leave_parent
+        self.pid = 0  # set last: until then, other threads wait in _leave_parent
         if self._refusal is not None:
             raise UnsafeFork(self._refusal)
 
     def _leave_parent(self) -> None:
-        """In a child that was forked without Python's hooks: let go of what it has inherited. Raises UnsafeFork."""
+        """Release what a child inherited if it was forked without Python's hooks. Raises UnsafeFork."""
         if self.pid and self.pid != process_id():
             # Any inherited lock may be held by a thread that was not inherited, so the child makes its own.
             with _child_locks.setdefault(process_id(), threading.Lock()):

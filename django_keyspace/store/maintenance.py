@@ -1,7 +1,7 @@
 """Background upkeep of a store: syncs once a second, deletes expired records, clears dead readers.
 
-It starts with the first write of a process and sleeps while there is nothing to do. Each process that writes runs one;
-their work is cheap to find done already: the sweep first looks, in a read transaction, whether anything is due.
+It starts with the first write of a process and sleeps while there is nothing to do. Each writing process runs its own
+thread. Duplicate work is cheap to avoid: the sweep first checks in a read transaction whether anything is due.
 
 In a store with checkpoints, it also runs in processes that only read. There it takes the checkpoints that killed writers have
 missed, and continues a recovery.
@@ -33,7 +33,7 @@ _IDLE_TICKS_UNTIL_CLEAN: Final = 3
 _SESSIONS_CHECK_S: Final = 30.0
 _TOUCH_S: Final = 3600.0
 _SLICE_PAUSE_S: Final = 0.003
-"""Longer than a waiting writer sleeps, so that it gets the lock between two slices of a recovery."""
+"""Longer than a waiting writer's sleep, so that the writer gets the lock between two slices of a recovery."""
 SESSIONS_AT_A_TIME: Final = 500
 
 
@@ -41,11 +41,11 @@ class Maintenance(BackgroundThread):
     """The upkeep of one store in one process.
 
     Arguments:
-        store: whose ``sync``, ``sweep`` and so on it calls.
+        store: the store to maintain.
 
     Attributes:
-        is_running: whether the thread is at work; each write looks at it.
-        readers: who holds old states of the store.
+        is_running: whether the thread is running; every write checks this.
+        readers: the watcher of long-lived read transactions.
     """
 
     def __init__(self, store: Store) -> None:
@@ -102,12 +102,12 @@ class Maintenance(BackgroundThread):
         return not self.is_stopping and self._store.is_open
 
     def tick(self) -> None:
-        """One second's upkeep. What would change a replicated store is its log's business."""
+        """Do one second's upkeep. In a replicated store, only the log may change records."""
         store = self._store
         if not store.options.replicated:
             if store.reopen_if_replaced():
                 return
-            store.count_if_watched()  # a process that only writes never looks at the folder otherwise
+            store.count_if_watched()  # otherwise a process that only writes would never check the folder
             store.fit_to_disk()
             self._keep_durable()
             self._sweep()
@@ -127,7 +127,7 @@ class Maintenance(BackgroundThread):
         self._history.note_if_due()
 
     def _keep_durable(self) -> None:
-        """Sync, if the option says so, and note a while without writes."""
+        """Sync if the durability option requires it, and track how long the store has been idle."""
         store = self._store
         commits = store.counters.commits
         written, self._seen_commits = commits != self._seen_commits, commits
@@ -148,13 +148,13 @@ class Maintenance(BackgroundThread):
             if store.folder.has_failed_sync():
                 self._has_failed = self._must_write_anew = True
             raise
-        # After a failed sync the store counts as unclean until this process ends in good order.
+        # After a failed sync the store counts as unclean until this process shuts down cleanly.
         if not self._is_clean and not self._has_failed and self._idle_ticks >= _IDLE_TICKS_UNTIL_CLEAN:
             self._is_clean = True
             store.mark_clean()
 
     def expire_sessions(self) -> None:
-        """Delete clients' sessions that have ended, in transactions of a bounded size."""
+        """Delete expired client sessions, in transactions of bounded size."""
         for _ in range(_SWEEPS_PER_TICK_MAX):
             ended = self._store.due_sessions(SESSIONS_AT_A_TIME)
             if self.is_stopping or not ended or not self._store.write("expire_sessions", ended):

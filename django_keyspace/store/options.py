@@ -27,10 +27,10 @@ class StoreOptions:
             leaves it to the system. In all three a killed process loses nothing.
         databases: how many numbered databases there are.
         max_bytes: soft limit of the data's pages, in bytes.
-        map_bytes: size of the memory map to begin with, in bytes: address space, not memory. It grows if need be.
+        map_bytes: initial size of the memory map, in bytes: address space, not memory. It grows if need be.
         value_bytes_max: largest payload of one value, in bytes.
-        lock_wait_ms: how long a write waits for the writer lock at most, unless its caller says otherwise. The one option
-            in which aliases may differ.
+        lock_wait_ms: how long a write waits for the writer lock at most, unless its caller says otherwise. This is the
+            only option in which aliases may differ.
         replicated: whether the log of a cluster orders the writes: see ``store/replicated.py``.
         reply_bytes_max: the limit of one reply, in bytes: see ``store/replies.py``. Only nodes have one.
     """
@@ -60,7 +60,7 @@ class StoreOptions:
 
     @property
     def limits(self) -> Limits:
-        """Return what the arguments of operations are checked against."""
+        """Return the limits that operations' arguments are checked against."""
         return Limits(databases=self.databases, value_bytes_max=self.value_bytes_max)
 
 
@@ -74,5 +74,5 @@ class Counters:
         self.evicted = self.expired = self.no_space = self.damaged = 0
 
     def as_dict(self) -> dict[str, int]:
-        """The figures by name."""
+        """Return the counters by name."""
         return {name: getattr(self, name) for name in self.__slots__}

@@ -10,7 +10,7 @@ from django_keyspace.operations import INT64_MAX, INT64_MIN
 from django_keyspace.store.record import COLLECTION_TYPES, Flag, Tag, inflate, is_signed, payload_of, unpack_header
 
 _SIGNATURE_BYTES: Final = 16
-"""Of a pickle that Django's cache has signed."""
+"""The size of the signature that Django's cache puts before a pickle."""
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}").fullmatch
 
 
@@ -37,11 +37,11 @@ def plain_bytes(record: bytes, bytes_max: int) -> bytes:
     """Returns a record's value without the signature and the compression of Django's cache.
 
     Arguments:
-        record: as it is stored.
-        bytes_max: the largest value that the node takes.
+        record: the stored record.
+        bytes_max: the largest value that the node accepts.
     Raises:
-        DamagedStore: it is not what was written.
-        WrongType: it is a collection.
+        DamagedStore: the payload is corrupted.
+        WrongType: the record is a collection.
     """
     if record[0] in COLLECTION_TYPES:
         raise WrongType(f"The key holds a {COLLECTION_TYPES[record[0]]}, not a single value.")

@@ -1,8 +1,8 @@
-"""The reading operations, inside a transaction of the caller.
+"""The read operations. Each runs in the caller's transaction.
 
-``READS[name](txn, store, now_ms, *arguments)``: ``txn`` is an LMDB transaction (a read-only one, or the write transaction
-of a batch), ``store`` has the handles and limits, ``now_ms`` is the log time that decides what is expired. The functions
-change nothing and look at nothing else, so that embedded stores, nodes and simulations answer alike.
+``READS[name](txn, store, now_ms, *arguments)``: ``txn`` is an LMDB transaction (a read-only one, or the write
+transaction of a batch), ``store`` has the handles and limits, ``now_ms`` is the log time that decides what is expired.
+The functions change nothing and use no other input, so embedded stores, nodes and simulations give the same results.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
 
 PAGE_BYTES_MAX: Final = 1024 * 1024
-"""A page of a listing ends after the row that brings it to so many bytes, however few rows it has."""
+"""A page of a listing ends after the row that brings it to this many bytes, however few rows it has."""
 
 
 def get(txn: Any, store: Environment, now_ms: int, database: int, key: bytes, held: bytes = b"") -> bytes | None:
@@ -69,7 +69,10 @@ def get(txn: Any, store: Environment, now_ms: int, database: int, key: bytes, he
 
 
 def _with_checked_tags(txn: Any, store: Environment, database: int, record: bytes) -> bytes:
-    """Return a tagged value as ``Current`` if it is. The bytes stay the same, so all releases give the same answers."""
+    """Return a tagged value as ``Current`` if its tags are valid.
+
+    The bytes are unchanged, so all releases give the same results.
+    """
     if not is_tagged(record):
         return record
     keys = tag_keys(record)
@@ -82,7 +85,7 @@ def _with_checked_tags(txn: Any, store: Environment, database: int, record: byte
 
 
 def get_many(txn: Any, store: Environment, now_ms: int, database: int, keys: Sequence[bytes]) -> list[bytes | None]:
-    """The records under many keys, in their order. Raises :class:`ValueTooLarge` at a node's reply limit."""
+    """Return the records of many keys, in order. Raises :class:`ValueTooLarge` at a node's reply limit."""
     records: list[bytes | None] = []
     misses, room_bytes = 0, store.options.reply_bytes_max
     for record in map(txn.get, keys, repeat(None), repeat(store.databases[database])):
@@ -117,7 +120,7 @@ def exists(txn: Any, store: Environment, now_ms: int, database: int, key: bytes)
 
 
 def length(txn: Any, store: Environment, now_ms: int, database: int, key: bytes) -> int | None:
-    """Bytes of the payload as it is stored, or None. Raises :class:`WrongType` for a collection."""
+    """Return the stored size of the payload, or None. Raises :class:`WrongType` for a collection."""
     record = get(txn, store, now_ms, database, key)
     if record is not None and record[0] in COLLECTION_TYPES:
         raise WrongType("The key holds a collection, not a single value. Nothing was changed.")
@@ -125,7 +128,7 @@ def length(txn: Any, store: Environment, now_ms: int, database: int, key: bytes)
 
 
 def ttl(txn: Any, store: Environment, now_ms: int, database: int, key: bytes) -> int | None:
-    """Milliseconds left; -1 without deadline; None for a missing key."""
+    """Return the milliseconds until a key expires; -1 if it has no deadline; None if it is missing."""
     record = get(txn, store, now_ms, database, key)
     if record is None:
         return None
@@ -148,7 +151,7 @@ def _walk(cursor: Any, prefix: bytes, start_key: bytes, forward: bool) -> Iterab
 
 
 def _seek_backward(cursor: Any, prefix: bytes, start_key: bytes) -> bool:
-    """Stand on the largest key of the prefix range that is not above ``start_key``."""
+    """Move the cursor to the largest key with the prefix that is not above ``start_key``."""
     end = end_of_prefix(prefix)
     if start_key and (end is None or start_key < end):
         if cursor.set_range(start_key):
@@ -171,7 +174,7 @@ def list_page(
     rows: int,
     with_values: bool,
 ) -> tuple[list[Any], bool]:
-    """One page of an ordered listing. Source: Keyspace's Python API, "List commands"; rulings in docs/internals/store.md.
+    """Return one page of an ordered listing. See "List commands" in Keyspace's Python API, and docs/internals/store.md.
 
     Returns:
         ``(rows, more)``. The next page starts at the last row's key with ``skip`` "after".
@@ -206,13 +209,13 @@ def count(
     forward: bool,
     limit: int,
 ) -> tuple[int, bytes | None]:
-    """One slice of a count, so that counting millions of keys holds no transaction for long.
+    """Count one slice of the keys, so that counting millions of keys needs no long transaction.
 
     Returns:
         ``(number, last)``: the next slice starts at ``last`` with ``skip`` "after"; None at the end.
     """
     cursor, end = txn.cursor(db=store.databases[database]), end_of_prefix(prefix)
-    # The fast path looks past the end of the range, which would make a script conflict with writes there.
+    # The fast path reads past the end of the range, which would make a script conflict with writes there.
     if forward and end and isinstance(cursor, lmdb.Cursor) and _all_live(txn, store, now_ms, database):
         slice_rows = min(limit or _FAST_COUNT_ROWS, _FAST_COUNT_ROWS)
         found = cursor.set_range(max(start_key, prefix))
@@ -244,18 +247,18 @@ def _count_keys(cursor: Any, end: bytes, most: int) -> tuple[int, bytes | None]:
 
 
 def _all_live(txn: Any, store: Environment, now_ms: int, database: int) -> bool:
-    """Return True if the indexes of deadlines prove that no record of a database has expired."""
+    """Return True if the deadline indexes prove that no record of a database has expired."""
     return not (
         txn.cursor(db=store.overlay).first() or may_have_expired(txn.cursor(db=store.deadlines), database, now_ms)
     )
 
 
 def range_digest(txn: Any, store: Environment, now_ms: int, database: int, low: bytes, high: bytes) -> bytes:
-    """Return what stands for the live keys of a range and their revisions: two equal digests, the same records.
+    """Return a digest of the live keys in a range and their revisions. Equal digests mean equal records.
 
     Arguments:
-        low: the first key that may be in it; it need not exist.
-        high: the last one; empty: the range has no end.
+        low: the inclusive lower bound; the key need not exist.
+        high: the inclusive upper bound, or empty for none.
     """
     hasher = blake2b(digest_size=RANGE_DIGEST_BYTES)
     cursor = txn.cursor(db=store.databases[database])
@@ -292,7 +295,10 @@ def at(
     max_staleness_ms: int | None,
     call: Sequence[Any],
 ) -> tuple[Any, int, int, str]:
-    """A read where there is no other copy: whatever its level, it sees the latest state. (result, revision, 0, "")."""
+    """Run a read on an unreplicated store, where every level sees the latest state.
+
+    Returns (result, revision, 0, "").
+    """
     index = store.read_meta(txn).revision
     result = carry_out(
         lambda name, *rest: READS[name](txn, store, now_ms, *rest),
@@ -307,12 +313,12 @@ def at(
 def carry_out(
     read: Callable[..., Any], min_index: int, index: int, call: Sequence[Any], limit_bytes: int = NO_LIMIT
 ) -> Any:
-    """The result of a read with a level, or of a batch of reads.
+    """Run a read, or a batch of reads, that has a consistency level.
 
     Arguments:
-        read: does a read on the state of that index.
-        min_index: which index the caller wants at least.
-        index: the state's.
+        read: runs one read on the state at ``index``.
+        min_index: the lowest index that the caller accepts.
+        index: the log index of the state.
         call: the read.
         limit_bytes: the limit of a batch's reply.
     Raises:
@@ -370,7 +376,7 @@ def revisions_at(txn: Any, store: Environment, now_ms: int, times_ms: Sequence[i
 
 
 def members(txn: Any, store: Environment, now_ms: int) -> Members:
-    """No cluster, no leader, no nodes: a store by itself."""
+    """Return an empty membership: a store by itself has no cluster, leader or nodes."""
     return {"cluster": None, "leader": None, "nodes": []}
 
 
@@ -391,4 +397,4 @@ READS: Final[dict[str, Callable[..., Any]]] = {
     "at": at,
     "members": members,
 }
-"""The function of each reading operation."""
+"""The function that runs each read operation."""

@@ -1,7 +1,7 @@
 """Read-only access to a running node's store, from another process of its host.
 
-Nothing is written but the slots of LMDB's table of readers. Each read looks at the meta record in its own transaction: it says
-how much of the log the store holds, and whether another store has taken its place.
+Only slots in LMDB's reader table are written. Each read checks the meta record in its own transaction, to learn the
+applied index and whether the store was replaced.
 """
 
 from __future__ import annotations
@@ -28,33 +28,34 @@ def _batch(txn: Any, store: Environment, now_ms: int, calls: Sequence[Call]) -> 
 
 _READS: Final[dict[str, Callable[..., Any]]] = READS | {"batch": _batch}
 READABLE_HERE: Final = frozenset(_READS) - {"at", "members", "status", "revisions_at", "changes"}
-"""Operations whose answer is the same whoever gives it."""
+"""Operations whose result does not depend on the process that runs them."""
 
 
 class ReadOnlyStore(Store):
-    """Somebody else's store. Get one from ``registry.open_store`` with this class as ``make``."""
+    """A store that another process owns. Get one from ``registry.open_store`` with this class as ``make``."""
 
-    _ended = ""  # why it is not to be opened again
+    _ended = ""  # why the store must not be reopened
 
     def _reset(self) -> None:
         super()._reset()
-        self._seen = (-1, 0, 0)  # LMDB's number of a transaction; index and log clock of the store then
+        self._seen = (-1, 0, 0)  # an LMDB transaction id, with the store's index and log clock at that point
 
     def visit(self, min_index: int, now_ms: int, name: str, arguments: Sequence[Any]) -> tuple[Any, int]:
-        """Do a reading operation.
+        """Run a read operation.
 
         Arguments:
-            min_index: how much of the log the store has to hold.
-            now_ms: the log time, or for the store of a node that runs alone the wall clock; at least the store's own counts.
+            min_index: the lowest applied index that the caller accepts.
+            now_ms: the log time, or the wall clock for a single node's store. The store's own time is used if it is
+                later.
             name: an operation of :data:`READABLE_HERE`.
             arguments: its arguments.
         Returns:
-            Its result, and the index of the last entry that it takes into account.
+            The result, and the index of the last entry that it reflects.
         Raises:
-            TooStale: the store does not hold so much.
-            StorageError: it cannot be read, or another one has taken its place.
+            TooStale: the store has not reached ``min_index``.
+            StorageError: the store cannot be read, or was replaced.
         """
-        # As short as Store.read, for the same reason.
+        # Fast path: inlined like Store.read.
         ident = get_ident()
         active, handle = self._active, self.handle
         active[ident] = name
@@ -83,7 +84,7 @@ class ReadOnlyStore(Store):
             active.pop(ident, None)
 
     def _read_position(self, txn: Any) -> tuple[int, int]:
-        """Index and log clock of the store in a transaction."""
+        """Return the store's index and log clock, as a transaction sees them."""
         _, flags, index, log_ms, _ = unpack_meta(txn.get(META_KEY))
         if flags & META_RETIRED:
             raise StorageError(f"Another store has taken the place of {self.path}.")
@@ -93,22 +94,22 @@ class ReadOnlyStore(Store):
         return index, log_ms
 
     def _share_uses(self, now_ms: int) -> None:
-        """Let the node know what is read here: see ``access_frequency.py``."""
+        """Report this process's reads to the node: see ``access_frequency.py``."""
         self._next_refresh_ms = now_ms + REFRESH_INTERVAL_MS
         if self._environment is not None:
             self._environment.usage.refresh()
 
     def note_log_time(self, log_ms: int) -> None:
-        """The node's log clock was here already: nothing that had expired by then comes back."""
+        """Record a time that the node's log clock has reached, so that records expired by then never reappear."""
         if log_ms > self._floor_ms:
             self._floor_ms = log_ms
             self._seen = (-1, 0, 0)
 
     def _store_time(self, txn: Any, log_ms: int) -> int:
-        """The log clock of a store that is ahead of its reader's clock, at its last known moment `log_ms`."""
+        """Return the log clock of a store whose last known time, ``log_ms``, is ahead of the reader's clock."""
         if self.options.replicated:
-            return log_ms  # the time of a cluster is its leader's
-        return self._log_now(txn)  # the wall clock was set back: as the node itself goes on from there
+            return log_ms  # in a cluster, the leader sets the time
+        return self._log_now(txn)  # the wall clock was set back, so advance as the node itself does
 
     def _visit_slowly(self, min_index: int, now_ms: int, name: str, arguments: Sequence[Any]) -> tuple[Any, int]:
         """Read when the store is not open yet, the gate was shut, or the first attempt failed."""
@@ -122,13 +123,13 @@ class ReadOnlyStore(Store):
 
         return self.read_transaction(name, do)
 
-    # ------------------------------------------------------------------------------------------------ its life
+    # --- lifecycle
 
     def end(self, why: str) -> None:
-        """Close it for good.
+        """Close the store permanently.
 
         Arguments:
-            why: what those are told who come later.
+            why: the error message for later callers.
         """
         self._ended = why
         self._close()
@@ -145,12 +146,12 @@ class ReadOnlyStore(Store):
             raise explain(error, self.path) from error
 
     def reopen_if_replaced(self) -> bool:
-        """Never: the node says which store counts."""
+        """Return False: the node decides which store is current."""
         return False
 
     def _recover(self, error: lmdb.Error, lock: WriterLock | None = None) -> None:
         if isinstance(error, DAMAGE):
-            raise explain(error, self.path) from error  # what becomes of the file is its node's business
+            raise explain(error, self.path) from error  # only the node may repair or replace the file
         if isinstance(error, lmdb.BadValsizeError):
             raise ValueError(f"Invalid key: {error}") from error
         super()._recover(error, lock)

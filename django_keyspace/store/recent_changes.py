@@ -1,7 +1,7 @@
 """The keys of a node's latest writes, for clients with the consistency level ``request``.
 
-A client names the revision up to which it knows all changes, and learns which keys were written since. Whenever the list cannot
-tell, the client drops everything that it holds. Nothing is noted until a client has asked.
+A client names the revision up to which it knows all changes, and learns which keys were written since. If the list
+cannot answer that, the client drops everything that it holds. Nothing is noted until a client has asked.
 
 The writer notes keys inside its transaction, so a reader in another thread finds all keys up to the revision that it sees.
 """
@@ -29,8 +29,8 @@ class RecentChanges:
     """The changes of one open store.
 
     Attributes:
-        identity: tells this list from those of other nodes, restarts and snapshots.
-        is_wanted: a client has asked.
+        identity: distinguishes this list from those of other nodes, restarts and snapshots.
+        is_wanted: whether a client has asked for changes.
     """
 
     def __init__(self) -> None:
@@ -81,7 +81,7 @@ class RecentChanges:
             return None
         if position == revision:
             return []
-        entries = self._entries  # first: the writer raises the limit before it drops entries
+        entries = self._entries  # read first: the writer raises the limit before it drops entries
         if revision > (self._revision or 0) or position < self._complete_after:
             return None
         start, end = (

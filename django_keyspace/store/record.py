@@ -11,8 +11,8 @@ deadline    8      milliseconds since the epoch by the log clock; 0 for none
 bucket      4      where the deadline index has its entry for this key (see ``store/retention/expiry.py``); 0 for none
 ==========  =====  ==============================================================================================
 
-Little-endian, no padding. The store looks at the header and, to count and to append, at payloads of the native tags; it
-never decodes, decompresses or unpickles anything else. ``backend/values/codec.py`` does.
+Little-endian, no padding. The store reads the header, and payloads with native tags when it increments or appends. It
+never decodes, decompresses or unpickles other payloads; ``backend/values/codec.py`` does that.
 """
 
 from __future__ import annotations
@@ -47,8 +47,11 @@ class Tag(IntEnum):
     MSGPACK = 18
     RAW = 19
     LARGE_PICKLE = 20
-    """An evictable, uncompressed pickle after a BLAKE3 signature. It lacks the flag ``SIGNED``, so that earlier releases take it
-    for another serializer's value, which is a quiet miss."""
+    """An evictable, uncompressed pickle after a BLAKE3 signature.
+
+    It lacks the flag ``SIGNED``, so that earlier releases treat it as another serializer's value, which is a silent
+    miss.
+    """
     PLACEHOLDER = 32
     """With ``LEASE``, reserves a missing key while single flight computes its value. Without, see ``tag_records.py``."""
     HASH = 48
@@ -59,7 +62,10 @@ class Tag(IntEnum):
 
 NATIVE_TAGS: Final = frozenset({Tag.BYTES, Tag.TEXT, Tag.INTEGER, Tag.FLOAT, Tag.BOOLEAN})
 COLLECTION_TYPES: Final[dict[int, str]] = {Tag.HASH: "hash", Tag.SET: "set", Tag.ZSET: "zset", Tag.LIST: "list"}
-"""Redis' name of each type of collection. Their payloads are no values: see ``store/collections/collection.py``."""
+"""Redis' name of each type of collection.
+
+Their payloads are not plain values: see ``store/collections/collection.py``.
+"""
 
 
 class Flag(IntFlag):
@@ -72,15 +78,21 @@ class Flag(IntFlag):
     EVICTABLE = 4
     """The record was written through the cache API and may be dropped when the store is full."""
     DECIMAL = 16
-    """Text or bytes that may be counted if they are a decimal integer: Keyspace's API, which wrote them, has no numbers."""
+    """Text or bytes that can be incremented if they are a decimal integer.
+
+    Keyspace's API, which wrote them, is untyped.
+    """
     OVERLAID = 8
-    """A deadline hangs on the key's name: the header has the earlier one of both, the overlay's entry the record's own."""
+    """The key itself has an expiry.
+
+    The header has the earlier of the two deadlines; the overlay has the record's own.
+    """
     LEASE = 32
     """A lock that is held until its deadline: never chosen for eviction, but deleted by ``clear`` as evictable ones are."""
     AUTOMATIC = 64
-    """With ``COMPRESSED``: the site did not ask for compression, so ``cache.length`` looks through it. 0.1.0 ignores it."""
+    """With ``COMPRESSED``: compression was automatic, so ``cache.length`` ignores it. 0.1.0 ignores this flag."""
     PAGED = 128
-    """The record is a collection with pages, which go when it goes: see ``store/collections/pages.py``."""
+    """The record is a collection with pages, which are deleted with it: see ``store/collections/pages.py``."""
 
 
 META_KEY: Final = b"\0keyspace"
@@ -117,7 +129,7 @@ revision_of = struct.Struct("<6xQ").unpack_from
 def unchanged(key: bytes, record: bytes | None) -> tuple[Any, ...]:
     """Return the condition that a key still has the record that was read, or is still absent.
 
-    Read, decide, and write under this condition: so a change that takes more than one operation is atomic.
+    Writing under this condition makes a read-modify-write of several operations atomic.
     """
     return ("absent", key) if record is None else ("revision", key, revision_of(record)[0])
 
@@ -134,16 +146,16 @@ def same_signature(one: bytes, other: bytes) -> bool:
 
 
 def with_deadline(record: bytes, revision: int, deadline_ms: int, bucket: int) -> bytes:
-    """The same value with another revision, deadline and bucket."""
+    """Return the record with a new revision, deadline and bucket."""
     tag, flags, checksum, _, _, _ = unpack_header(record)
     return pack_header(tag, flags, checksum, revision, deadline_ms, bucket) + record[HEADER_BYTES:]
 
 
 def payload_of(record: bytes) -> bytes:
-    """The payload, after its checksum was compared.
+    """Return the payload after verifying its checksum.
 
     Raises:
-        DamagedStore: the payload is not what was written.
+        DamagedStore: the payload is corrupted.
     """
     payload = record[HEADER_BYTES:]
     if crc32(payload) != unpack_header(record)[2]:
@@ -159,7 +171,7 @@ def inflate(payload: bytes, limit_bytes: int) -> bytes:
 
     Arguments:
         payload: zlib data.
-        limit_bytes: more than so many bytes are refused, before they are made.
+        limit_bytes: the largest output allowed; decompression stops there.
     Raises:
         DamagedStore: the payload is not zlib data, or it is larger than any value may be.
     """

@@ -1,7 +1,7 @@
 """Keeps one store per folder and process, and handles forks and the end of the process.
 
-LMDB forbids a second environment of the same file in a process, and Django makes a backend object per thread: so whoever
-wants a store asks here. Folders are told apart by what they are (device and inode), not by how their path is written.
+LMDB forbids opening a file twice in one process, and Django creates a backend object per thread. So all code gets its
+stores from this registry. Folders are identified by device and inode, not by the spelling of their path.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from django_keyspace.store.store import Store
 
 _OPEN_MAX: Final = 64
 _FILES_PER_STORE: Final = 16
-"""A process keeps so many stores open at most, and fewer if it may open few files: a store takes six of them, and a thread."""
+"""Descriptors budgeted for each open store.
+
+A store takes six and a thread, so a low ``ulimit -n`` allows fewer stores.
+"""
 
 _stores: dict[str, Store] = {}
 _lock = threading.RLock()
@@ -32,11 +35,11 @@ def open_store(
     options: StoreOptions | None = None,
     make: Callable[[str, StoreOptions], Store] = Store,
 ) -> Store:
-    """The process's store of a folder. Nothing is opened on the disk until its first operation.
+    """Return the process's store for a folder. Its files are not opened until its first operation.
 
     Arguments:
         path: the folder; it need not exist.
-        options: how to open it. None: as this process uses it already, otherwise with default options.
+        options: how to open it. None means the options that this process already uses, or else the defaults.
         make: makes the object if there is none yet.
     Returns:
         Always the same object for the same folder.
@@ -47,7 +50,7 @@ def open_store(
     with _lock:
         store = _stores.get(real_path)
         if store is None:
-            # A signal handler or a destructor may have come here in the meantime, in this thread.
+            # A signal handler or a destructor may have reentered this function meanwhile.
             store = _stores.setdefault(real_path, make(real_path, options or StoreOptions()))
             store.handle.before_opening = _before_opening
         elif options is not None and store.options != options:
@@ -59,7 +62,7 @@ def open_store(
 
 
 def forget_store(store: Store) -> None:
-    """Shut a store down and take it from the registry, so that its folder can be opened with other options."""
+    """Shut a store down and remove it from the registry, so that its folder can be opened with other options."""
     with _lock:
         store.shutdown()
         if _stores.get(store.path) is store:
@@ -67,14 +70,15 @@ def forget_store(store: Store) -> None:
 
 
 def _before_opening() -> None:
-    # A store that opens reuses closed descriptors. Another one that still has those numbers would write into its files.
+    # Opening a store reuses closed descriptor numbers. Another store that still had those numbers would write to its
+    # files.
     for store in list(_stores.values()):
         store.handle.close_if_descriptors_lost()
     _close_unused()
 
 
 def _close_unused() -> None:
-    """Make room for one more open store: close those whose last use is longest ago. Their next operation opens them again."""
+    """Close the least recently used stores to make room for one more. Their next operation reopens them."""
     files_max = open_files_limit()
     most = _OPEN_MAX if files_max is None else min(_OPEN_MAX, files_max // _FILES_PER_STORE)
     in_use = [store for store in list(_stores.values()) if store.is_open and not store.options.replicated]
@@ -85,7 +89,7 @@ def _close_unused() -> None:
 
 
 def shutdown_all() -> None:
-    """Sync and close every store of this process. Runs by itself when the interpreter ends."""
+    """Sync and close every store of this process. Runs automatically at interpreter exit."""
     for store in list(_stores.values()):
         store.shutdown()
 

@@ -1,11 +1,11 @@
 """A store that is written by a cluster's log: the same entries make the same store on each node.
 
-Nothing is decided here. Which operations are done, in which order, at what log time, what is swept and what is evicted stands
-in the log; this module does it and remembers how far it came. The revision of the meta record *is* the index of the last
-entry applied, so the state and its place in the log are one transaction.
+This module decides nothing. The log says which operations to apply, in which order and at what log time, and what to
+sweep or evict. The revision in the meta record *is* the index of the last applied entry, so one transaction updates
+both the state and its log position.
 
-The leader decides beforehand, by looking only: :meth:`ReplicatedStore.plan` says what to evict, :meth:`ReplicatedStore.due` what
-upkeep to log.
+The leader decides beforehand, without writing: :meth:`ReplicatedStore.plan` says what to evict, and
+:meth:`ReplicatedStore.due` what upkeep to log.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from django_keyspace.store.write_transaction import WriteContext
 logger = logging.getLogger("django_keyspace.store")
 
 _SESSIONS_CHECK_MS: Final = 30_000
-"""Looking for ended sessions goes through all of them, so it is done this seldom, by the log clock."""
+"""Finding expired sessions scans all of them, so it runs only at this interval, by the log clock."""
 
 _COPY_BYTES_LEAST: Final = 64 * 1024
 _TRANSACTION_BYTES_MAX: Final = 16 * 2**20
@@ -51,7 +51,7 @@ class LogEntry(Protocol):
 
     @property
     def index(self) -> Any:
-        """Its place in the log."""
+        """The entry's position in the log."""
 
     @property
     def log_ms(self) -> int:
@@ -63,7 +63,7 @@ class LogEntry(Protocol):
 
 
 def _outcome(context: WriteContext, call: Call) -> Any:
-    """Apply an operation, and return its result or its refusal."""
+    """Apply an operation, and return its result or its error."""
     try:
         return apply(context, call)
     except StorageError:
@@ -78,13 +78,13 @@ class ReplicatedStore(Store):
     Arguments:
         path: the folder, absolute.
         options: how to open it; made ``replicated``, with durability ``none``.
-        boot: this boot of the machine; default: the host's.
-        upkeep: whether a thread may look for dead readers.
-        boot_ms: the host's monotonic clock, for processes that read the store beside the node.
+        boot: the current boot id; default: the host's.
+        upkeep: whether a thread may check for dead readers.
+        boot_ms: the host's monotonic clock, for processes that read the node's store directly.
 
     Attributes:
-        now_ms: the log time by which those read who name none (scripts, operators). Never less than that of the last entry.
-        limit_bytes: to how many bytes :meth:`plan` keeps the data: ``max_bytes``, or less where :meth:`limit_to` said so.
+        now_ms: the log time for reads that specify none (scripts, operators). Never less than that of the last entry.
+        limit_bytes: the data size that :meth:`plan` enforces: ``max_bytes``, or less after :meth:`limit_to`.
     """
 
     def __init__(
@@ -102,7 +102,7 @@ class ReplicatedStore(Store):
         self.now_ms: Callable[[], int] = lambda: 0
         self._upkeep = upkeep
         self._boot_ms = boot_ms
-        self._ended = ""  # why it is not to be opened again
+        self._ended = ""  # why the store must not be reopened
         super().__init__(path, options)
         self.limit_bytes = self._refuse_bytes = options.max_bytes
 
@@ -132,14 +132,14 @@ class ReplicatedStore(Store):
         """Apply entries of the log, in one transaction.
 
         Arguments:
-            entries: those that follow the last one applied, without a gap. One whose log time is below the store's is
-                applied at the store's: time never goes back.
+            entries: consecutive entries after the last applied one. An entry with a log time below the store's is
+                applied at the store's time, so time never goes back.
         Returns:
-            For each entry a list as ``write_many`` returns it: what an operation refuses is its result. The list is shorter if
-            the transaction grew too large; the remaining entries were not applied.
+            One list per entry, as ``write_many`` returns it, with the error as the result of a refused operation. The
+            list is shorter if the transaction grew too large; the remaining entries were not applied.
         Raises:
-            StorageError: nothing of it was applied. As for any other error: this node's store is behind its log, and it
-                has to stop rather than to skip something.
+            StorageError: no entry was applied. After this or any other error, the store is behind its log, and the node
+                must stop rather than skip an entry.
         """
         if not entries:
             return []
@@ -178,17 +178,17 @@ class ReplicatedStore(Store):
         context.store.history.note(context.log_time_ms, entry.index)
         results = drop_excess((_outcome(context, call) for call in entry.calls), self.options.reply_bytes_max)
         if context.used_sessions:
-            # With each entry, so that what an entry finds does not depend on the others of its transaction.
+            # Flush after each entry, so that an entry's outcome does not depend on which entries share its transaction.
             deduplication.flush(context)
         return results
 
-    # ------------------------------------------------------------------------------------------------ looking
+    # --- reading
 
     def read_at(self, now_ms: int, name: str, *arguments: Any) -> Any:
-        """Do one reading operation at a log time.
+        """Run one read operation at a given log time.
 
         Arguments:
-            now_ms: the log time; at least that of the last entry counts.
+            now_ms: the log time. The last entry's time is used if it is later.
             name: a name of ``queries.READS``.
             *arguments: its arguments, already checked.
         Raises:
@@ -200,7 +200,7 @@ class ReplicatedStore(Store):
         )
 
     def read(self, name: str, *arguments: Any) -> Any:
-        """As :meth:`read_at`, at the time of :attr:`now_ms`."""
+        """Like :meth:`read_at`, at the time of :attr:`now_ms`."""
         return self.read_at(self.now_ms(), name, *arguments)
 
     def plan(self, calls: Sequence[Call], log_ms: int, generator: Random) -> tuple[list[Address], StorageError | None]:
@@ -209,14 +209,15 @@ class ReplicatedStore(Store):
         Arguments:
             calls: operations that are about to be logged.
             log_ms: their log time.
-            generator: draws samples of what may be evicted.
+            generator: the random generator for eviction samples.
         Returns:
-            Addresses for an ``evict`` before them, and None, or the error for those that :meth:`growing` names.
+            The addresses to ``evict`` before the operations; and None, or the error for those that :meth:`growing`
+            selects.
         """
         if not self._admission.needs_plan(calls):
             return [], None
         if self._refuse_bytes < self.options.max_bytes and 2 * sum(map(incoming_bytes, calls)) > self._refuse_bytes:
-            # Besides its place in the store, such a write takes pages that LMDB cannot reuse yet, and a journal file.
+            # Besides its space in the store, such a write takes pages that LMDB cannot reuse yet, and a journal file.
             return [], NoSpace(
                 f"The cluster has room for {self._refuse_bytes:,} bytes of data, and a single write may take only half of that. "
                 "Nothing was written. Store less at a time, or free disk space on the members: see keyspace_status."
@@ -240,7 +241,7 @@ class ReplicatedStore(Store):
         return self.limit_bytes >> 3 if self.limit_bytes < self.options.max_bytes else NO_LIMIT
 
     def limit_to(self, size_bytes: int, refuse_bytes: int = 0) -> None:
-        """Have :meth:`plan` keep the data to fewer bytes than ``max_bytes``, or to ``max_bytes`` again.
+        """Make :meth:`plan` enforce a lower limit than ``max_bytes``, or restore ``max_bytes``.
 
         Arguments:
             size_bytes: records are evicted above this size. Changes of less than a sixteenth are ignored.
@@ -254,7 +255,7 @@ class ReplicatedStore(Store):
         self._refuse_bytes = max(min(refuse_bytes, most), self.limit_bytes)
 
     def settle_culls(self, calls: Sequence[Call], log_ms: int) -> Sequence[Call]:
-        """Decide what a ``cull`` among operations that are about to be logged deletes: see ``Admission.settle_culls``."""
+        """Choose what each ``cull`` deletes before the operations are logged: see ``Admission.settle_culls``."""
         return self.read_transaction(
             "plan", lambda txn, environment: self._admission.settle_culls(self._seen(txn, environment, log_ms), calls)
         )
@@ -262,7 +263,7 @@ class ReplicatedStore(Store):
     def growing(self, calls: Sequence[Call]) -> list[bool]:
         """Return which operations may need new space, and so are not logged when there is none.
 
-        One that is sent again may have been done already, and its answer be in the log or here: it passes.
+        A retry is always admitted: it may already be applied, with its result in the log or in this store.
         """
         growing = [grows(call) and not is_retry(call) for call in calls]
         if not any(growing):
@@ -276,7 +277,7 @@ class ReplicatedStore(Store):
         )
 
     def due(self, log_ms: int) -> list[Call]:
-        """The upkeep that is to be logged at a log time. Changes nothing.
+        """Return the upkeep operations that are due at a log time. Changes nothing.
 
         Arguments:
             log_ms: the log time.
@@ -285,7 +286,7 @@ class ReplicatedStore(Store):
 
     def _due(self, txn: Any, environment: Environment, log_ms: int) -> list[Call]:
         context = self._seen(txn, environment, log_ms)
-        calls = self._lost_pages.find(txn, environment)  # of a folder that became this cluster
+        calls = self._lost_pages.find(txn, environment)  # left from a folder that was converted to this cluster
         if expiry.is_sweep_due(context):
             calls.append(("sweep", SWEEP_RECORDS))
         if not self._sessions_due_ms - _SESSIONS_CHECK_MS <= log_ms < self._sessions_due_ms:
@@ -297,7 +298,7 @@ class ReplicatedStore(Store):
         return calls
 
     def copy_bytes(self) -> int:
-        """About how many bytes a copy of the store takes. From any thread."""
+        """Estimate the size of a copy of the store, in bytes. Thread-safe."""
         used: int = self.read_transaction("measure", lambda txn, environment: environment.used_bytes(txn))
         return used + used // 64 + _COPY_BYTES_LEAST
 
@@ -306,25 +307,25 @@ class ReplicatedStore(Store):
         return self.digest_at()[1]
 
     def digest_at(self) -> tuple[int, bytes]:
-        """The same behind the index that it is of. From any thread."""
+        """Return the applied index and the digest at that index. Thread-safe."""
         return self.read_transaction(
             "digest", lambda txn, environment: (environment.read_meta(txn).revision, digest(txn, environment))
         )
 
     def _seen(self, txn: Any, environment: Environment, log_ms: int) -> WriteContext:
-        """A context for those who only look."""
+        """Return a context for callers that only read."""
         return WriteContext(txn, environment, max(log_ms, self._floor_ms), 0)
 
     def _now(self, txn: Any) -> int:
         return max(self.now_ms(), self._floor_ms)
 
-    # ------------------------------------------------------------------------------------------------ its life
+    # --- lifecycle
 
     def end(self, why: str, *, clean: bool = True) -> None:
-        """Close it for good.
+        """Close the store permanently.
 
         Arguments:
-            why: what those are told who come later.
+            why: the error message for later callers.
             clean: whether to sync it, so that it is trusted after the next boot.
         """
         self._ended = why
@@ -335,7 +336,7 @@ class ReplicatedStore(Store):
         self._close()
 
     def shutdown(self) -> None:
-        """As the registry does it at the end of the process."""
+        """Shut the store down, as the registry does at process exit."""
         if not self._ended:
             super().shutdown()
 
@@ -350,7 +351,7 @@ class ReplicatedStore(Store):
         return environment
 
     def reopen_if_replaced(self) -> bool:
-        """Never: no other file can take the place of a store that is at some point of a log."""
+        """Return False: a store is tied to a log position, so no other file can replace it."""
         return False
 
     def _recover(self, error: lmdb.Error, lock: WriterLock | None = None) -> None:
@@ -363,9 +364,7 @@ class ReplicatedStore(Store):
         except StorageError as trouble:
             if not isinstance(error, lmdb.MapFullError | lmdb.MapResizedError):
                 raise
-            logger.warning(
-                "%s The next attempt follows.", trouble
-            )  # a reader that is long about it stops nobody's node
+            logger.warning("%s The next attempt follows.", trouble)  # a long-running reader must not stop the node
 
     def _transact(self, environment: Environment, calls: Sequence[Call]) -> NoReturn:
         raise StorageError(f"The store {self.path} is written by the log alone. Nothing was changed.")

@@ -11,7 +11,7 @@ from typing import Final
 
 _SAMPLES_MAX: Final = 8192
 _PRECISION: Final = 256
-"""Thinned samples lie apart by about one part in this many of their age."""
+"""After thinning, the gap between samples is about their age divided by this."""
 
 
 class RevisionHistory:
@@ -37,7 +37,7 @@ class RevisionHistory:
         return samples[position - 1][1] if position else 0
 
     def _thin(self, now_ms: int) -> None:
-        """Drop samples from the newest back, which keeps the last one before each pause in the writes."""
+        """Thin the samples from newest to oldest, which keeps the last one before each pause in the writes."""
         kept = [self._samples[-1]]
         for sample in self._samples[-2::-1]:
             if kept[-1][0] - sample[0] > (now_ms - sample[0]) // _PRECISION:

@@ -1,12 +1,12 @@
 """Finds keys by regular expression or similarity, in slices.
 
-One call looks at some thousand keys and answers where the next one goes on, so that no transaction is held for long and a node
-serves others in between. A slice ends after a number of keys, or after an amount of work that is counted, not timed: key
-bytes times the size of the compiled expression. So the answer depends on nothing but the store.
+Each call examines a few thousand keys and returns where to continue, so transactions stay short and a node can serve
+other clients in between. A slice ends after a number of keys, or after an amount of work that is counted, not timed:
+key bytes times the size of the compiled expression. So the result depends only on the stored data.
 
 Expressions are RE2's, which match in linear time; distances are Levenshtein's over characters. Both come with the extra
-``search``. Keys are looked at by the hundred: an expression runs once over all of them, a line each, and Python sees only
-those that match.
+``search``. Keys are matched in chunks: an expression runs once over a chunk, one key per line, and Python sees only the
+matches.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 SLICE_ROWS: Final = 4000
-"""A slice looks at no more keys than that, or some more to fill its last chunk."""
+"""A slice examines at most this many keys, plus the rest of its last chunk."""
 SLICE_WORK: Final = 2 * 2**20
 """Bytes of keys, times instructions of the expression (or words of the origin), after which a slice ends."""
 SLICE_VALUE_BYTES: Final = 8 * 2**20
-"""A slice ends after matching records of so many bytes, which have to be read for their deadlines."""
+"""A slice ends once its matching records, which are read for their deadlines, reach this size."""
 _CHUNK_ROWS: Final = 500
 _INSTRUCTIONS_MAX: Final = 2000
 _COMPILED_BYTES_MAX: Final = 4 * 2**20
@@ -47,10 +47,10 @@ class Pattern(NamedTuple):
     """A compiled expression.
 
     Attributes:
-        key: for one key; RE2's.
-        lines: for a text of lines; None if it would not find the same there as in single keys.
-        instructions: its size.
-        head: what every key that it matches begins with.
+        key: the RE2 expression for a single key.
+        lines: the expression for keys joined as lines; None if that would give different matches.
+        instructions: the size of the compiled expression.
+        head: the literal prefix of every matching key.
     """
 
     key: Any
@@ -74,7 +74,7 @@ def match_regex(
     Returns:
         ``(keys, last)``: at most ``rows`` whole keys; see :data:`Slice`.
     Raises:
-        InvalidArgument: the pattern is not one, or too large.
+        InvalidArgument: the pattern is invalid or too large.
         NotSupported: the extra ``search`` is not installed.
     """
     compiled = compile_pattern(pattern)
@@ -103,7 +103,7 @@ def match_similar(
     distance: int,
     start_key: bytes,
 ) -> Slice[tuple[bytes, int]]:
-    """One slice of the keys that are no further from a word than some insertions, deletions and substitutions of characters.
+    """Return one slice of the keys within an edit distance of a word.
 
     Source: Kyoto Tycoon's match_similar.
     Returns:
@@ -137,7 +137,7 @@ class _Walk:
     """The keys of a slice, in chunks.
 
     Attributes:
-        last: the key that was looked at last if the slice ended before the range did.
+        last: the last key examined, if the slice ended before the range did.
     """
 
     def __init__(self, txn: Any, handle: Any, prefix: bytes, head: bytes, start_key: bytes, factor: int) -> None:
@@ -147,11 +147,11 @@ class _Walk:
         self._range = prefix + head
         self._start_key = start_key
         self._factor = factor
-        # As if all keys were as long as a key may be: a chunk can't be ended in its middle.
+        # Assume that all keys have the maximum length, because a chunk cannot be cut short.
         self._chunk_rows = max(1, min(_CHUNK_ROWS, SLICE_WORK // (factor * KEY_BYTES_MAX)))
 
     def chunks(self) -> Iterator[list[bytes]]:
-        """Lists of keys; :attr:`last` is right when they have come to their end."""
+        """Yield lists of keys. :attr:`last` is valid after the last list."""
         cursor = self.txn.cursor(db=self.handle)
         start = max(self._start_key, self._range)
         if not (cursor.set_range(start) if start else cursor.first()):
@@ -184,7 +184,7 @@ def _text(data: bytes) -> str:
 
 
 def _lines(chunk: list[bytes], prefix: bytes) -> bytes | None:
-    """The keys of a chunk without their prefix, a line each; None if one of them has a newline in it."""
+    """Return the keys of a chunk without their prefix, one per line; None if a key contains a newline."""
     text = b"\n" + b"\n".join(chunk)
     if text.count(b"\n") != len(chunk):
         return None
@@ -192,7 +192,7 @@ def _lines(chunk: list[bytes], prefix: bytes) -> bytes | None:
 
 
 def _texts(chunk: list[bytes], prefix: bytes) -> list[str]:
-    """The same, decoded and as a list."""
+    """Return the keys of a chunk without their prefix, as a list of str."""
     lines = _lines(chunk, prefix)
     if lines is None:
         return [_text(key[len(prefix) :]) for key in chunk]
@@ -213,7 +213,7 @@ def _matching(pattern: Pattern, chunk: list[bytes], prefix: bytes) -> Iterator[b
     for found in pattern.lines.finditer(lines):
         start = found.start()
         if start < position:
-            continue  # the same line once more
+            continue  # another match in the same line
         end = lines.find(b"\n", start)
         if end < 0:
             end = len(lines)
@@ -226,22 +226,22 @@ def compile_pattern(pattern: bytes) -> Pattern:
     """Compile an expression.
 
     Arguments:
-        pattern: UTF-8; RE2's syntax. Case counts, and it may be found anywhere in a key.
+        pattern: UTF-8, in RE2's syntax. It is case-sensitive, and may match anywhere in a key.
     Raises:
-        InvalidArgument: it is not legal, or would grow too large.
+        InvalidArgument: the pattern is invalid, or compiles to too many instructions.
         NotSupported: the extra ``search`` is not installed.
     """
     re2 = _re2()
     for_key = _compile(re2, pattern, never_nl=False)
     for_lines = None
     if _finds_the_same_in_lines(pattern):
-        # The rest of the line belongs to the match, so that a line is found once however often the pattern is in it.
+        # Include the rest of the line in the match, so that each line matches only once.
         for_lines = _compile(re2, b"(?m:(?:" + pattern + b").*)", never_nl=True)
     return Pattern(for_key, for_lines, for_key.programsize, _head(pattern.decode()))
 
 
 def compile_for_texts(pattern: bytes) -> Any:
-    """Compile an expression whose groups are wanted. Raises what :func:`compile_pattern` raises."""
+    """Compile an expression with capturing groups. Raises what :func:`compile_pattern` raises."""
     return _compile(_re2(), pattern, never_nl=False, captures=True)
 
 
@@ -282,12 +282,12 @@ _ESCAPES_OF_THE_WHOLE_TEXT: Final = re.compile(rb"\\[AzZCQ]")
 
 
 def _finds_the_same_in_lines(pattern: bytes) -> bool:
-    """Return whether ``^`` and ``$`` may be taken for the ends of a line: nothing in the pattern asks for more than them."""
+    """Return whether the pattern gives the same matches in joined lines, with ``^`` and ``$`` as line anchors."""
     return not _GROUPS_THAT_ARE_THE_SAME_IN_LINES.search(pattern) and not _ESCAPES_OF_THE_WHOLE_TEXT.search(pattern)
 
 
 def _head(pattern: str) -> bytes:
-    """Return what every match of an anchored pattern begins with: its literal characters up to the first that are none."""
+    """Return the literal prefix with which every match of an anchored pattern begins."""
     if not pattern.startswith("^") or "|" in pattern:
         return b""
     head, position = "", 1
@@ -311,7 +311,7 @@ def _head(pattern: str) -> bytes:
 
 
 def _extractor() -> Callable[[str, list[str], int], Iterable[tuple[int, int]]]:
-    """A function that finds the words of a list which are near to one: their indexes and distances."""
+    """Return a function that finds the words of a list near a given word, with their indexes and distances."""
     try:
         from rapidfuzz.distance import Levenshtein
         from rapidfuzz.process import extract_iter

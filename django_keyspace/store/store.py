@@ -1,16 +1,16 @@
 """A store in one process: reads, writes and upkeep. ``handle.py`` opens and closes it.
 
-No user code runs inside a transaction, and none is handed out.
+No user code runs inside a transaction, and no transaction is handed to user code.
 
-:meth:`Store.write_many` is the orderer of an embedded store: it acquires the writer lock, decides the log time and what
-must be evicted, applies the operations in one transaction and commits.
+:meth:`Store.write_many` orders the writes of an embedded store: it acquires the writer lock, decides the log time and
+what must be evicted, applies the operations in one transaction and commits.
 
-**Interrupts.** An exception of a signal handler (Ctrl-C, a time limit) may come between any two steps. So whatever a block
-begins it also ends in its own ``try``, and once more in its ``except BaseException``: every end is safe to repeat.
+**Interrupts.** A signal handler (Ctrl-C, a time limit) can raise at any line. So each block cleans up inside its
+``try``, and again in ``except BaseException``. Every cleanup step is safe to repeat.
 
-**Reentrant writes.** A signal handler, a destructor or a logging filter may write in the middle of a write of its own thread.
-That inner write aborts the outer transaction, is applied and committed, and has its result. The outer one then starts over:
-operations are functions of what is stored, so they can be applied again.
+**Reentrant writes.** A signal handler, a destructor or a logging filter may write in the middle of a write of its own
+thread. The inner write aborts the outer transaction, commits its own, and returns its result. The outer write then
+starts over, which is safe because operations depend only on the stored data.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ from django_keyspace.store.write_transaction import WriteContext
 logger = logging.getLogger("django_keyspace.store")
 
 ATTEMPTS_MAX: Final = 40
-"""How often something is done again after trouble that passes, before it is given up."""
+"""The most attempts that a read or write makes after transient errors."""
 T = TypeVar("T")
 REFRESH_INTERVAL_MS: Final = 2000
 _FORK_WAIT_S: Final = 0.1
@@ -88,7 +88,10 @@ _NOT_DONE: Final[Any] = object()
 
 
 def _single_bytes(name: str, arguments: Sequence[Any]) -> int:
-    """Return the size of the value that a single-record write stores; more than any store's room for other writes."""
+    """Return the size of the value that a single-record write stores.
+
+    For other writes, return more than any store's room.
+    """
     if name == "once":
         name, arguments = arguments[4][0], arguments[4][1:]
     if name in _WITH_VALUE:
@@ -110,8 +113,8 @@ def _outcome(context: WriteContext, call: Call) -> Any:
 class Snapshot:
     """A state of the store that does not change while others write.
 
-    No user's code may run where it could hold one up: the map cannot grow and the process cannot be forked while a
-    transaction lives. Whoever has one for longer than a moment must look at :meth:`is_wanted_back`, and let go of it.
+    Do not run user code while holding one: the map cannot grow and the process cannot fork while a transaction is open.
+    Code that holds one for long must poll :meth:`is_wanted_back`, and release it when asked.
 
     Attributes:
         txn: LMDB's read transaction.
@@ -125,7 +128,7 @@ class Snapshot:
     gate: TransactionGate
 
     def is_wanted_back(self) -> bool:
-        """Return whether somebody waits for this transaction to end."""
+        """Return whether another thread is waiting for this transaction to end."""
         return self.gate.is_shut
 
 
@@ -140,7 +143,7 @@ class Store:
     """
 
     boot: str | None = None
-    """This boot of the machine, where the host is not to be asked."""
+    """Overrides the host's boot id."""
     keeps_history = False
     """Whether commits are noted in the environment's ``history``."""
     may_lose_descriptors = True
@@ -159,24 +162,25 @@ class Store:
         return self.options.lock_wait_ms / 1000
 
     def _reset(self) -> None:
-        """The state of a process that has not opened the store: a new one, or a forked child."""
+        """Reset to the state of a process that has not opened the store, as in a new process or a forked child."""
         self.folder = Folder(self.path, self.boot)
         self.gate = self.handle.gate
         self._active = self.gate.active
         self._disk_limit = DiskLimit(self.path, self.options.max_bytes)
-        self._floor_ms = 0  # the log clock as far as this process has seen it
-        self._reads: Reads = READS  # others while an operator watches the folder
+        self._floor_ms = 0  # the latest log time that this process has seen
+        self._reads: Reads = READS  # replaced by counting versions while an operator watches the folder
         self._admission = Admission(self.path, self.options, self.counters)
-        # LMDB's number of the next transaction, and the meta record.
+        # LMDB's id of the next transaction, and the meta record.
         self._last_commit: tuple[int, tuple[int, ...]] = (0, ())
         self._sessions: deduplication.Sessions = {}  # as of that commit
         # Reused by single writes, under the writer lock. None until a general write has found no flag in the meta record.
         self._plain_context: WriteContext | None = None
-        self._seen_clock = (0, 0)  # the log clock as this process last knew it, and the host's monotonic clock then
+        # The last log time that this process saw, and the host's monotonic clock at that time.
+        self._seen_clock = (0, 0)
         self._writer = WriterThread(self)
         self._maintenance = Maintenance(self)
-        self._next_refresh_ms = 0  # until then, reads take the wall clock for the log clock; 0 while the two differ
-        self._next_file_check_ms = 0  # when a read next looks whether the data file is still the one that lies there
+        self._next_refresh_ms = 0  # until then, reads use the wall clock as the log clock; 0 while the two differ
+        self._next_file_check_ms = 0  # when a read next checks whether the data file was replaced
 
     @property
     def _environment(self) -> Environment | None:
@@ -222,10 +226,10 @@ class Store:
     def _open_environment(self) -> Environment:
         return open_environment(self.folder, self.options, self.counters)
 
-    # ------------------------------------------------------------------------------------------------ trouble
+    # --- error recovery
 
     def _recover(self, error: lmdb.Error, lock: WriterLock | None = None) -> None:
-        """After an error of LMDB: make the next attempt possible, or raise what the error means.
+        """Handle an LMDB error: prepare for a retry, or raise the matching error of this package.
 
         Arguments:
             error: what LMDB raised; the transaction has ended.
@@ -244,7 +248,7 @@ class Store:
             if renew(environment):
                 self._close(close_lock=False)
         elif isinstance(error, RetiredFile | LostDescriptors | lmdb.MapResizedError):
-            # Where mapping sets the length of the file, that needs the writer lock, which opening takes.
+            # If mapping sets the file's length, resizing needs the writer lock, which reopening acquires.
             self._close(close_lock=lock is None)
         elif isinstance(error, lmdb.PanicError):
             # LMDB could not write a meta page. It refuses everything until the environment is opened again.
@@ -272,7 +276,10 @@ class Store:
             raise explain(error, self.path) from error
 
     def _make_room(self) -> bool:
-        """After the disk has refused a write: let the next attempt evict. Return False if there is no point in it."""
+        """Make room after the disk has refused a write, usually by having the retry evict.
+
+        Return False if that is futile.
+        """
         environment = self._environment
         if environment is None or self.options.replicated:
             return False
@@ -285,10 +292,10 @@ class Store:
         return limit_bytes is not None
 
     def fit_to_disk(self) -> bool:
-        """Keep the store below what its disk has room for: when it is opened, and from time to time.
+        """Adjust the store's limit to the free disk space. Called when the store is opened, and periodically.
 
         Returns:
-            True if that is more or less than before.
+            True if the limit has changed.
         """
         environment = self._environment
         if environment is None or self.options.replicated:
@@ -299,7 +306,10 @@ class Store:
         return limit_bytes is not None
 
     def _leave_damaged_file(self, error: lmdb.Error) -> None:
-        """Damage found while the store is in use: set the file aside under the writer lock, close, let the next one open."""
+        """Handle damage in an open store: set the file aside under the writer lock, and close.
+
+        The next call reopens it.
+        """
         lock = self._lock
         is_outer = lock is not None and not lock.is_mine()
 
@@ -315,7 +325,10 @@ class Store:
         self._close(close_lock=is_outer)
 
     def _with_lock(self, work: Callable[[], None]) -> None:
-        """Do something under the writer lock, which this thread may hold already; nothing if the store is closed."""
+        """Call a function under the writer lock, which this thread may already hold.
+
+        Does nothing if the store is closed.
+        """
         lock = self._lock
         if lock is None:
             return
@@ -328,7 +341,7 @@ class Store:
             lock.release()
         except LockClosed:
             pass
-        except BaseException:  # also one that a signal handler raises between two steps
+        except BaseException:  # including one that a signal handler raises
             lock.release()
             raise
 
@@ -342,7 +355,7 @@ class Store:
 
     @contextlib.contextmanager
     def _inside(self, what: str) -> Any:
-        """Stand inside the gate, with the environment, or None if the store is not open."""
+        """Enter the gate, and yield the environment, or None if the store is not open."""
         outer = self.gate.enter(what)
         try:
             yield self.handle.current
@@ -352,17 +365,17 @@ class Store:
             self.gate.leave(outer)
 
     def read_transaction(self, what: str, do: Callable[[Any, Environment], T]) -> T:
-        """Do something in a read transaction, and again after trouble that passes.
+        """Call a function in a read transaction, and retry after transient errors.
 
         Arguments:
-            what: its name, for those who wait for its end.
-            do: takes the transaction and its environment; short, and without effects.
+            what: describes the transaction to threads that wait for it.
+            do: takes the transaction and its environment. It must be short and have no side effects.
         Raises:
             StorageError: the store cannot be opened or read.
         """
         for attempt in range(ATTEMPTS_MAX):
             if attempt == ATTEMPTS_MAX // 2:
-                self._close()  # what does not pass may be damage, which shows when the store is opened
+                self._close()  # a persistent error may mean damage, which reopening detects
             environment = self._opened()
             outer, txn = self._active.get(get_ident()), None
             # A signal handler can raise at any line, so the cleanup is repeated in "except".
@@ -391,22 +404,22 @@ class Store:
 
     @property
     def last_used_ms(self) -> int:
-        """About when the store was last opened or written, by the log clock."""
+        """The approximate log time at which the store was last opened or written."""
         environment = self._environment
         return max(self._floor_ms, 0 if environment is None else environment.opened_ms)
 
     def file_number(self) -> int:
-        """Return what tells the data file that this process has open from any other of its filesystem; 0: it has none open."""
+        """Return the inode number of the data file that this process has open, or 0 if it has none open."""
         environment = self._environment
         return 0 if environment is None else environment.identity[1]
 
     def check_readers(self) -> int:
-        """Free the reader slots of processes that have died. The number of them."""
+        """Free the reader slots of processes that have died. Returns how many."""
         with self._inside("reader check") as environment:
             return int(environment.lmdb.reader_check()) if environment is not None else 0
 
     def reader_table(self) -> tuple[str, int]:
-        """The table of readers as LMDB prints it, and the number of the last commit."""
+        """Return the reader table as LMDB prints it, and the id of the last commit."""
         with self._inside("look at readers") as environment:
             if environment is None:
                 return "", 0
@@ -415,7 +428,7 @@ class Store:
     # ------------------------------------------------------------------------------------------------ writing
 
     def write(self, name: str, *arguments: Any, wait_s: float | None = None) -> Any:
-        """Do one writing operation in a transaction of its own.
+        """Apply one write operation in its own transaction.
 
         Arguments:
             name: a name of ``apply.WRITES``.
@@ -424,8 +437,8 @@ class Store:
         Returns:
             The operation's result.
         Raises:
-            LocalError: the state does not allow it.
-            LockTimeout, NoSpace, StorageError: it could not be done. Nothing was changed.
+            LocalError: the stored data does not allow the operation.
+            LockTimeout, NoSpace, StorageError: the write failed. Nothing was changed.
         """
         result = self._write_one(name, arguments)
         if result is _NOT_DONE:
@@ -435,7 +448,7 @@ class Store:
         return result
 
     def write_many(self, calls: Sequence[Call], *, wait_s: float | None = None) -> list[Any]:
-        """Do several operations, in order and each on its own, in one transaction.
+        """Apply several operations in order, in one transaction. Each succeeds or fails independently.
 
         Arguments:
             calls: operations, already checked.
@@ -443,14 +456,14 @@ class Store:
         Returns:
             The result of each, or the :class:`KeyspaceError` of those that failed.
         Raises:
-            LockTimeout, StorageError: nothing of it was done.
+            LockTimeout, StorageError: no operation was applied.
         """
         if len(calls) == 1 and (result := self._write_one(calls[0][0], calls[0][1:])) is not _NOT_DONE:
             return [result]
         return self._write_calls(calls, self._lock_wait_s if wait_s is None else wait_s)
 
     def _write_one(self, name: str, arguments: Sequence[Any]) -> Any:
-        """Fast path: apply a single-record write that needs no wait for the lock and no look at the fill.
+        """Fast path: apply a single-record write if the lock is free and the store's size need not be checked.
 
         Returns:
             The operation's result or error; ``_NOT_DONE`` if nothing was changed and :meth:`_write_calls` has to do it.
@@ -523,9 +536,9 @@ class Store:
         return result
 
     def _write_calls(self, calls: Sequence[Call], wait_s: float, held: WriterLock | None = None) -> list[Any]:
-        """Do :meth:`write_many`, with all waits and retries."""
+        """Implement :meth:`write_many`, with all waits and retries."""
         if self.handle.pid != process_id() and held is None:
-            self._opened()  # opening the store does not make the first write a slow one
+            self._opened()  # open first, so that opening does not count as a slow write
         began_s = monotonic()
         results = self._write(lambda environment: self._transact(environment, calls), wait_s, held)
         if self._reads is not READS:
@@ -535,7 +548,7 @@ class Store:
         return results
 
     def _write(self, run: Callable[[Environment], T], wait_s: float, held: WriterLock | None = None) -> T:
-        """The write loop: lock, enter the gate, run, clean up, and retry after an error that passes.
+        """The write loop: lock, enter the gate, run, clean up, and retry after a transient error.
 
         A reentrant call takes the lock over from the outer call of its thread, which starts over afterwards.
 
@@ -597,10 +610,10 @@ class Store:
             return _NOT_DONE
 
     def _clean_up(self, lock: WriterLock, outer: str | None) -> None:
-        """After an exception in a write: leave no transaction, no pin and no announcement."""
+        """Clean up after an exception in a write: abort the transaction, remove the pin and leave the gate."""
         if lock.is_mine():
             self._sessions, self._plain_context = {}, None  # both may hold changes of a transaction that was aborted
-            self.handle.cancel_copies()  # an abort waits for their end
+            self.handle.cancel_copies()  # an abort would wait for running copies
             lock.abort()
             if (environment := self._environment) is not None:
                 environment.readers.unpin()
@@ -617,7 +630,7 @@ class Store:
         return txn, lock
 
     def _transact(self, environment: Environment, calls: Sequence[Call]) -> list[Any]:
-        """Do operations in one transaction, after any others that make room for them."""
+        """Apply operations in one transaction, after any eviction transactions that make room for them."""
         while True:
             commits = self.counters.commits
             results = self._in_transaction(environment, self._apply, calls)
@@ -629,7 +642,7 @@ class Store:
         """Call ``work(context, *arguments)`` in a write transaction, and commit. For use within :meth:`_write`."""
         txn, lock = self._begin_write(environment)
         txn_id = txn.id()
-        # What this process wrote last is still there if no other process has committed since.
+        # The cached meta record is still current if no other process has committed since.
         expected_id, meta = self._last_commit
         if expected_id != txn_id:
             meta = unpack_meta(txn.get(META_KEY))
@@ -642,7 +655,7 @@ class Store:
             self._plain_context = WriteContext(None, environment, 0, 0, False)
         log_ms, boot_ms, now_ms = clock.log_time(log_ms, boot_ms)
         if log_ms < self._floor_ms:
-            # What a reader here saw expire must not come back.
+            # Records that a reader in this process saw expire must not reappear.
             log_ms, now_ms = self._floor_ms, self._floor_ms if now_ms == log_ms else now_ms
         context = WriteContext(txn, environment, now_ms, revision + 1, flags & META_OVERLAY != 0)
         if expected_id == txn_id:
@@ -687,7 +700,8 @@ class Store:
         environment.readers.unpin()
         checkpoints = environment.checkpoints
         if checkpoints.is_urgent:
-            with contextlib.suppress(lmdb.Error, StorageError):  # logged; the write is done and must not run again
+            # Already logged; the write is committed and must not run again.
+            with contextlib.suppress(lmdb.Error, StorageError):
                 checkpoints.catch_up()
         elif checkpoints.is_due:
             checkpoints.is_due = False
@@ -696,13 +710,14 @@ class Store:
     def _commit(
         self, context: WriteContext, txn_id: int, version: int, flags: int, boot_ms: int, log_ms: int | None = None
     ) -> None:
-        """Put what stands for a transaction as a whole, commit it, and remember it.
+        """Write the meta record and other per-transaction state, commit, and cache that state.
 
         Arguments:
             context: the transaction, at the revision and the log time that the store has after it.
-            txn_id: its number.
-            version, flags, boot_ms: of the meta record: format, flags before it, and the host's monotonic clock.
-            log_ms: the log clock, if the transaction runs at another time.
+            txn_id: LMDB's id of the transaction.
+            version, flags, boot_ms: for the meta record: the format, the previous flags, and the host's monotonic
+                clock.
+            log_ms: the log clock, if it differs from the transaction's time.
         """
         txn = context.txn
         if log_ms is None:
@@ -729,7 +744,7 @@ class Store:
         else:
             txn.commit()
         self._sessions = context.sessions
-        # After the sessions: what a reentrant call finds between the two is not taken for current.
+        # Set this after the sessions, so that a reentrant call between the two does not treat them as current.
         self._last_commit = txn_id + 1, meta
         self._floor_ms = log_ms
         self._admission.room_bytes -= context.written_bytes
@@ -738,7 +753,7 @@ class Store:
             context.store.history.note(log_ms, context.revision)
 
     def _note_kept_records(self, context: WriteContext, flags: int) -> None:
-        """Before a commit: the state file must know that the store holds records which must not be dropped."""
+        """Before a commit, record in the state file that the store holds non-evictable records."""
         if any(context.kept.values()):
             keeps = context.store.change_kept_records(context.txn, context.kept)
             if keeps and not self.folder.state.keeps_records:
@@ -755,13 +770,12 @@ class Store:
         return lock is not None and lock.is_mine()
 
     def exclusive(self, wait_s: float) -> ExclusiveWrites:
-        """Hold the writer lock for as long as a ``with`` block runs: nobody else writes. Gives what takes the place of
-        :meth:`write_many` meanwhile.
+        """Hold the writer lock during a ``with`` block, which gets a replacement for :meth:`write_many`.
 
         Arguments:
             wait_s: how long to wait for the lock.
         Raises:
-            LockTimeout, StorageError: it could not be had.
+            LockTimeout, StorageError: the lock could not be acquired.
         """
         return ExclusiveWrites(self, wait_s)
 
@@ -807,7 +821,8 @@ class Store:
             txn, lock = self._begin_write(environment)
             environment.checkpoints.catch_up()
             meta = environment.read_meta(txn)
-            # The commit also outdates the checkpoints' stamp. A clean store needs none, and a power cut could tear it.
+            # The commit also invalidates the checkpoints' stamp. A clean store needs none, and a power cut could tear
+            # it.
             if not (trusts_state and meta.flags & flag and self.folder.refresh().clean):
                 environment.write_meta(txn, meta._replace(flags=meta.flags | flag))
             txn.commit()
@@ -823,7 +838,7 @@ class Store:
     # ------------------------------------------------------------------------------------------------ reading
 
     def read(self, name: str, *arguments: Any) -> Any:
-        """Do one reading operation.
+        """Run one read operation.
 
         Arguments:
             name: a name of ``queries.READS``.
@@ -833,13 +848,13 @@ class Store:
         Raises:
             StorageError: the store cannot be opened or read.
         """
-        # The hot path: a flag, a process id, one transaction. Every call here was measured.
+        # Fast path: one flag, one process id check, one transaction. Every call here was measured.
         now_ms = time_ns() // 1_000_000
         if not self._floor_ms <= now_ms < self._next_refresh_ms:
             now_ms = self._refresh_clock()
         ident = get_ident()
         active, handle = self._active, self.handle
-        if ident in active:  # a call in the middle of another one of this thread, which stays announced
+        if ident in active:  # a reentrant call: the outer call stays registered
             return self._read_slowly(name, arguments)
         txn = None
         # A signal handler can raise at any line, so the cleanup is repeated in "except".
@@ -868,15 +883,15 @@ class Store:
         )
 
     def _refresh_clock(self) -> int:
-        """Look whether the data file is still the one that lies there, and return the time by which records expire.
+        """Check whether the data file was replaced, and return the time by which records expire.
 
-        Reads come here every two seconds. While the wall clock differs from the log clock, each of them does.
+        Reads call this every two seconds, or every time while the wall clock differs from the log clock.
         """
         if self.handle.current is None:
-            return 0  # the read will find that out
+            return 0  # the read itself will detect this
         log_ms, boot_ms, now_ms = clock.log_time(*self._seen_clock)
         if boot_ms >= self._next_file_check_ms:
-            # Half the interval: the wall clock, by which reads come here, may have run a little faster.
+            # Half the interval, because the wall clock, which schedules these calls, may run slightly faster.
             self._next_file_check_ms = boot_ms + REFRESH_INTERVAL_MS // 2
             environment = self._environment
             if not self.reopen_if_replaced() and environment is not None:
@@ -900,11 +915,11 @@ class Store:
         self._reads = reads_for(self.path, self._reads)
 
     def _now(self, txn: Any) -> int:
-        """The time by which a reading transaction hides what has expired."""
+        """Return the time by which records expire in a read transaction."""
         return self._log_now(txn)
 
     def _log_now(self, txn: Any) -> int:
-        """The log clock as the store has it, or the time that a test has frozen."""
+        """Return the store's log clock, or the fake time if a test has frozen it."""
         environment = self._environment
         if environment is None:
             return clock.wall_ms()
@@ -914,11 +929,11 @@ class Store:
             return now_ms
         if log_ms > self._floor_ms:
             self._seen_clock = log_ms, boot_ms
-            self._floor_ms = log_ms  # what has expired here must not come back
+            self._floor_ms = log_ms  # records that have expired here must not reappear
         return self._floor_ms
 
     def submit(self, calls: Sequence[Call], done: Done) -> None:
-        """Hand operations to the writer thread, which commits whatever has come together in one transaction.
+        """Queue operations for the writer thread, which commits everything that is queued in one transaction.
 
         Arguments:
             calls: operations, already checked.
@@ -932,7 +947,7 @@ class Store:
 
     @contextlib.contextmanager
     def snapshot(self) -> Iterator[Snapshot]:
-        """A read transaction for as long as the block runs. For the package's own code only: see :class:`Snapshot`.
+        """Hold a read transaction during a ``with`` block. For internal use only: see :class:`Snapshot`.
 
         Raises:
             StorageError: the store cannot be opened or read.
@@ -965,7 +980,7 @@ class Store:
     # ------------------------------------------------------------------------------------------------ upkeep
 
     def sync(self) -> None:
-        """Bring every commit so far to the disk, and move the checkpoint there if the store has one."""
+        """Sync all commits to disk, and advance the checkpoint if the store has one."""
         with self._inside("sync") as environment:
             if environment is None:
                 return
@@ -978,7 +993,7 @@ class Store:
         """Move the checkpoint to the last commit, if the store has one that is behind. Needs no writer lock.
 
         Arguments:
-            only_abandoned: leave a checkpoint alone that has moved since the last such call.
+            only_abandoned: do nothing if the checkpoint has moved since the last such call.
         """
         if not self.is_open or self.folder.refresh().clean is not None:
             return
@@ -1022,7 +1037,7 @@ class Store:
         return self.recover_slice(max(records_max // 10, 1))
 
     def mark_clean(self, wait_s: float | None = None) -> None:
-        """Sync, and say in the state file that nothing is unsynced.
+        """Sync, and record in the state file that all writes are synced.
 
         Arguments:
             wait_s: how long to wait for the writer lock; default: the option ``lock_wait_ms``.
@@ -1035,23 +1050,26 @@ class Store:
         exit_guard.forget(self)
 
     def retire(self) -> None:
-        """Say in the store, durably, that another one has taken its place. Those who read it beside this process look there."""
+        """Record durably in the store that it was replaced, so that other processes that read it notice."""
         self._opened()
         self._set_flag(META_RETIRED)
 
     @property
     def oldest_reader_s(self) -> float:
-        """For how long somebody has held an old state of the store, in seconds; 0: nobody does."""
+        """The age of the oldest read transaction in any process, in seconds; 0 if there is none."""
         return self._maintenance.readers.oldest_s
 
     def copy(self, read: Callable[[Any], Any] = lambda transaction: None) -> StoreCopy:
-        """A copy of the store as it is now, while others go on using it. See :class:`StoreCopy`."""
+        """Return a copy of the store's current state. The store stays in use meanwhile. See :class:`StoreCopy`."""
         return StoreCopy(self, read)
 
     def sweep_is_due(self) -> bool:
-        """Whether the deadline index begins with an entry whose whole bucket is over, or a name's deadline is. Writes nothing."""
+        """Return whether the first bucket of the deadline index has fully passed, or a key's own expiry has.
+
+        Writes nothing.
+        """
         if clock.is_frozen():
-            return False  # a test in the year 2040 must not delete what is there today
+            return False  # a test that fakes the year 2040 must not delete today's records
         with self._inside("look for due records") as environment:
             if environment is None:
                 return False
@@ -1059,7 +1077,7 @@ class Store:
                 return expiry.is_sweep_due(WriteContext(txn, environment, self._now(txn), 0))
 
     def is_filling(self) -> bool:
-        """Return whether the data has taken an eighth of ``max_bytes``, as far as this process knows. Looks at nothing."""
+        """Return whether the data has reached an eighth of ``max_bytes``, as last measured. Reads nothing."""
         environment = self._environment
         return environment is not None and environment.usage.scores is not None
 
@@ -1068,7 +1086,7 @@ class Store:
         return self.read_transaction("clock", lambda txn, _: self._now(txn))
 
     def due_sessions(self, most: int) -> list[bytes]:
-        """Ids of clients' sessions that have ended, at most so many. Writes nothing."""
+        """Return the ids of up to ``most`` expired client sessions. Writes nothing."""
         with self._inside("look for sessions") as environment:
             if environment is None:
                 return []
@@ -1076,14 +1094,14 @@ class Store:
                 return deduplication.due(txn, environment, self._now(txn), most)
 
     def before_fork(self) -> dict[int, str]:
-        """End this store's threads and hold transactions back until :meth:`after_fork_in_parent`.
+        """Stop this store's threads, and block transactions until :meth:`after_fork_in_parent`.
 
         Returns:
-            What still runs after a bounded wait, by thread id.
+            The transactions that still run after a bounded wait, by thread id.
         """
-        self._writer.stop()  # first: what it commits may start the other thread
+        self._writer.stop()  # first, because its commits may start the maintenance thread
         was_running = self._maintenance.is_running
-        self._maintenance.stop()  # the next call starts it again: threads must not be there before the hooks are over
+        self._maintenance.stop()  # the next call restarts it; no thread may run until the fork hooks have finished
         is_unsynced = self in exit_guard.stores or (was_running and not self.folder.state.clean)
         if is_unsynced and self.is_open and self.counters.commits and self.options.durability == "interval":
             self._sync_finally(_FORK_WAIT_S)  # the parent may never write again

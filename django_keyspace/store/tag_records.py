@@ -36,7 +36,7 @@ RESERVED_PREFIX: Final = b"\xfftags:"
 LOG_KEY: Final = RESERVED_PREFIX + b"log"
 """The latest invalidations in a database."""
 UNCOUNTED_KEY: Final = RESERVED_PREFIX
-"""Has no record. A ``get_many`` that ends with a reserved key is left out of the hit ratio."""
+"""This key has no record. A ``get_many`` that ends with a reserved key is left out of the hit ratio."""
 TAG_PREFIX: Final = RESERVED_PREFIX + b"t"
 PLACEHOLDER: Final = int(Tag.PLACEHOLDER)
 CHECK_TAGS: Final = b"\xff"
@@ -125,4 +125,4 @@ def _digest(tag_records: Sequence[bytes]) -> bytes:
 
 
 OUTDATED: Final = tagged_value((int(Tag.BYTES), 0, b""), (), ())
-"""Takes the place of a value whose tags were invalidated while it was computed. It is never current."""
+"""Replaces a value whose tags were invalidated while it was computed. It is never current."""

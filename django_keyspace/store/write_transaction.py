@@ -22,7 +22,7 @@ _PAGED = int(Flag.PAGED)
 
 
 class WriteContext:
-    """One write transaction: where operations are applied, and what they have in common.
+    """One write transaction, and the state that its operations share.
 
     Attributes:
         txn: the LMDB transaction.
@@ -34,10 +34,10 @@ class WriteContext:
         touched: about how many records were written or deleted, for the budget between checkpoints.
         needs_checkpoint: a power cut must not undo this transaction: see ``sequences.py``.
         kept: change of the number of records that are not evictable, by database.
-        has_overlay: whether names may have deadlines of their own; otherwise nothing looks for them.
-        sessions: clients' sessions as they are now, those that were looked at.
-        used_sessions: those of them whose record is to be put before the commit.
-        evictor: chooses what is culled before a write, where no log has to hold it.
+        has_overlay: whether keys may have expiries of their own; otherwise the overlay is skipped.
+        sessions: the current state of the client sessions that were read.
+        used_sessions: the sessions whose records must be written before the commit.
+        evictor: chooses what a ``cull`` deletes, in a store without a log.
     """
 
     __slots__ = (
@@ -72,7 +72,7 @@ class WriteContext:
         self.evictor: Evictor | None = None
 
     def find(self, database: int, key: bytes) -> tuple[bytes | None, bytes | None]:
-        """``(stored, live)``: the record as it lies there, and the same unless it is expired."""
+        """Return ``(stored, live)``: the stored record, and the same record or None if it has expired."""
         stored = self.txn.get(key, None, self.databases[database])
         if stored is None:
             return None, None
@@ -84,7 +84,7 @@ class WriteContext:
         return stored, stored
 
     def deadline(self, expire: Expire) -> int:
-        """The deadline that an ``expire`` argument stands for, 0 for none. ``KEEP`` is the caller's business."""
+        """Return the deadline for an ``expire`` argument, 0 for none. The caller handles ``KEEP``."""
         if expire is None:
             return 0
         if isinstance(expire, int):
@@ -92,7 +92,7 @@ class WriteContext:
         return max(int(expire[1]), 1)
 
     def own_deadline(self, database: int, key: bytes, live: bytes | None) -> int:
-        """The deadline that the live record under a key has of its own, 0 for none or without a record."""
+        """Return a live record's own deadline, ignoring its key's expiry; 0 if it has none or there is no record."""
         if live is None:
             return 0
         if self.has_overlay:
@@ -100,11 +100,11 @@ class WriteContext:
         return int(deadline_of(live)[0])
 
     def new_deadline(self, expire: Expire, database: int, key: bytes, live: bytes | None) -> int:
-        """The deadline for what a ``set`` operation writes over ``live``: that of its argument, or the old one for ``KEEP``."""
+        """Return the deadline for a write that replaces ``live``: the one given, or the old one for ``KEEP``."""
         return self.own_deadline(database, key, live) if isinstance(expire, str) else self.deadline(expire)
 
     def kept_deadline(self, expire: Any, database: int, key: bytes, live: bytes | None) -> int:
-        """The deadline for what a ``keep`` operation writes over ``live``: the old one, unless the argument sets another."""
+        """Return the deadline for a write that modifies ``live``: the old one, unless ``expire`` sets another."""
         if isinstance(expire, (list, tuple)) and expire[0] == "set":
             return self.deadline(expire[1])
         if live is not None or expire == KEEP:
@@ -114,14 +114,14 @@ class WriteContext:
     def put(
         self, database: int, key: bytes, tag: int, flags: int, payload: bytes, deadline_ms: int, stored: bytes | None
     ) -> None:
-        """Write a record over ``stored``, what lies there now. With a deadline in the past: only delete that."""
+        """Write a record over ``stored``, the existing one. If the deadline has passed, only delete ``stored``."""
         if deadline_ms and deadline_ms <= self.log_time_ms:
             if stored is not None:
                 self.drop(database, key, stored)
             return
         if self.has_overlay:
             flags, deadline_ms = expiry_by_name.fold(self, database, key, flags, deadline_ms)
-        # What replace() does for most overwrites, without the call: the same kind of record, an early entry in the index.
+        # Fast path: inlines replace() for the usual overwrite, with the same kind of record and an early index entry.
         old_flags, bucket = flags_and_bucket(stored) if stored is not None else (0, 0)
         if old_flags >= _PAGED and stored is not None and not (flags & _PAGED and stored[HEADER_BYTES:] == payload):
             pages.free_record(self, database, key, stored)
@@ -138,7 +138,7 @@ class WriteContext:
             self.store.usage.note(database, key)
 
     def replace(self, database: int, key: bytes, flags: int, deadline_ms: int, stored: bytes | None) -> int:
-        """Account for a record that is about to be written over ``stored``. The bucket for its header."""
+        """Account for a record that is about to be written over ``stored``. Returns its header's bucket."""
         self.changed = True
         bucket = 0
         if stored is not None:
@@ -148,7 +148,7 @@ class WriteContext:
         elif not flags & _EVICTABLE:
             self.count_kept(database, 1)
         if deadline_ms and 0 < bucket <= (deadline_ms >> BUCKET_SHIFT) + 1:
-            return bucket  # the usual overwrite: the index leads here early enough
+            return bucket  # the usual overwrite: the existing index entry is early enough
         if bucket:
             expiry.forget(self, database, key, bucket)
         return expiry.index_deadline(self, database, key, deadline_ms) if deadline_ms else 0
@@ -159,7 +159,7 @@ class WriteContext:
         self.txn.delete(key, db=self.databases[database])
 
     def account_drop(self, database: int, key: bytes, stored: bytes) -> None:
-        """Account for a record that is being deleted: its entry in the deadline index and its pages go with it."""
+        """Account for a record that is being deleted, and delete its deadline index entry and its pages."""
         flags, bucket = flags_and_bucket(stored)
         if not flags & _EVICTABLE:
             self.count_kept(database, -1)
@@ -171,5 +171,5 @@ class WriteContext:
         self.changed = True
 
     def count_kept(self, database: int, change: int) -> None:
-        """Note that records which must not be evicted came or went."""
+        """Record a change in the number of non-evictable records."""
         self.kept[database] = self.kept.get(database, 0) + change

@@ -19,7 +19,10 @@ Payload = bytes | memoryview
 _ENTRY_BYTES: Final = 700
 """The Python objects of an entry, without their data."""
 _ADMISSION_INTERVAL: Final = 31
-"""A full cache takes one of this many records: popular ones soon get in, while a scan displaces little and costs little."""
+"""A full cache admits one record in this many.
+
+Popular ones soon get in, while a scan displaces little and costs little.
+"""
 
 
 class ReadCache:
@@ -54,7 +57,7 @@ class ReadCache:
 
     def forget(self, owner: object) -> None:
         """Drop all entries of an owner."""
-        for address in list(dict.keys(self._entries)):  # in one step, unlike the iterator of an OrderedDict
+        for address in list(dict.keys(self._entries)):  # atomic, unlike iterating over an OrderedDict
             if address[0] is owner:
                 self.discard(address)
 

@@ -70,7 +70,7 @@ def incoming_bytes(name: str, words: Sequence[bytes]) -> int:
 
 
 def reply_bytes(txn: Any, store: Environment, call: Call) -> int:
-    """Return the size of the members that either operation would return now. Changes nothing."""
+    """Return the size of the members that a collection read or write would return now. Changes nothing."""
     _, database, name, words, seed = call[:5]
     if name not in _RETURN_MEMBERS and call[0] == "collection_write":
         return 0

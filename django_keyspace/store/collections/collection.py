@@ -46,7 +46,7 @@ _KEPT_FLAGS: Final = int(Flag.EVICTABLE)
 _ITEM_BYTES: Final = 16
 """Counted for each item of a reply besides its length."""
 _PAGES_ALWAYS_READ: Final = 16
-"""A command on one member reads no more, and works whatever the size of values."""
+"""A command on one member never needs more pages than this, so it works with values of any size."""
 
 
 def length_of(record: bytes) -> int:
@@ -95,7 +95,7 @@ class Scope:
 
     Arguments:
         now_ms: the time by which keys expire.
-        seed: of the command's random choices.
+        seed: the seed for the command's random choices.
     """
 
     _items = _reply_bytes = _pages = _page_bytes = _visited = 0
@@ -193,7 +193,8 @@ class Scope:
     def draw(self, size: int, count: int) -> Iterator[int]:
         """Yield random positions below ``size``: ``count`` different ones, or any ``-count`` if that is negative.
 
-        The module ``random`` may change between versions of Python, and all members of a cluster must draw the same.
+        The module ``random`` may change between versions of Python, and all members of a cluster must draw the same
+        positions.
         """
         draws = 0 if not size else -count if count < 0 else min(count, size)
         if draws > MEMBERS_PER_CALL_MAX:

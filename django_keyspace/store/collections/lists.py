@@ -118,7 +118,7 @@ def lrem(scope: Scope, words: Words) -> int:
     most = MEMBERS_VISITED_MAX + 1
     positions = sorted(islice(_positions(items, words[2], count < 0), min(abs(count) or most, most)), reverse=True)
     scope.visit(len(positions))
-    for _, group in groupby(enumerate(positions), sum):  # neighbours go together
+    for _, group in groupby(enumerate(positions), sum):  # delete adjacent items together
         run = [position for _, position in group]
         _cut(items, run[-1], run[0] + 1)
     return len(positions)

@@ -1,13 +1,14 @@
-"""Where the pages of large collections lie, and which key owns them.
+"""Stores the pages of large collections, and tracks which key owns them.
 
-They share the table of the deadline index, behind all its entries. Every store has that table, and earlier releases copy it,
-count it towards ``max_bytes`` and skip these rows, so no store needs a migration::
+They share the table of the deadline index, after all its entries. Every store has that table, and earlier releases copy
+it, count it towards ``max_bytes`` and skip these rows, so no store needs a migration::
 
     ff ff ff ff ff fe, database (2 bytes), id (8 bytes)                    ->  the key that owns the pages
     ff ff ff ff ff ff, database (2 bytes), id (8 bytes), number (8 bytes)  ->  CRC-32, and a node of ``tree.py``
 
-A record with :attr:`Flag.PAGED` names the id in its payload. It counts only under the key of the owner row: an earlier release
-may have copied it without its pages. Such a release may also delete the record alone; :class:`LostPages` finds what is left.
+A record with :attr:`Flag.PAGED` names the id in its payload. It is valid only under the key in the owner row, because
+an earlier release may have copied it without its pages. Such a release may also delete the record alone;
+:class:`LostPages` finds the orphaned pages.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ def owns(txn: Any, store: Environment, database: int, key: bytes, record: bytes)
 
 
 def unused_id(context: WriteContext, database: int, key: bytes) -> bytes:
-    """Return an id for new pages. It is a hash, so that a record from another store cannot lead to them."""
+    """Return an id for new pages. It is a hash, so that a record from another store cannot refer to them."""
     candidate = b"%d %d " % (context.revision, context.log_time_ms) + key
     while True:
         candidate = blake2b(candidate, digest_size=ID_BYTES).digest()
@@ -63,7 +64,7 @@ def unused_id(context: WriteContext, database: int, key: bytes) -> bytes:
 
 
 def set_owner(context: WriteContext, database: int, collection_id: bytes, key: bytes) -> None:
-    """Give the pages of an id to a key."""
+    """Record a key as the owner of an id's pages."""
     context.txn.put(OWNERS + address_of(database, collection_id), key, db=context.store.deadlines)
 
 
@@ -105,7 +106,7 @@ def is_lost(txn: Any, store: Environment, database: int, key: bytes, collection_
 
 
 class LostPages:
-    """Looks for pages without a record, a portion of the store's collections at a time."""
+    """Finds orphaned pages, checking a batch of the store's collections at a time."""
 
     _OWNERS_PER_SCAN: Final = 250
     _FOUND_MAX: Final = 50

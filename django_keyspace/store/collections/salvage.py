@@ -27,7 +27,7 @@ class SalvagedCollections:
         return bool(self._keys)
 
     def note(self, database: int, key: bytes, record: bytes) -> None:
-        """Note a record that the new store has."""
+        """Note a record that was copied to the new store."""
         if record[1] & Flag.PAGED:
             self._keys[pages.address_of(database, pages.id_of(record)) + key] = database, key
 
@@ -39,7 +39,7 @@ class SalvagedCollections:
                 yield row, data
 
     def settle(self, context: WriteContext) -> int:
-        """Give whole collections their pages, and delete the others. Returns how many records were deleted."""
+        """Attach complete collections to their pages, and delete the others. Returns the number of deleted records."""
         dropped, owned = 0, set()
         for name, (database, key) in self._keys.items():
             address = name[: pages.ADDRESS_BYTES]
@@ -59,7 +59,7 @@ class SalvagedCollections:
 
 
 def _is_whole(context: WriteContext, address: bytes, record: bytes) -> bool:
-    """Return whether all pages are there and fit together. After a power cut, they may be from different times."""
+    """Return whether all pages exist and are consistent. After a power cut, they may come from different commits."""
     sizes: dict[int, int] = {}
 
     def leaves(node: Node, count: int, low: bytes, high: bytes | None) -> Iterator[Node]:

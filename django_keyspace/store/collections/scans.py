@@ -1,7 +1,7 @@
 """Reads collections in parts: ``HSCAN``, ``SSCAN``, ``ZSCAN`` and ``portion``.
 
-A cursor is the key at which to continue, written as a decimal number. So a scan keeps no state, works on any node, and returns
-each member that stays exactly once.
+A cursor is the key at which to continue, written as a decimal number. So a scan keeps no state, works on any node, and
+returns a member exactly once if it exists throughout the scan.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def scan(tag: int, scope: Scope, words: Sequence[bytes]) -> list[Any]:
             matches = Pattern(words[at + 1]).matches
         elif option != b"count" or (count := integer_of(words[at + 1])) < 1:
             raise syntax_error()
-    # As in Redis, a small collection comes whole.
+    # As in Redis, a small collection is returned in one reply.
     count = min(count, 10 * PAGE_ROWS_MAX) if collection.has_pages else collection.length
     cursor, rows = _part(scope, collection, collection.tree.rank(start_key), count)
     return [cursor, [word for row in rows if matches is None or matches(row[0]) for word in row]]

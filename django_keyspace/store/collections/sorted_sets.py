@@ -30,7 +30,7 @@ Span = tuple[int, int]
 
 
 def sort_key(score: float, after: int = 0) -> bytes:
-    """Return the bytes that stand for a score; with ``after`` 1, those that follow all its members."""
+    """Return the sortable bytes of a score. With ``after`` 1, they sort after all members with that score."""
     bits = int.from_bytes(_DOUBLE.pack(score))
     return ((bits ^ (_ALL_BITS if bits & _SIGN else _SIGN)) + after).to_bytes(_SCORE_BYTES)
 
@@ -140,7 +140,7 @@ def _read(scope: Scope, members: Collection, span: Span, backward: bool, with_sc
 
 
 def zrange(find: _Finder | None, backward: bool | None, scope: Scope, words: Words) -> list[Any]:
-    """Run any command that reads a range. ``find`` and ``backward`` are None where options choose them."""
+    """Run any command that reads a range. ``find`` and ``backward`` are None if the command's options decide them."""
     with_scores, offset, count, at = False, 0, -1, 3
     while at < len(words):
         option, at = words[at].lower(), at + 1

@@ -35,7 +35,10 @@ _Piece = tuple[bytes, int, bytes]
 
 _DECODED_MAX: Final = 256
 _decoded: Final[dict[bytes, Node]] = {}
-"""Roots and branches by their bytes: most commands need the same ones. Only copies of them are changed."""
+"""Cache of decoded roots and branches by their bytes, since most commands need the same ones.
+
+Commands change copies.
+"""
 
 
 def _decode(packed: bytes, is_root: bool = False) -> Node:
@@ -63,13 +66,13 @@ class Pages:
 
     Arguments:
         read: returns the bytes of a stored page. Its second argument is False if the page is only being freed.
-        next_number: of the next new page.
-        size_bytes: of all pages.
+        next_number: the number of the next new page.
+        size_bytes: the total size of the pages.
 
     Attributes:
         nodes: the pages that were read, by number.
         branches: the bytes of the branches among them.
-        dirty: the numbers of those that were changed and are not packed yet.
+        dirty: the numbers of the pages that were changed and are not packed yet.
         writes: the new bytes of pages, or None for freed ones.
     """
 
@@ -124,7 +127,7 @@ class Pages:
 class Tree:
     """A sequence of entries. If they are sorted by key, the methods that take a key work too.
 
-    Without values, an entry's key stands for its value.
+    In a tree without values, an entry's key is returned as its value.
     """
 
     __slots__ = ("_is_sorted", "_pages", "_root", "_stored_root")
@@ -242,7 +245,10 @@ class Tree:
                 self._note([(node, at)], low - high)
 
     def _seek(self, position: int) -> tuple[Node, int, list[tuple[Node, int]]]:
-        """Return the leaf with a position, the place in that leaf, and the way to it. The end is in the last leaf."""
+        """Return the leaf that holds a position, the index in it, and the path to it.
+
+        The end position is in the last leaf.
+        """
         node, path = self._root, []
         while len(node) == _BRANCH:
             at = 0
@@ -330,7 +336,7 @@ class Tree:
 
 
 def separator_between(low: bytes, high: bytes) -> bytes:
-    """Return the shortest beginning of ``high`` that sorts after ``low``."""
+    """Return the shortest prefix of ``high`` that sorts after ``low``."""
     return high[: len(commonprefix((low, high))) + 1]  # noqa: RUF071
 
 

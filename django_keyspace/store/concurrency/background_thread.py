@@ -21,7 +21,7 @@ class BackgroundThread:
     """Base class of jobs that are done on a thread of their own.
 
     Arguments:
-        name: of the thread.
+        name: the thread's name.
 
     Attributes:
         is_running: whether the thread is running.
@@ -34,8 +34,8 @@ class BackgroundThread:
         self._turn = threading.Lock()  # held by the running thread; never waited for
         self._asleep = threading.Lock()  # released to wake the thread
         self._asleep.acquire()
-        self._started: threading.Thread | None = None  # the last one
-        self._thread: threading.Thread | None = None  # the running one
+        self._started: threading.Thread | None = None  # the most recently started thread
+        self._thread: threading.Thread | None = None  # the running thread
 
     def work(self) -> None:
         """Do the job until :attr:`is_stopping`."""
@@ -75,11 +75,11 @@ class BackgroundThread:
             _await_exit(thread.native_id)
 
     def sleep(self, wait_s: float) -> bool:
-        """Let the thread wait for some time, or until :meth:`wake`. Return True if it was woken."""
+        """Put the thread to sleep until the time is up or :meth:`wake` is called. Return True if it was woken."""
         return self._asleep.acquire(timeout=wait_s)
 
     def wake(self) -> None:
-        """End the thread's :meth:`sleep`, or its next one."""
+        """Interrupt the thread's current or next :meth:`sleep`."""
         with contextlib.suppress(RuntimeError):  # it was woken already
             self._asleep.release()
 

@@ -1,4 +1,4 @@
-"""The writer lock held over several transactions, for scripts that keep losing conflicts."""
+"""Holds the writer lock across several transactions, for scripts that keep losing conflicts."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ _set_handler: Final = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int, ctypes.c_
 
 
 class ExitGuard(BackgroundThread):
-    """Watches over the stores that this process has written since they were last clean.
+    """Tracks the stores that this process has written to since they were last clean.
 
     Attributes:
         stores: those stores.
@@ -62,7 +62,7 @@ class ExitGuard(BackgroundThread):
         self.stores: set[Store] = set()
         self._pid = os.getpid()
         self._pipe: dict[int, Identity | None] = {}  # the reading end, then the writing end
-        self._handler = 0  # faulthandler's, while it is installed
+        self._handler = 0  # the address of faulthandler's handler, while it is installed
 
     def watch(self, store: Store) -> None:
         """Take a checkpoint of a store when the process ends, unless :meth:`forget` comes first."""
@@ -108,7 +108,7 @@ class ExitGuard(BackgroundThread):
                 _run_briefly(self._terminate)
                 self._kill()
             self._unregister()
-            if self._has_caught_signal():  # just before the line above
+            if self._has_caught_signal():  # the signal arrived just before the line above
                 self._kill()
         finally:
             self._release()
@@ -143,7 +143,7 @@ class ExitGuard(BackgroundThread):
         ExitGuard.__init__(self)
 
     def _rearm(self) -> None:
-        """Catch SIGTERM again after the program has installed a handler and restored what it took for the default."""
+        """Catch SIGTERM again after the program has installed its own handler and then restored the default."""
         if (handler := self._handler) and not _get_handler(signal.SIGTERM):
             _set_handler(signal.SIGTERM, handler)
             if not self._handler and _get_handler(signal.SIGTERM) == handler:  # the thread has just stopped
@@ -168,7 +168,7 @@ class ExitGuard(BackgroundThread):
             self._kill()
         finally:
             for gate in gates:
-                gate.open()  # the program has installed a handler meanwhile
+                gate.open()  # reached only if the program has installed a handler meanwhile
 
     def _kill(self) -> None:
         self._unregister()

@@ -1,8 +1,8 @@
 """The writer lock: one writer at a time among all threads and processes, with a deadline.
 
 LMDB has a writer lock of its own, which cannot time out: one frozen process (a debugger, a paused container) would hang
-every writer of the host. So writers pass this lock first: a mutex among the threads of a process, then ``flock`` on a file
-of ours. The kernel releases the lock of a process that was killed.
+every writer of the host. So writers acquire this lock first: a mutex among the threads of a process, then ``flock`` on
+the store's lock file. The kernel releases the lock of a process that was killed.
 
 **Waiting.** ``flock`` cannot time out either, so it is retried: first immediately, since most commits are short, then after
 short sleeps. The sleeps use ``time.sleep``, which gevent and eventlet patch, so other greenlets can run.
@@ -63,8 +63,8 @@ class WriterLock:
         is_mine: return True if the calling thread holds the lock.
         overtaken: True if a reentrant call has aborted the outer call's transaction and unlocked the file.
         restarts: how often the write that holds the lock has started over.
-        begin: return the write transaction that is under way, or begin one. Its ``cache_clear`` must follow the end of the
-            transaction. None until :meth:`bind`.
+        begin: return the write transaction in progress, or begin one. Call its ``cache_clear`` after the transaction
+            ends. None until :meth:`bind`.
     """
 
     def __init__(self, path: str, on_lost: Callable[[], None] = lambda: None) -> None:
@@ -93,8 +93,8 @@ class WriterLock:
             wait_s: how long to wait for it at most, in seconds.
             restarts: how often the caller's write has started over.
         Raises:
-            LockTimeout: it was held by others all that time.
-            LockClosed: :meth:`close` came first.
+            LockTimeout: the lock did not become free in time.
+            LockClosed: :meth:`close` was called first.
         """
         try:
             if not self._mutex.acquire(False):
@@ -158,14 +158,14 @@ class WriterLock:
             raise lmdb.Error("A reentrant call has released the lock.")
 
     def enter_again(self, wait_s: float) -> None:
-        """Take over from an outer call of this thread, which holds the lock.
+        """Take over the lock from an outer call of this thread, which holds it.
 
         :meth:`leave_again` must follow, also after an error.
 
         Arguments:
             wait_s: how long to wait if the outer call was still waiting for another process.
         Raises:
-            LockTimeout: another process held the lock all that time.
+            LockTimeout: another process did not release the lock in time.
             LockClosed: the store was closed in this process.
         """
         if self._closed:
@@ -176,19 +176,19 @@ class WriterLock:
         self.overtaken = False
 
     def leave_again(self) -> None:
-        """End what :meth:`enter_again` began. The outer call finds itself overtaken, and starts over."""
+        """Undo :meth:`enter_again`. The outer call sees :attr:`overtaken` and starts over."""
         self.overtaken = True
         self.abort()
         if not self._closed:
             flock(self._file, UNLOCK)
 
     def resume(self, wait_s: float) -> None:
-        """Acquire the file again if a reentrant call has released it. The calling thread holds the lock.
+        """Lock the file again if a reentrant call has unlocked it. The calling thread holds the mutex.
 
         Arguments:
             wait_s: how long to wait for other processes.
         Raises:
-            LockTimeout: another process held it all that time.
+            LockTimeout: another process did not release the lock in time.
         """
         if self.overtaken:
             self._wait_for_file(wait_s)
@@ -210,7 +210,7 @@ class WriterLock:
             self.begin.cache_clear()
 
     def close(self) -> None:
-        """Close the file, as soon as no thread holds the lock; those that wait for it get :class:`LockClosed`.
+        """Close the file once no thread holds the lock. Waiting threads get :class:`LockClosed`.
 
         If a thread holds the lock for too long, the file stays open. Otherwise that thread might use a recycled descriptor.
         """
@@ -226,7 +226,10 @@ class WriterLock:
                 self._mutex.release()
 
     def close_inherited(self) -> None:
-        """In a forked child: close its descriptor. The lock stays the parent's, and no inherited lock object is touched."""
+        """Close the descriptor in a forked child.
+
+        The parent keeps the lock, and no inherited lock object is touched.
+        """
         self._closed = True
         self._close_file()
 

@@ -36,7 +36,7 @@ class ReaderWatch:
 
         Arguments:
             table: as LMDB prints it: process, thread and transaction of each slot.
-            last_transaction: id of the last commit. A reader of that state blocks no pages from being reused.
+            last_transaction: id of the last commit. A reader of that state does not prevent page reuse.
             now_s: the monotonic clock.
         """
         held = {}

@@ -40,20 +40,20 @@ _OWNER: Final = struct.Struct(READER_OWNER_FORMAT)
 _TRANSACTION: Final = struct.Struct("@N")
 _NO_TRANSACTION: Final = b"\xff" * _TRANSACTION.size
 _PIN_THREAD: Final = 0x70696E
-"""Replaces the thread id in the slot for pins. LMDB only prints that id, and overwrites it when it reuses the slot."""
+"""Replaces the thread id in the pin slot. LMDB only prints that id, and overwrites it when it reuses the slot."""
 _SLOTS_USED: Final = struct.Struct(READER_COUNT_FORMAT)
 _HEADER_SLOTS_MAX: Final = 4
 _PROCESS_IDS: Final = 2**22
-"""Process ids are smaller. A process that respects checkpoints locks a second byte, this far behind LMDB's."""
+"""Process ids are smaller. A process that respects checkpoints locks a second byte, at this offset from LMDB's."""
 _SEMAPHORE_GUARD: Final = 2 * _PROCESS_IDS
 _POSITION: Final = 0x4B53_5250
-"""Our descriptor stays at this position, which tells it from another file's more cheaply than ``fstat``."""
+"""The descriptor stays at this position, which identifies it more cheaply than ``fstat``."""
 
 _thread_id: Final = load_thread_id()
 
 
 class ReaderTable:
-    """An open table of readers. Close it only together with the environment: closing drops LMDB's locks on the file.
+    """An open reader table. Close it only together with the environment: closing drops LMDB's locks on the file.
 
     Arguments:
         path: the ``lock.mdb`` of an open environment.
@@ -67,8 +67,8 @@ class ReaderTable:
     def __init__(self, path: str) -> None:
         self._pid = os.getpid()
         self._maps: list[mmap.mmap] = []  # one, unless a reentrant call has made another; none may be closed early
-        self._table: mmap.mmap | bytes = b""  # empty while there is no slot for pins
-        # The slot for pins belongs to a read transaction that never reads. Nothing else may refer to it: see release_slot.
+        self._table: mmap.mmap | bytes = b""  # empty while there is no pin slot
+        # The pin slot belongs to a read transaction that never reads. Nothing else may refer to it: see release_slot.
         self._holder: lmdb.Transaction | None = None
         self._owner = _OWNER.pack(self._pid, _PIN_THREAD)
         self._owner_at = self._transaction_at = slice(0)
@@ -77,7 +77,7 @@ class ReaderTable:
         self._identity = found.st_dev, found.st_ino
         self.descriptors = {self._file: self._identity}
         os.lseek(self._file, _POSITION, os.SEEK_SET)
-        with contextlib.suppress(OSError):  # without the lock, others take this process for an earlier release
+        with contextlib.suppress(OSError):  # without the lock, other processes mistake this one for an earlier release
             lock_byte(self._file, _PROCESS_IDS + self._pid)
 
     def close(self) -> None:
@@ -119,13 +119,13 @@ class ReaderTable:
         return True
 
     def unpin(self) -> None:
-        """End what :meth:`pin` began. May be repeated."""
+        """Remove the pin. Safe to repeat."""
         table: Any = self._table
         if table[self._owner_at] == self._owner:
             table[self._transaction_at] = _NO_TRANSACTION
 
     def reserve_slot(self, environment: lmdb.Environment) -> None:
-        """Try to reserve a slot for pins. It protects no pages until :meth:`pin`. The caller holds the writer lock."""
+        """Try to reserve a pin slot. It protects no pages until :meth:`pin`. The caller holds the writer lock."""
         if self._holder is not None and not self._table:
             return  # an outer call is about to write to the slot, so it must not be freed
         self.release_slot()
@@ -145,7 +145,7 @@ class ReaderTable:
                 raise
 
     def release_slot(self) -> None:
-        """Give up the slot for pins. Must precede closing the environment.
+        """Release the pin slot. Call this before closing the environment.
 
         In a forked child, closing would free the parent's slot. Dropping the last reference to the transaction does not.
         """
@@ -160,7 +160,7 @@ class ReaderTable:
 
     def _open_map(self) -> mmap.mmap:
         first = lowest_free()
-        self._maps.extend(map(mmap.mmap, [self._file], [0]))  # in one step: an interrupt must not drop the map
+        self._maps.extend(map(mmap.mmap, [self._file], [0]))  # a single call, so that an interrupt cannot drop the map
         os.lseek(self._file, _POSITION, os.SEEK_SET)  # on Windows, mapping moves it
         self.descriptors |= find_descriptors([self._identity], 1, first)
         return self._maps[0]

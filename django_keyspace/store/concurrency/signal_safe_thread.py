@@ -51,7 +51,7 @@ def run_apart(work: Callable[[], T]) -> T:
         run()  # the interpreter is ending, or there are too many threads
     pause_s = 0.0001
     while not outcomes:
-        # Not an event: its lock would be held when a signal handler comes here again.
+        # Poll instead of using an Event, whose lock could be held when a signal handler reenters this function.
         time.sleep(pause_s)
         pause_s = min(pause_s * 1.5, _PAUSE_S_MAX)
     result, failure = outcomes[0]

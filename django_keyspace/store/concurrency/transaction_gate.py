@@ -1,4 +1,4 @@
-"""Holds back LMDB transactions while the process forks or the map grows.
+"""Blocks new LMDB transactions while the process forks or the map grows.
 
 LMDB allows no open transaction in the process while its map is resized, and an environment must not be used on both sides of
 a fork. The thread that resizes or forks *shuts* the gate: new transactions wait, and running ones finish.
@@ -22,7 +22,7 @@ from django_keyspace.store.clock import steady_s
 
 _POLL_S: Final = 0.0005
 _DOUBT_S: Final = 0.25
-"""An older registration may have been left by an interrupted thread: see :meth:`TransactionGate._forget_interrupted`."""
+"""An older registration may be a leftover of an interrupted thread: see :meth:`TransactionGate._forget_interrupted`."""
 _PACKAGE: Final = __name__.partition(".")[0] + "."
 
 
@@ -56,7 +56,7 @@ class TransactionGate:
                 time.sleep(_POLL_S)
 
     def leave(self, outer: str | None = None) -> None:
-        """End what :meth:`enter` began. May be repeated.
+        """Undo :meth:`enter`. Safe to repeat.
 
         Arguments:
             outer: what :meth:`enter` returned.
@@ -86,7 +86,7 @@ class TransactionGate:
                 return running
             if waited_s >= _DOUBT_S:
                 self._forget_interrupted(running)
-            # Transactions last microseconds. Signalling their end would put a condition variable into each of them.
+            # Transactions last microseconds. Polling saves each of them the cost of a condition variable.
             time.sleep(_POLL_S)
 
     def open(self) -> None:

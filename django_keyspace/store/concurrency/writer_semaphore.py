@@ -71,7 +71,7 @@ class WriterSemaphore:
         self.close = self._semaphore.close
 
     def acquire(self) -> None:
-        """Let this process begin write transactions until :meth:`release`, which must follow also after an error.
+        """Let this process begin write transactions until :meth:`release`, which must follow even after an error.
 
         Raises:
             LockTimeout: another process is writing.
@@ -80,7 +80,7 @@ class WriterSemaphore:
         self._is_acquired = True
 
     def release(self) -> None:
-        """End what :meth:`acquire` began."""
+        """Undo :meth:`acquire`."""
         self._is_acquired = False
         self._unlock()
 

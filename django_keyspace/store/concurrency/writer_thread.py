@@ -48,7 +48,7 @@ class WriterThread(BackgroundThread):
         self._queue: SimpleQueue[_Submission | None] = SimpleQueue()
 
     def submit(self, calls: Sequence[Call], done: Done) -> None:
-        """Queue operations. Where no thread can be started, they are done before this returns."""
+        """Queue operations. If no thread can be started, they run before this returns."""
         self._queue.put((calls, done))
         if not self.start():
             self._commit_queued()
@@ -62,11 +62,11 @@ class WriterThread(BackgroundThread):
         while self.is_needed() and not self.is_running:
             if not self.start():
                 self._commit_queued()
-            time.sleep(0.0001)  # until it has begun
+            time.sleep(0.0001)  # wait until the thread has started
         super().stop()
 
     def wake(self) -> None:
-        """Let the thread look at :attr:`is_stopping`."""
+        """Wake the thread so that it checks :attr:`is_stopping`."""
         self._queue.put(None)
 
     def work(self) -> None:
@@ -87,7 +87,7 @@ class WriterThread(BackgroundThread):
     def _gather(self, first: _Submission) -> list[_Submission]:
         """Return what is queued, up to the limits of a group."""
         group, calls, size_bytes = [first], len(first[0]), sum(map(incoming_bytes, first[0]))
-        # A group that is larger than the store could never find room, although each of its operations does.
+        # A group larger than the store would never fit, even if each of its operations does.
         group_bytes_max = min(GROUP_BYTES_MAX, self._store.options.max_bytes >> 5)
         while calls < GROUP_CALLS_MAX and size_bytes < group_bytes_max and not self._queue.empty():
             submission = self._queue.get()

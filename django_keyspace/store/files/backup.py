@@ -1,7 +1,7 @@
-"""A copy of a store while it is used: LMDB writes it into a channel on a thread of its own, the caller reads pieces.
+"""Copies a store that is in use. A thread has LMDB write the copy to a channel, and the caller reads it in chunks.
 
-The copy is compact, and it is the state of one read transaction: what the caller reads in that transaction, such as the applied
-index, is true of the copy. The transaction keeps old pages alive for as long as the copy takes.
+The copy is a compacted snapshot of one read transaction. So what the caller reads in that transaction, such as the
+applied index, matches the copy. The transaction prevents page reuse until the copy ends.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ PIECE_BYTES: Final = 256 * 1024
 
 
 class StoreCopy:
-    """One copy, in a ``with``; iterating gives its bytes, which are those of a ``data.mdb``.
+    """Context manager for one copy. Iterating over it yields the bytes of a ``data.mdb``.
 
     Arguments:
         store: an open store.
         read: called with the copy's transaction, before the first byte is read.
 
     Attributes:
-        facts: what ``read`` returned; there once the ``with`` was entered.
+        facts: the result of ``read``; available inside the ``with`` block.
 
     Raises:
-        StorageError: on entering or while iterating: the copy failed, or was cancelled because the map had to grow. What was
-            read of it is worth nothing.
+        StorageError: on entering or while iterating: the copy failed, or was cancelled because the map had to grow.
+            Discard the bytes read so far.
     """
 
     def __init__(self, store: Store, read: Callable[[Any], Any] = lambda transaction: None) -> None:
@@ -78,7 +78,7 @@ class StoreCopy:
             raise self._error
 
     def cancel(self) -> None:
-        """End it early; may be called from another thread. Returns when its transaction has ended."""
+        """Cancel the copy and wait for its transaction to end. May be called from another thread."""
         self._cancelled = True
         self._channel.cancel()
         self._thread.join()

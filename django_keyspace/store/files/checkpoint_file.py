@@ -38,7 +38,7 @@ class Checkpoint(NamedTuple):
     meta: bytes
 
     def is_intact(self, data_path: str, limit_s: float) -> bool:
-        """Return whether a data file still has this state, as far as reading its trees for some seconds shows.
+        """Return whether a data file still has this state. The check reads its trees for at most ``limit_s`` seconds.
 
         This finds a checkpoint that belongs to another file, or that a program has overwritten without withdrawing it.
         """

@@ -1,6 +1,6 @@
 """Keeps the last synced state of a store intact, so that the store can return to it after a power cut.
 
-LMDB never reuses a page that a reader may see. So each write transaction runs beside a *pin*: a slot of the reader table that
+LMDB never reuses a page that a reader may see. So each write transaction holds a *pin*: a slot of the reader table that
 names the checkpoint. No process holds a pin between writes, so idle and frozen processes do not make the file grow.
 Writers tell each other where to pin through the *stamp*, a record that each covered commit rewrites.
 
@@ -38,7 +38,7 @@ STAMP_KEY: Final = b"\0checkpoint"
 STAMP: Final = struct.Struct("<QQQQ")
 """Id of the commit that wrote it, and the bytes written up to there; then the same two for the checkpoint."""
 BUDGET_BYTES_MAX: Final = 32 * 2**20
-"""At most so many bytes are written between two checkpoints. The file needs that much more room."""
+"""At most this many bytes are written between two checkpoints. The file needs that much more room."""
 _BUDGET_BYTES_MIN: Final = 2**20
 _PAGES_PER_COMMIT: Final = 7
 """About how many pages a commit writes besides the leaves with its records."""
@@ -63,7 +63,7 @@ class Checkpoints:
         self._durability = environment.options.durability
         self._budget_bytes = BUDGET_BYTES_MAX
         self._latest = (0, 0)  # id and bytes written of the last checkpoint that this process took
-        self._pinned: tuple[int, int, int] | None = None  # the rest of the stamp, for the running transaction
+        self._pinned: tuple[int, int, int] | None = None  # the other fields of the stamp, for the running transaction
         self._has_started = False  # a stamp from before this process opened the store proves nothing
         self._seen: Checkpoint | None = None
         self.is_urgent = self.is_due = False
@@ -89,7 +89,10 @@ class Checkpoints:
                 self._folder.mark_dirty()
 
     def _try_to_pin(self, txn: lmdb.Transaction, txn_id: int) -> tuple[int, int, int] | None:
-        """Pin the checkpoint, and return the rest of the stamp. Return None if the stamp is outdated or the budget spent."""
+        """Pin the checkpoint, and return the stamp's other fields.
+
+        Return None if the stamp is outdated or the budget spent.
+        """
         stamp = txn.get(STAMP_KEY)
         if stamp is None:
             return None
@@ -196,12 +199,16 @@ class Checkpoints:
         return True
 
     def _capture(self) -> tuple[Checkpoint, int] | None:
-        """Return the current state and the bytes written up to it. None if writers kept overtaking this thread."""
+        """Return the current state and the bytes written up to it.
+
+        Return None if concurrent commits kept interfering.
+        """
         with LmdbFile(self._folder.file(DATA_FILE)) as file:
             for _ in range(_CAPTURES_MAX):
                 with contextlib.suppress(lmdb.BadTxnError), self._environment.begin_checked() as txn:
                     roots = file.read_roots(txn.id())
-                    if self._last_commit() == txn.id():  # otherwise the next but one may be overwriting that meta page
+                    # Otherwise the commit after next may be overwriting that meta page.
+                    if self._last_commit() == txn.id():
                         stamp = txn.get(STAMP_KEY)
                         return Checkpoint(txn.id(), roots, txn.get(META_KEY)), STAMP.unpack(stamp)[1] if stamp else 0
         return None
@@ -210,7 +217,10 @@ class Checkpoints:
         return int(self._environment.lmdb.info()["last_txnid"])
 
     def is_current(self) -> bool:
-        """Return whether this process has taken a checkpoint of the last commit. Another one may not have synced its own yet."""
+        """Return whether this process has taken a checkpoint of the last commit.
+
+        Another process's checkpoint may not be synced yet.
+        """
         return self._latest[0] == self._last_commit()
 
     def is_behind(self) -> bool:
@@ -224,7 +234,7 @@ class Checkpoints:
         return seen == self._seen and self.is_behind()
 
     def is_overdue(self) -> bool:
-        """Like :meth:`is_abandoned`, for a process that has just opened the store and goes by the checkpoint's age."""
+        """Like :meth:`is_abandoned`, but by the checkpoint's age, for a process that has just opened the store."""
         with contextlib.suppress(FileNotFoundError):
             if abs(wall_ms() / 1000 - os.stat(self._path).st_mtime) < _OVERDUE_S:
                 return False

@@ -44,7 +44,7 @@ def find_descriptors(files: Collection[Identity], count: int, first: int) -> dic
 
 
 def lowest_free() -> int:
-    """The number that the next descriptor will get."""
+    """Return the number that the next descriptor will get."""
     descriptor = os.open(os.devnull, os.O_RDONLY)
     os.close(descriptor)
     return descriptor
@@ -52,7 +52,7 @@ def lowest_free() -> int:
 
 @contextmanager
 def protect_strangers(descriptors: Mapping[int, Identity]) -> Iterator[None]:
-    """While a library closes its descriptors by number: keep files open that have got these numbers since."""
+    """Protect unrelated files that have reused a library's descriptor numbers, while the library closes them."""
     kept = []
     for descriptor, identity in descriptors.items():
         if identity_of(descriptor) not in (identity, None):

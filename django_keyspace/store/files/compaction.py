@@ -1,10 +1,11 @@
 """Moves a store into a new data file when the old one has grown far beyond its data.
 
-LMDB cannot use a page again that a reader may still see. Beside a process that was frozen in the middle of a read, the file
-grows with each write. So the data is copied into a new file, which takes the old one's place. The frozen process keeps the
-old file, sees that it was replaced when it wakes, and leaves it; then the disk gets that room back.
+LMDB cannot reuse a page that a reader may still see. While a process is frozen in the middle of a read, the file grows
+with each write. So the data is copied into a new file, which replaces the old one. The frozen process keeps the old
+file open until it resumes and notices the replacement. Only then is the disk space freed.
 
-Writers in other processes find a flag in the old file, and leave it before they write. Readers look every two seconds.
+Writers in other processes see a flag in the old file, and reopen the store before they write. Readers check every two
+seconds.
 """
 
 from __future__ import annotations
@@ -28,20 +29,20 @@ logger = logging.getLogger("django_keyspace.store")
 def renew(environment: Environment) -> bool:
     """Replace the data file of a store that is in use, and retire the old one.
 
-    The file stays while a process of an earlier release has it open, which would keep writing to the old one. It also stays if
-    it holds non-evictable records, whose readers must not lag. On Windows it always stays. These are copied
-    when a process opens the store alone.
+    The file is not replaced while a process of an earlier release has it open, because that process would keep writing
+    to the old one. Nor is it replaced if it holds non-evictable records, whose readers must not see stale data, or on
+    Windows. In these cases it is compacted when a process opens the store alone.
 
     Arguments:
         environment: the store, whose writer lock the caller holds.
     Returns:
-        True if the environment has to be closed, since another file counts.
+        True if the file was replaced, so that the caller must close the environment.
     """
     size_bytes = environment.file_size()
     readers = [line.strip() for line in str(environment.lmdb.readers()).splitlines()[1:]]
     must_stay = environment.folder.holds_kept_records() or environment.readers.has_earlier_releases()
     if must_stay or not REPLACES_OPEN_FILES or not compact(environment):
-        environment.outgrown_bytes = size_bytes * 5 // 4  # the next attempt
+        environment.outgrown_bytes = size_bytes * 5 // 4  # the size at which to try again
         return False
     environment.retire()
     logger.warning(
@@ -55,7 +56,7 @@ def renew(environment: Environment) -> bool:
 
 
 def compact(environment: Environment) -> bool:
-    """Put a copy of the data in the place of the data file. Return False if that was not possible.
+    """Replace the data file with a compacted copy. Return False if that was not possible.
 
     On Windows, this closes the environment.
     """
@@ -69,7 +70,7 @@ def compact(environment: Environment) -> bool:
             folder.mark_clean()
         if not REPLACES_OPEN_FILES:
             environment.close()
-        create_with_room(folder.file(READERS_FILE), READERS_BYTES)  # the old table stays that of the old file
+        create_with_room(folder.file(READERS_FILE), READERS_BYTES)  # the old table remains with the old file
         replace_file(new, folder.file(DATA_FILE))
         sync_folder(folder.path)
     except (lmdb.Error, OSError) as error:
@@ -90,7 +91,7 @@ def copy_data(environment: Environment, path: str) -> bool:
     Returns:
         False if the disk has no room for it.
     Raises:
-        lmdb.Error, OSError: the copy failed. Nothing is left of the file.
+        lmdb.Error, OSError: the copy failed. The partial file is removed.
     """
     if free_disk_bytes(environment.folder.path) < environment.committed_bytes() * 5 // 4:
         return False

@@ -49,7 +49,7 @@ def convert_if_foreign(folder: Folder) -> None:
             return
         main = dict(file.main_records())
         if META_KEY not in main:
-            return  # not ours, which opening it reports
+            return  # not one of our stores; opening it reports that
         file.check_length()
         engine, size_bytes = file.engine, file.size_bytes
         file.sync()

@@ -34,10 +34,11 @@ class DamagedFile(LmdbFile):
             return super()._latest_roots()
         except lmdb.CorruptedError:
             empty = _DATABASE.pack(LMDB_PAGE_BYTES, 0, 0, _NO_PAGE)
-            return _META.pack(_MAGIC, 3, empty, empty, _NO_PAGE, _NO_PAGE)  # as this package makes files
+            # The layout of the files that this package creates.
+            return _META.pack(_MAGIC, 3, empty, empty, _NO_PAGE, _NO_PAGE)
 
     def catalogue(self) -> tuple[dict[bytes, bytes], bool]:
-        """Return the records of the unnamed database, and False if they come from the newest page that looks like it."""
+        """Return the records of the unnamed database, and False if they had to be found by scanning."""
         with contextlib.suppress(lmdb.CorruptedError):
             records = dict(self.main_records())
             if META_KEY in records:
@@ -47,11 +48,11 @@ class DamagedFile(LmdbFile):
         return max(found, key=lambda records: records[META_KEY][11:3:-1], default={}), False  # by revision
 
     def rows(self, database: bytes, gaps: list[KeyRange]) -> Iterator[Row]:
-        """Yield the rows of a database that its tree still leads to.
+        """Yield the rows of a database that are still reachable from its root.
 
         Arguments:
             database: its record in the catalogue.
-            gaps: gets the ranges of keys whose pages are damaged.
+            gaps: receives the key ranges whose pages are damaged.
         """
         _, _, depth, root = _DATABASE.unpack(database)
         if root != _NO_PAGE:
@@ -76,7 +77,7 @@ class DamagedFile(LmdbFile):
                 yield from self._walk(child, depth - 1, (low, high), gaps)
 
     def scan(self, *, skips_free: bool) -> Iterator[list[Row]]:
-        """Yield the rows of each leaf page in the file, whether or not a tree leads to it.
+        """Yield the rows of each leaf page in the file, reachable or not.
 
         Arguments:
             skips_free: skip free pages, which hold deleted and outdated rows, and pages that :meth:`rows` has read.
@@ -107,5 +108,5 @@ class DamagedFile(LmdbFile):
 
 
 def entries_of(database: bytes) -> int:
-    """Return how many rows a database has, by its record in the catalogue; 0 if that is no such record."""
+    """Return how many rows a database has, by its record in the catalogue; 0 if the record is invalid."""
     return int(_ENTRIES.unpack(database)[0]) if len(database) == _ENTRIES.size else 0

@@ -1,8 +1,8 @@
 """Keeps a store within its disk's free space, with a reserve for deletes.
 
-LMDB never writes a page in place. A delete needs fresh pages, too, so on a disk that is full to the last block nothing could
-be deleted any more. A small file keeps some blocks for that moment. Beyond it, the store stays so far below what the disk
-allows that its own free pages are enough.
+LMDB never writes a page in place. A delete needs fresh pages, too, so on a disk that is full to the last block nothing
+could be deleted any more. A small file reserves some blocks for that case. In addition, the store stays far enough
+below the disk's capacity that its own free pages suffice.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ _STEP_BYTES: Final = 2**20
 _REFUSALS_MAX: Final = 8
 _IN_A_ROW_S: Final = 0.5
 _SMALL_BYTES: Final = 2**30
-"""A disk with less free room than that gets a reserve."""
+"""A disk with less free space than this gets a reserve."""
 _PART_FOR_DATA: Final = 3 / 4
 
 
 def room_for_store(folder: str) -> int:
-    """Bytes that a store in a folder may hold: a part of what its data file takes and of what is free on the disk.
+    """Return how many bytes a store may hold: a fraction of its data file's size plus the free disk space.
 
     A limit on the size of files (``ulimit -f``) counts as a smaller disk.
 
     Arguments:
-        folder: the store's; it need not exist yet.
+        folder: the store's folder; it need not exist yet.
     Raises:
-        OSError: the disk cannot be looked at.
+        OSError: the disk's free space cannot be read.
     """
     taken = 0
     with contextlib.suppress(FileNotFoundError):
@@ -59,11 +59,11 @@ def room_for_store(folder: str) -> int:
 
 
 class DiskLimit:
-    """Keeps a store so far below what its disk has room for that deletes always work.
+    """Lowers a store's size limit on a small disk, so that deletes always have room.
 
     Arguments:
-        folder: the store's.
-        max_bytes: its soft limit, which counts while the disk has room for more.
+        folder: the store's folder.
+        max_bytes: the store's soft limit, which applies while the disk has enough space.
     """
 
     def __init__(self, folder: str, max_bytes: int) -> None:
@@ -74,12 +74,12 @@ class DiskLimit:
         self._last_refusal_s = 0.0
 
     def measure(self, data_bytes: Callable[[], int]) -> int | None:
-        """Look at the disk, as is done once a second.
+        """Check the disk's free space. Called once a second.
 
         Arguments:
             data_bytes: returns how much the store holds.
         Returns:
-            The new limit, if it has changed by much.
+            The new limit, if it has changed significantly.
         """
         try:
             _keep_reserve(self._folder, self._reserve)
@@ -87,7 +87,7 @@ class DiskLimit:
         except OSError as error:
             reraise_interrupt(error)
             return None
-        if limit_bytes < self._max_bytes:  # little at a time: what evicts takes pages itself
+        if limit_bytes < self._max_bytes:  # lower it gradually, because eviction needs pages too
             used_bytes = data_bytes()
             limit_bytes = max(limit_bytes, min(used_bytes - _step_bytes(used_bytes), self._max_bytes))
         if abs(limit_bytes - self._limit_bytes) <= self._limit_bytes >> 6:
@@ -96,13 +96,13 @@ class DiskLimit:
         return limit_bytes
 
     def after_refusal(self, data_bytes: int, writes: int = 0) -> int | None:
-        """The disk has refused a write: give it the reserve back, and evict a little with the next attempt.
+        """Handle a write that failed on a full disk: free the reserve, and lower the limit so that the retry evicts.
 
         Arguments:
             data_bytes: how much the store holds.
             writes: how many writes of this process have succeeded.
         Returns:
-            The new limit; None if that has not helped several times in a row.
+            The new limit, or None if lowering it has failed to help several times in a row.
         """
         now_s = monotonic()
         is_in_a_row = now_s - self._last_refusal_s < _IN_A_ROW_S and writes == self._writes
@@ -112,7 +112,7 @@ class DiskLimit:
             os.remove(self._reserve)
         if self._refusals > _REFUSALS_MAX:
             return None
-        # A file that is mostly free has pages enough for the next attempts: evicting would not help them.
+        # A mostly free file has enough pages for the retries, so eviction would not help.
         taken = allocated_bytes(os.path.join(self._folder, DATA_FILE))
         self._limit_bytes = max(data_bytes - self._refusals * _step_bytes(data_bytes) // _REFUSALS_MAX, taken // 2)
         return self._limit_bytes
@@ -127,17 +127,17 @@ def _step_bytes(data_bytes: int) -> int:
 
 
 def _keep_reserve(folder: str, path: str) -> None:
-    """Make the reserve if the disk is small, and still has room for more than that."""
+    """Create the reserve file if the disk is small but has space to spare."""
     if 4 * _RESERVE_BYTES < free_disk_bytes(folder) < _SMALL_BYTES and not os.path.exists(path):
         with ignore_os_errors():
             create_with_room(path, _RESERVE_BYTES)
 
 
 def create_with_room(path: str, size_bytes: int) -> None:
-    """Make a file of zeros whose blocks are there: a process that writes to a mapped page without one is killed.
+    """Create a file of zeros with all blocks allocated. Writing to a mapped hole on a full disk kills the process.
 
     Raises:
-        OSError: the disk has no room. Nothing is left of the file.
+        OSError: the disk has no room. The partial file is removed.
     """
     temporary = f"{path}.new"
     with contextlib.suppress(FileNotFoundError):
@@ -154,7 +154,7 @@ def create_with_room(path: str, size_bytes: int) -> None:
 
 
 def fill_holes(path: str, size_bytes: int) -> None:
-    """Give a file the blocks that it lacks. Raises OSError if the disk has no room."""
+    """Allocate a file's missing blocks. Raises OSError if the disk is full."""
     descriptor = open_file(path, os.O_RDWR)
     try:
         _take_room(descriptor, size_bytes)
@@ -163,6 +163,6 @@ def fill_holes(path: str, size_bytes: int) -> None:
 
 
 def _take_room(descriptor: int, size_bytes: int) -> None:
-    # Without preallocation, a new file is written in full. An old one has been written to: it is left as it is.
+    # Without preallocation, write a new file in full. An existing file holds data, so leave it unchanged.
     if not preallocate(descriptor, size_bytes) and os.fstat(descriptor).st_size < size_bytes:
         pwrite(descriptor, bytes(size_bytes), 0)

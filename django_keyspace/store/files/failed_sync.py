@@ -1,8 +1,8 @@
 """Rewrites the data of a store after a failed sync.
 
-When Linux fails to write pages to the disk, it reports the error once and then takes the pages for written: the next sync
-succeeds without them. They are still in the page cache for a while. So the data is read from there and written in place, and only
-a sync after that says anything about the disk.
+When Linux fails to write pages to the disk, it reports the error once and then treats the pages as written: the next
+sync succeeds without them. They are still in the page cache for a while. So the data is read from there and written in
+place, and only a sync after that says anything about the disk.
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@ given to that owner at once. Other users cannot give files away, and need not.
 Several users can share a store through a group, as with Git's shared repositories: its folder is writable for the group and has
 the setgid bit (``chmod 2770``). Then the files in it are writable for the group, too.
 
-No descriptor that is opened here has one of the numbers of the standard files. A process that started without them would
-otherwise print into the file.
+Descriptors opened here are never 0, 1 or 2. Otherwise a process that started without standard streams would print into
+the file.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ def create_file(path: str, flags: int = os.O_RDWR | os.O_CREAT, mode: int = 0o60
     Arguments:
         path: the file.
         flags: with ``os.O_CREAT``.
-        mode: of a new file.
-        for_path: the file whose place it will take, if root owns the folder itself: then that file's owner stays.
+        mode: the permissions of a new file.
+        for_path: the file that this one will replace. If root owns the folder, the new file gets that file's owner.
     Returns:
         The descriptor.
     Raises:
@@ -50,7 +50,7 @@ def create_file(path: str, flags: int = os.O_RDWR | os.O_CREAT, mode: int = 0o60
     """
     occupy_standard_files()
     try:
-        # Only a file that was made here is given away: an existing one could be a link to another user's file.
+        # Change the owner only of a file created here: an existing one could be a link to another user's file.
         descriptor = open_file(path, flags | os.O_EXCL, mode)
     except FileExistsError:
         if flags & os.O_EXCL:
@@ -66,7 +66,7 @@ def create_file(path: str, flags: int = os.O_RDWR | os.O_CREAT, mode: int = 0o60
 
 
 def make_folders(path: str, mode: int = 0o700) -> None:
-    """Make a folder and those above it that are missing, each for the owner of the one that it lies in.
+    """Create a folder and its missing parents. Each gets the owner of its parent.
 
     Raises:
         OSError: one cannot be made; ``FileExistsError`` if a file is in the way.
@@ -84,14 +84,16 @@ def make_folders(path: str, mode: int = 0o700) -> None:
             raise
     else:
         give_to_owner(path)
-        with contextlib.suppress(OSError):  # a folder that may not be read, or a file system that syncs none
+        with contextlib.suppress(OSError):  # an unreadable folder, or a file system that cannot sync folders
             sync_folder(parent)
 
 
 def give_to_owner(path: str) -> None:
-    """Give a file, socket or folder to the owner of the folder that it lies in, if root runs this; and a file to its group.
+    """As root, give a file, socket or folder to the owner of its parent.
 
-    Links are not followed, and a file that has other names as well is left alone.
+    In a shared folder, make a file group-writable.
+
+    Symbolic links are not followed, and a file with several hard links is left alone.
     """
     owner = _owner_to_be(path)
     with contextlib.suppress(OSError):  # a file system without owners, or there is no such file
@@ -105,7 +107,7 @@ def give_to_owner(path: str) -> None:
 
 def occupy_standard_files() -> None:
     """Open the null device for standard input, output and error where the process has none."""
-    with ignore_os_errors():  # no more files can be opened, so these are; or there is no null device
+    with ignore_os_errors():  # out of descriptors, so 0 to 2 are taken; or there is no null device
         while (descriptor := os.open(os.devnull, os.O_RDWR)) < _STANDARD_FILES:
             os.set_inheritable(descriptor, True)
         os.close(descriptor)
@@ -114,10 +116,10 @@ def occupy_standard_files() -> None:
 def move_up(descriptor: int) -> int:
     """Give a descriptor a high number, and return that.
 
-    If a daemon closes all descriptors, the files that it opens next take the low numbers. A high one stays closed, which shows
-    when it is used.
+    If a daemon closes all descriptors, the files that it opens next take the low numbers. A high number stays closed,
+    so using it fails instead of reaching another file.
     """
-    with contextlib.suppress(OSError):  # the process may open too few files
+    with contextlib.suppress(OSError):  # the limit on open files is too low
         moved = duplicate_above(descriptor, _HIGH_NUMBER)
         os.close(descriptor)
         return moved
@@ -125,7 +127,7 @@ def move_up(descriptor: int) -> int:
 
 
 def this_user() -> str:
-    """Return the words for the current user in a message."""
+    """Return a description of the current user for messages."""
     return "this user" if user_id() is None else f"this user (uid {user_id()})"
 
 

@@ -74,7 +74,7 @@ _CLOCK_SLACK_MS: Final = 60_000
 _CHECK_S: Final = 0.5
 """A site waits while the pages of a checkpoint are checked, so the check of a large store is partial."""
 _RECOVERING: Final = "recovering"
-"""Stands for the boot id while a store returns to its checkpoint."""
+"""Replaces the boot id while a store rolls back to its checkpoint."""
 
 
 @dataclass(slots=True)
@@ -102,7 +102,7 @@ class FolderState:
 
 
 def boot_id() -> str:
-    """Return the id of this boot of the machine, or an empty string if the system does not tell.
+    """Return the id of this boot of the machine, or an empty string if the system does not provide one.
 
     Raises:
         StorageError: the process is out of file descriptors.
@@ -111,7 +111,7 @@ def boot_id() -> str:
         return read_boot_id()
     except OSError as error:
         if error.errno in OUT_OF_FILES:
-            # A cache whose boot seems to be another one may be emptied.
+            # Do not guess: a cache may be emptied if the boot id seems to have changed.
             raise StorageError(f"The boot id of this machine cannot be read: {error}. {advice(error.errno)}") from error
         return ""
 
@@ -121,13 +121,13 @@ class Folder:
 
     Arguments:
         path: the folder, absolute.
-        boot: this boot of the machine; default: what :func:`boot_id` says.
+        boot: the current boot id; default: the result of :func:`boot_id`.
     """
 
     def __init__(self, path: str, boot: str | None = None) -> None:
         self.path = path
         self.state = FolderState()
-        self.last_write_ms = 0  # of the data file as a power cut has left it
+        self.last_write_ms = 0  # the data file's modification time after a power cut
         self._boot = boot
         self._has_unnoted_failure = False
 
@@ -136,7 +136,7 @@ class Folder:
         return os.path.join(self.path, name)
 
     def create(self) -> None:
-        """Make the folder, private to its owner, if it is missing; give what root has left in it to that owner.
+        """Create the folder, private to its owner, if it is missing. Give files that root has left in it to that owner.
 
         Raises:
             StorageError: it is a file, or cannot be made or written.
@@ -172,7 +172,7 @@ class Folder:
         Raises:
             ForeignStore: the folder holds a database of something else, or of a newer release.
             UncleanStore: the data cannot be trusted and must not be dropped.
-            DamagedStore: the data file is gone, and it must not be.
+            DamagedStore: the data file is missing, and its records must not be dropped.
         """
         has_data = os.path.exists(self.file(DATA_FILE))
         state = self._read_state(has_data)
@@ -211,7 +211,7 @@ class Folder:
         return not has_data
 
     def is_settled(self) -> bool:
-        """Return whether there is nothing for :meth:`prepare` to change: a store that was made, in this boot, whole."""
+        """Return whether :meth:`prepare` would change nothing: the store is complete, intact and from this boot."""
         try:
             state = self._read_state(has_data=False) if os.path.exists(self.file(DATA_FILE)) else None
         except StorageError:
@@ -222,10 +222,11 @@ class Folder:
         return True
 
     def _has_outlived_its_writes(self, then: str, now: str) -> bool:
-        """Return whether the machine has stayed up since the last write, as far as can be known when the boot ids do not agree.
+        """Return whether the machine seems to have stayed up since the last write, although the boot ids differ.
 
-        A service may see no boot id, or a container one of its own. Processes that have the store open prove that the machine
-        is up. Otherwise an unknown boot counts as this one, unless the file was last written before the machine started.
+        A service may see no boot id, and a container may have its own. Processes that have the store open prove that
+        the machine is up. Otherwise an unknown boot counts as this one, unless the file was last written before the
+        machine started.
         """
         if then == _RECOVERING:
             return False
@@ -237,7 +238,7 @@ class Folder:
         return os.stat(self.file(DATA_FILE)).st_mtime * 1000 > started_ms - _CLOCK_SLACK_MS
 
     def refusal(self) -> StorageError | None:
-        """Return the error that opening the store would raise after a power cut or damage, as far as a quick look shows.
+        """Return the error that opening the store would raise after a power cut or damage, based on a quick check.
 
         Changes nothing, and is safe in a process that has the store open.
         """
@@ -260,7 +261,7 @@ class Folder:
         except lmdb.CorruptedError as error:
             return None if is_present(self.path) else self._damaged(str(error))  # a writer may have come meanwhile
         except (StorageError, OSError):
-            pass  # no damage: opening the store explains these
+            pass  # not damage: opening the store reports these errors
         return None
 
     def trusted_checkpoint(self, limit_s: float = _CHECK_S) -> Checkpoint | None:
@@ -284,7 +285,7 @@ class Folder:
             remove_file(self.file(RESERVE_FILE))  # the disk may be full
         self._change(boot_id=_RECOVERING)
         with contextlib.suppress(FileNotFoundError):
-            remove_file(self.file(READERS_FILE))  # it names the last commit
+            remove_file(self.file(READERS_FILE))  # it refers to the last commit
         write_roots(self.file(DATA_FILE), checkpoint.roots)
 
     @property
@@ -309,7 +310,7 @@ class Folder:
         )
 
     def _drop_unsynced_data(self) -> None:
-        """Remove the data of a cache that a crash of the machine may have spoilt."""
+        """Remove the data of a cache that a crash of the machine may have corrupted."""
         logger.warning(
             "The machine went down while the cache %s held unsynced writes: it starts empty. "
             "Durability 'commit' would have kept it.",
@@ -322,7 +323,7 @@ class Folder:
         return os.path.exists(self.file(DATA_FILE)) and not os.path.exists(self.file(STATE_FILE))
 
     def restore_state(self, state: FolderState) -> None:
-        """Write a state file in the place of one that was removed."""
+        """Recreate a state file that was removed."""
         logger.warning("The file %s is missing and is being recreated.", self.file(STATE_FILE))
         self.state = state
         self.save()
@@ -351,7 +352,7 @@ class Folder:
         return (found.st_dev, found.st_ino)
 
     def touch(self) -> None:
-        """Set the times of the files, so that cleaners of temporary folders do not take them for forgotten."""
+        """Update the files' timestamps, so that temporary-file cleaners do not delete them as unused."""
         for name in _FILES:
             with contextlib.suppress(OSError):
                 os.utime(self.file(name))
@@ -375,7 +376,7 @@ class Folder:
         with contextlib.suppress(FileNotFoundError):
             replace_file(self.file(DATA_FILE), self.file(DATA_FILE + DAMAGED_SUFFIX))
         self._remove_data()
-        # Last: a logging filter may use the cache, and would meet the damage again.
+        # Log last: a logging filter may use the cache, and would hit the damage again.
         logger.error(
             "The cache %s is damaged (%s): it starts empty. The damaged file is kept as %s%s.",
             self.path,
@@ -468,7 +469,7 @@ class Folder:
         except StorageError as error:
             if not (isinstance(error.__cause__, FileNotFoundError) and os.path.exists(self.file(STATE_FILE))):
                 raise
-            self._change(**fields)  # a reentrant write has taken the temporary file
+            self._change(**fields)  # a reentrant write has consumed the temporary file
         else:
             self.state = state
 
@@ -482,7 +483,7 @@ class Folder:
         temporary = f"{path}.new"
         try:
             with contextlib.suppress(FileNotFoundError):
-                remove_file(temporary)  # that of a process that was killed, perhaps another user's
+                remove_file(temporary)  # left by a killed process, perhaps another user's
             with open(create_file(temporary, os.O_WRONLY | os.O_CREAT, for_path=path), "w", encoding="utf-8") as file:
                 json.dump(asdict(state), file, indent=1)
                 file.write("\n")

@@ -1,8 +1,8 @@
-"""Tells whether other processes have a store open.
+"""Detects whether other processes have a store open.
 
-Each process holds a shared lock (``flock``) on the store's folder for as long as it has the store open. The kernel drops it when
-the process ends, so a lock that is held proves that the store was not left by a crash of the machine. Cleaners of temporary
-folders that respect such locks, as systemd's does, leave the folder alone.
+Each process holds a shared lock (``flock``) on the store's folder for as long as it has the store open. The kernel
+drops it when the process ends, so a held lock proves that the machine has not crashed since the store was last used.
+Cleaners of temporary folders that respect such locks, as systemd's does, leave the folder alone.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Presence:
             flock(self._folder, LOCK_SHARED)
 
     def close(self) -> None:
-        """Give the lock up."""
+        """Release the lock."""
         folder, self._folder = self._folder, -1
         close_unless_reused(folder, self._identity)
 
@@ -44,14 +44,14 @@ class Presence:
 def is_in_use(path: str) -> bool:
     """Return True if another process has the store open.
 
-    This process must not: closing LMDB's table of readers would drop LMDB's own locks on it.
+    This process must not have it open: closing LMDB's reader table would drop LMDB's own locks on it.
 
     Arguments:
         path: the store's folder.
     Raises:
-        OSError: no more files can be opened now.
+        OSError: the process is out of file descriptors.
     """
-    # Processes of any release lock the first byte of LMDB's table of readers.
+    # Processes of any release lock the first byte of LMDB's reader table.
     return is_present(path) or _is_locked(os.path.join(path, READERS_FILE), os.O_RDWR, lock_byte, 0)
 
 
@@ -61,7 +61,7 @@ def is_present(path: str) -> bool:
 
 
 def _lockable(path: str) -> str:
-    """Return the folder, or on Windows a file that cannot leave it while the store is open."""
+    """Return the folder, or on Windows a file that cannot be removed from it while the store is open."""
     return path if LOCKS_FOLDERS else os.path.join(path, READERS_FILE)
 
 

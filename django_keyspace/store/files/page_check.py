@@ -1,7 +1,7 @@
 """Checks the pages of an LMDB data file without mapping it.
 
-LMDB trusts its file: a page that is missing kills the process with SIGBUS, and a damaged one can look like a lost race for as
-long as the file is used. The checks here read the file with ``pread`` and raise ``lmdb.CorruptedError``, as LMDB does.
+LMDB trusts its file: a page that is missing kills the process with SIGBUS, and a damaged one can be mistaken for a race
+with a writer forever. The checks here read the file with ``pread`` and raise ``lmdb.CorruptedError``, as LMDB does.
 
 A file may be shorter than its last page number says. LMDB never writes a page that is allocated and freed within one
 transaction, so only a page that the trees use has to be there.
@@ -40,16 +40,16 @@ _OVERFLOW_PAGES_AND_ROOT = struct.Struct("=24xQ8xQ")
 _BRANCH, _LEAF, _OVERFLOW, _META_PAGE = 0x01, 0x02, 0x04, 0x08
 _INTEGER_KEYS: Final = 0x08
 _KINDS: Final = 0x6F
-"""The bits of a page's flags that say what it is."""
+"""The bits of a page's flags that give its type."""
 _IN_OVERFLOW, _IS_DATABASE = 0x01, 0x02
-"""Flags of a node of a leaf page: its value has pages of its own; it is the record of a database."""
+"""Flags of a leaf node: its value is in overflow pages; it is a database's record."""
 
 
 class _Layout(NamedTuple):
     """How a version of the format lays out its pages.
 
     Attributes:
-        header: number, transaction (format 3), padding, flags, and both ends of the free room.
+        header: number, transaction (format 3), padding, flags, and both ends of the free space.
         offset: added to each position that is stored in a page.
         has_transactions: whether pages say which transaction wrote them.
     """
@@ -81,7 +81,7 @@ def preset_page_size(path: str) -> None:
 
 
 def write_roots(path: str, roots: bytes) -> None:
-    """Put a data file that no process has open back to an earlier state, durably. Raises OSError."""
+    """Durably roll back a data file that no process has open to an earlier state. Raises OSError."""
     _, version, free, *_ = _META.unpack(roots)
     with open(path, "r+b", buffering=0) as file:
         for number in range(_METAS):
@@ -90,7 +90,7 @@ def write_roots(path: str, roots: bytes) -> None:
 
 
 def checked_copy(pieces: Iterable[bytes], damaged: Exception) -> Iterator[bytes]:
-    """Pass on the bytes of a compact copy, or raise ``damaged``: LMDB copies overwritten pages without noticing."""
+    """Yield the bytes of a compact copy, or raise ``damaged``. LMDB copies overwritten pages without noticing."""
     rest, start, number, page_bytes = b"", 0, _METAS, 0  # "rest" begins at byte "start" of the copy
     layout = _LAYOUTS[1]
     for piece in pieces:
@@ -117,7 +117,7 @@ def _has_magic(first_page: bytes, layout: _Layout) -> bool:
 
 
 class LmdbFile:
-    """A data file, open for reading, in a ``with``. No process may write to it, or a read transaction must protect its pages.
+    """Context manager that reads a data file. Either no process writes to it, or a read transaction protects its pages.
 
     Arguments:
         path: the ``data.mdb``.
@@ -178,7 +178,7 @@ class LmdbFile:
         return int(self.last_page + 1) * self.page_bytes
 
     def read_roots(self, transaction: int) -> bytes:
-        """Return the content of the meta page that a commit has written. The next commit but one overwrites it."""
+        """Return the content of the meta page that a commit has written. The second commit after it overwrites it."""
         return self._read(transaction % _METAS * self.page_bytes + self._layout.header.size, _META.size)
 
     # ------------------------------------------------------------------------------------------------ the checks
@@ -189,7 +189,7 @@ class LmdbFile:
         if missing <= 0:
             return
         free = sum(number >= self._pages_there for number in self._free_pages())
-        if free != missing:  # what neither is free nor in use is no harm: only the trees can tell
+        if free != missing:  # a page that is neither free nor in use is harmless, so check the trees
             self.check_all()
 
     def check_roots(self) -> None:
@@ -202,15 +202,15 @@ class LmdbFile:
         """Check every page that is in use, level by level from the roots. Raises ``lmdb.CorruptedError``.
 
         Arguments:
-            limit_s: stop after so many seconds. Each commit replaces the upper pages, so these show best whether a state is
-                still there.
+            limit_s: stop after this many seconds. Each commit replaces the upper pages, so these show best whether a
+                state is still intact.
         """
         ends_s, examined = steady_s() + limit_s, 0
-        # The number of each page, and whether its tree has values with pages of their own.
+        # The number of each page, and whether its tree has overflow pages.
         level = [(root, True) for root in (self._free_root, self._main_root) if root != _NO_PAGE]
         while level:
             below: list[tuple[int, bool]] = []
-            for number, has_overflow in sorted(level):  # in the order of the file
+            for number, has_overflow in sorted(level):  # in file order
                 examined += 1
                 if examined > self.last_page:
                     raise lmdb.CorruptedError("a page leads back to itself")
@@ -227,7 +227,7 @@ class LmdbFile:
             level = below
 
     def sync(self) -> None:
-        """Bring the file to the disk. Raises ``lmdb.Error``."""
+        """Sync the file to disk. Raises ``lmdb.Error``."""
         try:
             with open(open_file(self._path, SYNC_ACCESS), "rb", buffering=0) as file:
                 sync_file(file.fileno())
@@ -236,7 +236,7 @@ class LmdbFile:
             raise lmdb.Error(f"fsync: {error.strerror}") from error
 
     def main_records(self) -> Iterator[tuple[bytes, bytes]]:
-        """Keys and values of the unnamed database; of a value that does not fit into its page, where it is.
+        """Return the keys and values of the unnamed database. For an overflow value, return its location instead.
 
         Raises:
             lmdb.CorruptedError: a page is missing or damaged.
@@ -254,7 +254,7 @@ class LmdbFile:
         return data
 
     def _page(self, number: int, kinds: int = _BRANCH | _LEAF) -> tuple[int, bytes]:
-        """Kind and content of a page that is in use."""
+        """Return the type and content of a page that is in use."""
         if not _METAS <= number <= self.last_page:
             raise lmdb.CorruptedError(f"there is no page {number}")
         page = self._read(number * self.page_bytes, self.page_bytes)
@@ -317,7 +317,7 @@ class LmdbFile:
             yield flags, position + _NODE.size + key_bytes + padding, low | high << 16
 
     def _databases(self, page: bytes) -> Iterator[tuple[int, bool]]:
-        """The root of each database whose record is in a leaf page, and whether it has values with pages of their own."""
+        """Return the root of each database whose record is in a leaf page, and whether it has overflow pages."""
         for flags, position, _ in self._values(page):
             if flags & _IS_DATABASE:
                 overflow_pages, root = _OVERFLOW_PAGES_AND_ROOT.unpack(self._part(page, position, _DATABASE.size))
@@ -331,10 +331,10 @@ class LmdbFile:
                 self._overflow(page, position, size)
 
     def _overflow(self, page: bytes, position: int, size: int) -> int:
-        """The first page of a value that does not fit into its leaf page; all its pages are there."""
+        """Return the first page of an overflow value, after checking that all its pages exist."""
         number = int(_NUMBER.unpack(self._part(page, position, _NUMBER.size))[0])
         *_, low, high = self._layout.header.unpack_from(self._page(number, _OVERFLOW)[1])
-        pages = low | high << 16  # a shorter value may have taken the place of a longer one
+        pages = low | high << 16  # a shorter value may have replaced a longer one
         if number + pages > self._pages_there or pages * self.page_bytes < size:
             raise lmdb.CorruptedError(f"the file ends within the value that begins at page {number}")
         return number
@@ -346,7 +346,7 @@ class LmdbFile:
         return part
 
     def _free_pages(self) -> Iterator[int]:
-        """The page numbers in the free list. Each of its values is their count, and then the numbers."""
+        """Return the page numbers in the free list. Each of its values is a count followed by that many numbers."""
         for page in self._leaves(self._free_root):
             for flags, position, size in self._values(page):
                 value = self._value(page, flags, position, size)

@@ -1,4 +1,4 @@
-"""Drops the evictable records of a store that has returned to its checkpoint: at once for readers, then in slices on the disk.
+"""Drops the evictable records of a store that was rolled back: hides them at once, then deletes them in slices.
 
 The lost writes may have invalidated any evictable record. Recovery raises the store's revision, and saves it as the *cutoff* in a
 progress record. While that record exists, transactions show older evictable records as expired, so operations need no special
@@ -21,13 +21,16 @@ PROGRESS_KEY: Final = b"\0recovery"
 _PROGRESS: Final = struct.Struct("<QH")
 """The cutoff, and the database that the next slice begins in. The key that it begins at follows."""
 _VISITS_PER_DELETE: Final = 10
-"""Passing over a record takes about a tenth of the time of deleting one."""
+"""Skipping a record takes about a tenth of the time of deleting one."""
 _EVICTABLE: Final = int(Flag.EVICTABLE)
 _LONG_AGO_MS: Final = 1
 
 
 def start_recovery(context: WriteContext) -> None:
-    """Drop all evictable records that are older than a transaction. Replaces a recovery that a power cut has interrupted."""
+    """Drop all evictable records that are older than this transaction.
+
+    Replaces a recovery that a power cut has interrupted.
+    """
     context.txn.put(PROGRESS_KEY, _PROGRESS.pack(context.revision, 0))
 
 
@@ -95,7 +98,7 @@ class Recovery:
         self.handles = [environment.databases[number] for number in numbers]
 
     def mask(self, txn: Any) -> Any:
-        """Return a read transaction as one that shows dropped records as expired."""
+        """Wrap a read transaction so that it shows dropped records as expired."""
         if txn.get(PROGRESS_KEY) is None:
             self.is_pending = False
             return txn

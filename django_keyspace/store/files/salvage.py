@@ -47,7 +47,7 @@ class Report:
 
     Attributes:
         records, model_records: how many the new store has. Index entries count as records of models.
-        unlinked: those of them that no tree led to. They may be outdated, or have been deleted.
+        unlinked: how many of them were unreachable from the trees. These may be outdated or deleted records.
         evictable: records that were left out, because they may have been invalidated.
         unreadable: about how many records are lost, of any kind.
         exact: the new store has all non-evictable records of a state that really existed.
@@ -64,7 +64,7 @@ class Report:
 
 
 def salvage(source: str, target: str) -> Report:
-    """Make a new store of what can be read in another, which is not changed.
+    """Create a new store from the readable records of another one, which is not changed.
 
     Arguments:
         source: the folder of a store that no process has open.
@@ -109,7 +109,7 @@ def _check_folders(old: Folder, target: str) -> None:
 
 
 class _Salvage:
-    """Follows the trees of a file, then searches all its pages for the keys that they no longer lead to."""
+    """Walks the trees of a file, then scans all its pages for the keys that are no longer reachable."""
 
     def __init__(self, file: DamagedFile, is_synced: bool) -> None:
         self._file = file
@@ -165,7 +165,7 @@ class _Salvage:
                     yield database, key, record
                 rows += 1
             if (rows != entries_of(tree) and not gaps) or (gaps and not self._is_synced):
-                gaps[:] = [ALL_KEYS]  # the tree may have led to pages of another time
+                gaps[:] = [ALL_KEYS]  # the tree may point to stale pages
 
     def _unlinked(self) -> Iterator[Found]:
         for rows in self._file.scan(skips_free=self._is_synced):

@@ -1,9 +1,8 @@
 """The file in which a node tells local readers how fresh its store is.
 
-The node writes one short record into a file several times a second; readers map the file and look. A record carries its own
-checksum, so that a reader notices a concurrent write and retries. The store itself says how much of the log
-it holds, in each reader's own transaction; what is here is what only the node knows: when it heard from its leader, and what
-the log clock says.
+The node writes a short record to the file several times a second, and readers map the file. The record has a checksum,
+so a reader notices a concurrent write and retries. Readers get the applied index from the store, in their own
+transactions. This file adds what only the node knows: when it last heard from its leader, and its log clock.
 """
 
 from __future__ import annotations
@@ -16,9 +15,9 @@ from django_keyspace._utils.checksum import crc32
 FRESHNESS_FILE: Final = "node.fresh"
 LIFE_BYTES: Final = 16
 READABLE: Final = 1
-"""The store is at a place in the log that the node may show."""
+"""The store is at a log position that the node may serve."""
 ENDED: Final = 2
-"""The node has ended, and will not write again."""
+"""The node has stopped, and will not write again."""
 REFRESH_MS: Final = 10
 """How long readers cache the record before they read the file again."""
 
@@ -33,13 +32,13 @@ class Freshness(NamedTuple):
 
     Attributes:
         flags: bits of :data:`READABLE` and :data:`ENDED`.
-        process: its process id.
-        generation: which of its store folders counts.
+        process: the node's process id.
+        generation: which of the node's store folders is current.
         applied: the last entry that it has applied.
         log_ms: its log clock.
         age_ms: how long ago, at most, the store was known to be current.
-        boot_ms: the host's monotonic clock at the moment for which all this holds.
-        life: drawn when the process began.
+        boot_ms: the host's monotonic clock at the time these values were taken.
+        life: a random number chosen when the process started.
     """
 
     flags: int
@@ -52,13 +51,13 @@ class Freshness(NamedTuple):
     life: bytes
 
     def pack(self) -> bytes:
-        """The record."""
+        """Return the record's bytes."""
         record = _RECORD.pack(_MAGIC, *self)
         return record + _SUM.pack(crc32(record))
 
 
 def unpack(data: bytes) -> Freshness | None:
-    """Return what a record says; None if it is not whole, or is none."""
+    """Parse a record. Return None if it is torn or invalid."""
     if len(data) != RECORD_BYTES or _SUM.unpack_from(data, _RECORD.size)[0] != crc32(data[: _RECORD.size]):
         return None
     magic, *fields = _RECORD.unpack_from(data)

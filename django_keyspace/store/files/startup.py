@@ -39,19 +39,19 @@ from django_keyspace.store.write_transaction import WriteContext
 logger = logging.getLogger("django_keyspace.store")
 
 _SETTLED_WAIT_S: Final = 0.1
-"""How long an opening waits for the writer lock if the store can be opened without it."""
+"""How long opening waits for the writer lock if the store can be opened without it."""
 _FILES_LEFT_S: Final = 2.5
-"""After so long, every process that uses a store has noticed that its lock files were deleted."""
+"""After this time, every process that uses a store has noticed that its lock files were deleted."""
 _LOST_COMMITS_MAX: Final = 10_000
-"""More than the budget between two checkpoints allows."""
+"""An upper bound on the commits that the budget allows between two checkpoints."""
 _FIRST_SLICE_RECORDS: Final = 5000
-"""The opening deletes so many dropped records, which completes the recovery of a small store."""
+"""Opening the store deletes this many dropped records, which completes the recovery of a small store."""
 
 
 def open_with_lock(
     folder: Folder, options: StoreOptions, open_locked: Callable[[], Environment], on_lost: Callable[[], None]
 ) -> tuple[Environment, WriterLock]:
-    """Open a store under its writer lock, or for reading while another process holds that. The lock is returned released.
+    """Open a store under its writer lock, or for reading if another process holds it. The returned lock is not held.
 
     Arguments:
         open_locked: opens the environment while the lock is held.
@@ -113,7 +113,7 @@ def open_environment(folder: Folder, options: StoreOptions, counters: Counters) 
         try:
             meta = _current_meta(environment, has_rebooted=boot_before != folder.state.boot_id)
             if meta != environment.opening_meta and not options.replicated:
-                history = environment.history  # it knows when the last write before the restart was
+                history = environment.history  # the history has the time of the last write before the restart
                 environment.close()
                 _write_meta(folder, options, meta)
                 environment = Environment(folder, environment.options, is_new=False)
@@ -129,7 +129,7 @@ def open_environment(folder: Folder, options: StoreOptions, counters: Counters) 
 
 
 def _open_existing(folder: Folder, options: StoreOptions) -> Environment:
-    """Open a data file, and sync what a killed process has left. The only process that has it open also shrinks it."""
+    """Open a data file, and sync the writes of a killed process. Also compact it if no other process has it open."""
     large_bytes = 2**63 if options.replicated else options.max_bytes * 5 // 4 + GROWTH_LEAST
     is_large = os.path.getsize(folder.file(DATA_FILE)) > large_bytes
     is_alone = (is_large or folder.state.clean is None) and not folder.is_in_use()
@@ -186,7 +186,7 @@ def _with_all_databases(folder: Folder, options: StoreOptions) -> StoreOptions:
 
 
 def _recover(folder: Folder, options: StoreOptions) -> None:
-    """Finish the return to a checkpoint. Its pages stay intact, so after another power cut this simply runs again."""
+    """Finish the rollback to a checkpoint. Its pages stay intact, so after another power cut this simply runs again."""
     map_bytes = max(options.map_bytes, 2 * os.path.getsize(folder.file(DATA_FILE)))
     options = replace(_with_all_databases(folder, options), map_bytes=map_bytes)
     with closing(Environment(folder, options, is_new=False)) as environment:
@@ -237,7 +237,7 @@ def open_while_locked(folder: Folder, options: StoreOptions) -> Environment | No
     """Open a store for reading while another process holds the writer lock. The first write opens it again.
 
     Returns:
-        None if the store needs repairs, which take the lock.
+        None if the store needs repairs, which require the lock.
     """
     try:
         return Environment(folder, options, is_new=False, read_only=True)

@@ -20,7 +20,7 @@ class CursorState:
 
     Attributes:
         key: the current key, or None if the cursor is not on a record.
-        forward: the direction of the last move, in which the cursor leaves a deleted record.
+        forward: the direction of the last move. The cursor moves off a deleted record in this direction.
     """
 
     database: int

@@ -71,7 +71,7 @@ def select(context: Context, arguments: Sequence[bytes]) -> object:
     return OK
 
 
-# --- Who the client is
+# --- Client identity
 
 
 def _authenticate(session: Session, user: bytes, password: bytes) -> None:
@@ -79,7 +79,7 @@ def _authenticate(session: Session, user: bytes, password: bytes) -> None:
     if secret is None or session.service is None:
         return
     if user != b"default" or not any(compare_digest(password, one) for one in secrets_of(secret)):
-        session.is_leaving = True  # as the node's own clients are sent away
+        session.is_leaving = True  # disconnect, as the node does with its native clients
         session.service.metrics.errors[AuthenticationFailed.code] += 1
         raise ErrorReply("WRONGPASS invalid username-password pair or user is disabled.")
     session.is_authenticated = True
@@ -189,7 +189,7 @@ def _no_subcommand(name: str, word: bytes) -> ErrorReply:
     )
 
 
-# --- What the node is
+# --- Server information
 
 
 @command("command", -1, "session")

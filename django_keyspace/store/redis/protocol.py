@@ -25,7 +25,7 @@ class ErrorReply(Exception):
     """A RESP error.
 
     Arguments:
-        text: a word in capitals, which they look at, and a sentence.
+        text: an uppercase error code, which clients check, followed by a message.
     """
 
     def __init__(self, text: str) -> None:
@@ -65,7 +65,7 @@ def flattened(reply: Sequence[Any]) -> Sequence[Any]:
 
 
 class NullArray:
-    """The null that stands in place of an array."""
+    """RESP's null array."""
 
 
 OK: Final = Status("OK")
@@ -138,7 +138,7 @@ class RequestReader:
         return found
 
     def _next(self) -> Request | None:
-        """Return the next request; an empty one for nothing, None if there is no whole one."""
+        """Return the next request, which is empty for a blank one, or None if it is incomplete."""
         if not self._wanted:
             head = self._line(INLINE_BYTES_MAX, "too big inline request")
             if head is None:
@@ -228,7 +228,7 @@ def encode(reply: Any, version: int) -> bytes:
 
     Arguments:
         reply: None, a number, text, bytes, a list or dict of these, or one of this module's classes.
-        version: 2 or 3: that of the protocol which the client has chosen.
+        version: the protocol version that the client has chosen, 2 or 3.
     """
     kind = type(reply)
     if kind is bytes:

@@ -1,6 +1,7 @@
 """The table of Redis commands.
 
-A command's function takes a context and the arguments. It returns the reply, or steps (``operations/steps.py``) that do.
+A command's function takes a context and the arguments. It returns the reply, or steps (``operations/steps.py``) that
+return it.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class Context:
     Arguments:
         now_ms: returns the time by which keys expire.
         is_isolated: whether the command's operations are atomic as a whole.
-        flags: of the records that commands create.
+        flags: the flags of the records that commands create.
     """
 
     def __init__(

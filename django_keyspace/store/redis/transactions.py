@@ -125,7 +125,8 @@ def _run(session: Session, queue: list[Queued], conditions: Conditions) -> Steps
     except NeedsIsolation:
         return (yield from isolated)
     except ValueTooLarge as error:
-        # STRLEN and EXISTS read whole values for a small reply. Writes must not run again: a 0.2.0 leader has applied them.
+        # Retry reads in isolation: STRLEN and EXISTS read whole values for a small reply. Writes must not run again,
+        # because a 0.2.0 leader has applied them.
         if any(row.kind != "read" for row, _ in queue):
             raise
         try:

@@ -28,8 +28,8 @@ def data_of(record: bytes, bytes_max: int) -> bytes:
     """Return a record's value as a Redis string.
 
     Arguments:
-        record: as it is stored.
-        bytes_max: the largest value that the node takes.
+        record: the stored record.
+        bytes_max: the largest value that the node accepts.
     """
     data = plain_bytes(record, bytes_max)
     return float_text(data.decode()) if unpack_header(record)[0] == Tag.FLOAT else data

@@ -1,21 +1,23 @@
-"""Counts how often records are used, for all processes that have a store open. Eviction decides by it.
+"""Counts how often records are used, for all processes that have a store open. Eviction uses the counts.
 
-A small file beside the data is mapped into each process, so that noting a use takes neither a lock nor a system call. It holds
-a table of scores, two tables of read marks and, in its last page, figures. A hash of the key says where its score is,
-so keys that were evicted are remembered, too.
+A small file beside the data is mapped into each process, so that noting a use takes neither a lock nor a system call.
+It holds a table of scores, two tables of read marks and, in its last page, statistics. Scores are indexed by a hash of
+the key, so they outlive evicted keys.
 
-**A score** is the logarithm of the number of uses, in which a use counts half after each half-life. The present stands on the
-same scale. A use raises a score, nothing lowers one, and of two records the one with the lower score is worth less. Time
-passes with eviction: :data:`TICKS` for a turnover of the whole store. So a quiet night ages nothing. A score well above the
-present is not raised any further, which keeps reads of popular keys short.
+**A score** is the logarithm of a key's use count, where each use loses half its weight per half-life. The current time,
+*the present*, is measured on the same scale. A use raises a score and nothing lowers it; the record with the lower
+score is worth less. Time advances with eviction, by :data:`TICKS` per turnover of the whole store, so records do not
+age while the site is idle. A score well above the present is not raised further, which keeps reads of popular keys
+fast.
 
 **A read mark** says that a key was read, which a score cannot: writes raise scores too, and several keys share one. The marks
 are a Bloom filter with three bits for a key. One table is for this turnover and one for the last, so a mark lasts between one
 and two turnovers. Format 1 of the file had no marks; the first writer that finds one converts it.
 
-Lost updates do no harm. A file that is missing, damaged or not writable means that no uses are known; eviction then goes by
-the age of the records. The table is made once the store begins to fill. Its blocks are allocated before it is mapped, and it is
-replaced instead of resized: the system kills a process that touches a mapped page without a block.
+Lost updates do no harm. A file that is missing, damaged or not writable means that no uses are known; eviction then
+uses the age of the records. The table is made once the store begins to fill. Its blocks are allocated before it is
+mapped, and it is replaced instead of resized: the system kills a process that touches a mapped page that has no disk
+block.
 """
 
 from __future__ import annotations
@@ -44,27 +46,27 @@ logger = logging.getLogger("django_keyspace.store")
 USAGE_FILE: Final = "keyspace.usage"
 TICKS: Final = 34
 HALF_LIFE: Final = 16
-"""In ticks. One use more of a key whose score is the present raises it by as much."""
+"""In ticks. One more use of a key whose score equals the present raises the score by this much."""
 _HEADROOM: Final = HALF_LIFE
-"""How far above the present a score may begin to be raised."""
+"""Only scores at most this far above the present are raised."""
 _NEWS_MAX: Final = _HEADROOM + 2 * HALF_LIFE
-"""The highest score that one node tells another, above the present less one half-life."""
+"""The highest score that nodes exchange, measured from one half-life before the present."""
 _LARGER_MAX: Final = 8
-"""A table learns from one that has at least one score for so many of its own."""
+"""A table merges another node's scores only if it is at most this many times larger than that node's."""
 _GAINS: Final = tuple(round(HALF_LIFE * math.log2(1 + 2 ** (-ticks / HALF_LIFE))) for ticks in range(6 * HALF_LIFE))
-"""By the distance between a score and the present: how far a use raises the greater of both."""
+"""How much a use raises the greater of a score and the present, indexed by the distance between them."""
 _BEGINNING: Final = 1024
-"""The present of a new table. Places that were never used are 0."""
+"""The present in a new table. Unused slots are 0."""
 _PRESENT_MAX: Final = 2**31
 
 _PAGE_BYTES: Final = 4096
 _BYTES_PER_SCORE: Final = 256
-"""The table has a score for each so many bytes of ``max_bytes``."""
+"""The table has one score per this many bytes of ``max_bytes``."""
 _SCORES_MAX: Final = 2**24
 _NOTED_FROM: Final = 8
-"""The table is made when the data takes one part in so many of ``max_bytes``."""
+"""The table is created when the data reaches ``max_bytes`` divided by this."""
 _PAUSE: Final = 1000.0
-"""So many attempts are left out after a file could not be made."""
+"""How many attempts to skip after failing to create the file."""
 _SCORE: Final = struct.Struct("=I")
 _SCORE_BYTES: Final = _SCORE.size
 
@@ -82,9 +84,9 @@ _WRITTEN_MAX: Final = 48
 _FORMAT_1: Final = int.from_bytes(b"keyspc1\0", "little")
 _FORMAT_2: Final = int.from_bytes(b"keyspc2\0", "little")
 _HITS, _MISSES, _EVICTED, _IDLE_MS, _GRACE_ENDS, _NEW_AFTER, _NEW_AFTER_NEXT, _MOMENTS = 1, 2, 3, 4, 5, 6, 7, 16
-"""Places in the last page, in numbers of eight bytes after the magic one."""
+"""Positions in the last page, which holds eight-byte numbers after the magic number."""
 _MOMENTS_KEPT: Final = 256
-"""The log time at which each of the last ticks began, by the tick's number."""
+"""For this many recent ticks, the file keeps the log time at which the tick began."""
 _FIGURES: Final = struct.Struct(f"={_MOMENTS + _MOMENTS_KEPT}Q")
 
 UNKNOWN: Final = -(2**31)
@@ -97,13 +99,13 @@ class Usage:
     """The usage file of one store, as one process has it mapped.
 
     Arguments:
-        folder: the store's.
+        folder: the store's folder.
         max_bytes: the store's soft limit.
-        makes_file: False for a process that only visits the store: it uses the file that is there.
+        makes_file: False for a read-only process, which only uses an existing file.
 
     Attributes:
-        scores: None while there is no table. Readers look here before they call :meth:`note`.
-        hits, misses: reads of this process that found a record, or none.
+        scores: None while there is no table. Readers check this before they call :meth:`note`.
+        hits, misses: how many of this process's reads found a record, and how many did not.
         written: database and key of this process's latest writes, where eviction starts its search.
     """
 
@@ -182,7 +184,7 @@ class Usage:
         """Return the revision after which records are too new to be judged by their reads.
 
         Arguments:
-            revision: the store's.
+            revision: the store's current revision.
             records: how many the store has, for an estimate when it has just become full.
         """
         if self.scores is None:
@@ -196,14 +198,14 @@ class Usage:
         return int(figures[_NEW_AFTER])
 
     def score(self, database: int, key: bytes) -> int:
-        """The score of a key above the present; without a table :data:`UNKNOWN`.
+        """Return a key's score relative to the present, or :data:`UNKNOWN` if there is no table.
 
         A key without a known use counts as used when the table was made.
         """
         return self.scorer(database)(key)
 
     def scorer(self, database: int) -> Callable[[bytes], int]:
-        """:meth:`score` for many keys of a database, as long as no time passes."""
+        """Return a function like :meth:`score` for the keys of one database. It is valid until time advances."""
         if self.scores is None:
             return lambda key: UNKNOWN
         table, mask = self.scores
@@ -213,17 +215,17 @@ class Usage:
 
         def score(key: bytes) -> int:
             stored: int = table[crc32(key, database) & mask]
-            # One that is too high is damaged, and would stay for ever.
+            # A score that is too high is corrupted, and would protect its record forever.
             return stored - present if _BEGINNING < stored <= most else oldest
 
         return score
 
     def evicted(self, scores: Sequence[int], freed_bytes: int, now_ms: int) -> None:
-        """Count evicted records, and let time pass.
+        """Count evicted records, and advance the time.
 
         Arguments:
-            scores: those of the records, as :meth:`score` gives them.
-            freed_bytes: what the records took.
+            scores: the records' scores, from :meth:`score`.
+            freed_bytes: the space that the records took.
             now_ms: the log time.
         """
         if self._tables is None or not scores:
@@ -254,14 +256,14 @@ class Usage:
         return 3 * max(self.size // KEY_SCORES_MAX, 1)
 
     def recent(self, part: int) -> tuple[int, int, bytes] | None:
-        """Return what this node knows of recent uses, in a form that :meth:`learn` of another one takes.
+        """Return a part of this node's usage data, for another node's :meth:`learn`.
 
         Arguments:
-            part: which part of the table, from 0 on; after the last one the first comes again.
+            part: the number of the part, from 0; it wraps around after the last one.
         Returns:
-            The number of scores in the table, the place of the first in the part, and a byte for each: how far it is above
-            the present less one half-life, or 0. For marks: the logarithm of that number, the offset, and their bytes.
-            None if there is no table.
+            For scores: the table's size, the position of the part's first score, and one byte per score. The byte is
+            the score's distance above one half-life before the present, or 0. For marks: the logarithm of the table's
+            size, the offset, and their bytes. None if there is no table.
         """
         if self._tables is None:
             return None
@@ -276,9 +278,10 @@ class Usage:
         return size, first, bytes([min(score - oldest, _NEWS_MAX) if score > oldest else 0 for score in stored])
 
     def learn(self, size: int, first: int, scores: bytes) -> None:
-        """Take the uses that another node knows of for known here, too. Arguments as :meth:`recent` returns them.
+        """Merge another node's usage data into this one's. The arguments are the result of :meth:`recent`.
 
-        The tables may differ in size: that depends on ``max_bytes``. One that is much smaller tells nothing of single keys.
+        The tables may differ in size, depending on ``max_bytes``. A much smaller table says nothing about individual
+        keys.
         """
         has_marks = size < _MARKS_SENT_BELOW
         if has_marks:
@@ -297,7 +300,7 @@ class Usage:
                     if table[here] < told:
                         table[here] = told
 
-    # ------------------------------------------------------------------------------------------------ figures
+    # --- statistics
 
     def figures(self) -> UsageStats:
         """Return the reads and evictions by all processes of the store."""
@@ -316,7 +319,7 @@ class Usage:
     # ------------------------------------------------------------------------------------------------ the file
 
     def refresh(self) -> None:
-        """Map the file that lies there now, and add to its figures what this process has counted."""
+        """Map the current file, and add this process's counts to its statistics."""
         is_told = self._told == (self.hits, self.misses)
         self._attach()
         if is_told:
@@ -333,7 +336,7 @@ class Usage:
         """Make the table if there is none and the store begins to fill.
 
         Arguments:
-            used_bytes: what the store's data takes. The caller is who writes the store.
+            used_bytes: the size of the store's data. Only the store's writer calls this.
             now_ms: the log time.
         """
         if self.size or used_bytes * _NOTED_FROM < self._max_bytes:
@@ -344,16 +347,16 @@ class Usage:
             self._make(1 << (wanted - 1).bit_length(), now_ms)
 
     def close(self) -> None:
-        """Let go of the file. It stays mapped until reads that are under way have ended."""
+        """Release the file. It stays mapped until the reads in progress have ended."""
         self.refresh()
         self.scores = self._tables = self._figures = self._format_1 = None
 
     def _attach(self) -> None:
-        """Map the file, unless there is none that is sound, or it is mapped."""
+        """Map the file, unless it is missing, invalid or already mapped."""
         try:
             stat = os.stat(self._path)
             if (stat.st_dev, stat.st_ino) != self._identity:
-                self._identity = (stat.st_dev, stat.st_ino)  # also of one that is not sound: one look is enough
+                self._identity = (stat.st_dev, stat.st_ino)  # also for an invalid file, so that it is checked only once
                 self._map()
         except FileNotFoundError:
             pass
@@ -381,7 +384,7 @@ class Usage:
         self._tables = (table, scores - 1, mapped[scores * _SCORE_BYTES : table_bytes].cast("H")) if scores else None
 
     def _make(self, scores: int, now_ms: int) -> None:
-        """Make a file with so many scores, and map it. One with a table takes the place of what is there."""
+        """Create a file for this many scores, and map it. A file with a table replaces the existing one."""
         if self._pause:
             self._pause -= 1
             return
@@ -419,7 +422,7 @@ class Usage:
 
 
 def inherit(old_folder: str, folder: str) -> None:
-    """Let a store that takes the place of another one know what was used there."""
+    """Carry the usage data of an old store over to the store that replaces it."""
     with contextlib.suppress(OSError):
         os.link(os.path.join(old_folder, USAGE_FILE), os.path.join(folder, USAGE_FILE))
 
@@ -440,7 +443,7 @@ def _merge_marks(ours: memoryview, their_bytes: int, offset: int, theirs: bytes)
 
 
 def _write(path: str, start: bytes, zeros: int, end: bytes) -> None:
-    """Write a file with zeros between its start and its end, with all its blocks. Raises OSError."""
+    """Write a file of ``start``, zeros and ``end``, with all its blocks allocated. Raises OSError."""
     descriptor = create_file(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     with open(descriptor, "wb") as file:
         file.write(start)

@@ -13,17 +13,20 @@ if TYPE_CHECKING:
     from django_keyspace.store.store import Store
 
 SLICE_RECORDS: Final = 1000
-"""Deleting so many takes a few milliseconds, for which other writers wait."""
+"""Deleting this many records takes a few milliseconds, during which other writers wait."""
 _SCAN_RECORDS: Final = 20_000
-"""So many records are looked at in one read transaction: while it lives, the map cannot grow and the process cannot fork."""
+"""The most records that one read transaction visits.
+
+While it is open, the map cannot grow and the process cannot fork.
+"""
 _EVICTABLE: Final = int(Flag.EVICTABLE)
 
 
 def clear_evictable(store: Store, database: int, wait_s: float) -> int:
-    """Do the operation ``clear`` for the evictable records of a database.
+    """Run the operation ``clear`` on the evictable records of a database.
 
-    A database without other records, or with few, is cleared atomically. Otherwise, records that are written meanwhile may be
-    deleted or stay.
+    A database that is small, or has only evictable records, is cleared atomically. Otherwise, records that are written
+    meanwhile may or may not be deleted.
 
     Arguments:
         store: an embedded store.
@@ -32,14 +35,14 @@ def clear_evictable(store: Store, database: int, wait_s: float) -> int:
     Returns:
         The number of records deleted.
     """
-    is_within = store.is_writing  # an outer call of this thread starts over: once is enough
+    is_within = store.is_writing  # an outer write of this thread will restart, so do not make it restart for each slice
     deleted = None if is_within else delete_evictable(store, store, database, wait_s)
     if deleted is not None and not store.read_transaction(
         "clear", lambda txn, environment: txn.stat(environment.overlay)["entries"]
     ):
         return deleted
     try:
-        rest: int = store.write("clear", database, False, wait_s=wait_s)  # with the expiries of names
+        rest: int = store.write("clear", database, False, wait_s=wait_s)  # this also deletes the keys' own expiries
     except NoSpace:
         if is_within:
             raise
@@ -50,19 +53,19 @@ def clear_evictable(store: Store, database: int, wait_s: float) -> int:
 def delete_evictable(
     store: Store, orderer: Orderer, database: int, wait_s: float, *, always: bool = False
 ) -> int | None:
-    """Delete the evictable records of a database in slices, if it has many, and others beside them.
+    """Delete a database's evictable records in slices, if it has many of them and also non-evictable ones.
 
-    On a disk that is full to the last block, slices find the room that one ``clear`` does not: each uses what the ones before it
-    have freed.
+    On a completely full disk, slices succeed where a single ``clear`` fails, because each reuses the pages that earlier
+    ones freed.
 
     Arguments:
-        store: where to look.
-        orderer: who puts its writes in order: the store itself if it is embedded, otherwise the log.
+        store: the store to read.
+        orderer: the object that orders the store's writes: the store itself if it is embedded, otherwise the log.
         database: its number.
-        wait_s: how long each slice may wait for others to end their writes, in seconds.
-        always: whatever else is there.
+        wait_s: how long each slice may wait for other writers, in seconds.
+        always: use slices whatever the database holds.
     Returns:
-        The number of records deleted. None if one ``clear`` is as good.
+        The number of records deleted. None if one ``clear`` would do as well.
     """
     if not always and not store.read_transaction(
         "clear", lambda txn, environment: _goes_in_slices(txn, environment, database)
@@ -85,11 +88,14 @@ def _goes_in_slices(txn: Any, environment: Environment, database: int) -> bool:
 
 
 def _delete_slice(store: Store, orderer: Orderer, database: int, key: bytes, wait_s: float) -> tuple[int, bytes | None]:
-    """Delete the evictable ones of the next records. Their number, and the key to go on at, or None at the end."""
+    """Delete the evictable records of the next slice.
+
+    Return their number, and the key to continue at or None at the end.
+    """
     with orderer.exclusive(wait_s) as write_many:
         found, next_key = _evictable_from(store, database, key, SLICE_RECORDS, SLICE_RECORDS)
         if orderer is store and ((lock := store.handle.lock) is None or lock.overtaken):
-            return 0, key  # a signal handler has written: look again
+            return 0, key  # a signal handler has written, so read the slice again
         if found:
             (answer,) = write_many([("delete_many", database, found)])
             if isinstance(answer, KeyspaceError):
@@ -100,7 +106,7 @@ def _delete_slice(store: Store, orderer: Orderer, database: int, key: bytes, wai
 def _evictable_from(
     store: Store, database: int, key: bytes, keys_max: int, records_max: int
 ) -> tuple[list[bytes], bytes | None]:
-    """Keys of evictable records, also of expired ones; and the key to go on at, or None at the end."""
+    """Return the keys of evictable records, including expired ones, and the key to continue at or None at the end."""
 
     def do(txn: Any, environment: Environment) -> tuple[list[bytes], bytes | None]:
         found: list[bytes] = []

@@ -1,16 +1,17 @@
-"""The deadline index: which records are due next, without an index write on each overwrite.
+"""The deadline index: finds the records that expire next, without needing an index write for each overwrite.
 
-One sub-database of empty values whose keys are ``bucket (4 bytes, big-endian), database (2 bytes), key``. A bucket is some
-eight seconds. A record's header says in which bucket its entry stands, and the entry may stand too early, never too late:
+One sub-database of empty values whose keys are ``bucket (4 bytes, big-endian), database (2 bytes), key``. A bucket
+covers about eight seconds. A record's header names the bucket of its entry. The entry may be too early, but never too
+late:
 
-- an overwrite with a later deadline leaves the entry where it is (the usual case: no index write at all),
-- an earlier deadline moves it, and it goes with its record or with the record's deadline. So the index is never larger
-  than what it leads to: a full cache of long timeouts would otherwise fill with entries of what it has evicted.
+- An overwrite with a later deadline leaves the entry in place. This is the usual case, and needs no index write.
+- An earlier deadline moves the entry. Deleting the record or its deadline deletes the entry, so the index never
+  outgrows the records. Otherwise a full cache with long timeouts would fill up with the entries of evicted records.
 
-:func:`due_entries` walks the index in order. Whoever visits an entry settles it: it deletes the expired record, or moves an
-entry that stands too early to the bucket of the record's deadline.
+:func:`due_entries` walks the index in order. The caller settles each entry: it deletes the expired record, or moves an
+early entry to the bucket of the record's deadline.
 
-The pages of collections lie in the same table, behind the last bucket: see ``store/collections/pages.py``.
+The pages of collections are stored in the same table, after the last bucket: see ``store/collections/pages.py``.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ ENTRY_BYTES: Final = _ENTRY.size
 
 
 def bucket_of(deadline_ms: int) -> int:
-    """The bucket of a deadline, from 1; 0 stands for no deadline."""
+    """Return the bucket of a deadline, counted from 1; 0 means no deadline."""
     return min((deadline_ms >> BUCKET_SHIFT) + 1, 2**32 - 1) if deadline_ms else 0
 
 
@@ -55,7 +56,7 @@ def may_have_expired(cursor: Any, database: int, now_ms: int) -> bool:
 
 
 def index_deadline(context: WriteContext, database: int, key: bytes, deadline_ms: int) -> int:
-    """Make an entry that leads to a record in time.
+    """Add an index entry for a record's deadline.
 
     Arguments:
         context: the write transaction.
@@ -73,7 +74,7 @@ def index_deadline(context: WriteContext, database: int, key: bytes, deadline_ms
 
 
 def forget(context: WriteContext, database: int, key: bytes, bucket: int) -> None:
-    """Delete a record's entry; ``bucket`` is that of its header."""
+    """Delete a record's entry. ``bucket`` comes from the record's header."""
     context.txn.delete(_ENTRY.pack(bucket, database) + key, db=context.store.deadlines)
 
 
@@ -99,10 +100,10 @@ def forget_database(context: WriteContext, database: int) -> None:
 
 
 def due_entries(context: WriteContext, before_bucket: int) -> Iterator[tuple[bytes, int, int, bytes]]:
-    """Entries in order of their bucket: ``(entry, bucket, database, key)``, up to and including ``before_bucket``.
+    """Yield ``(entry, bucket, database, key)`` in bucket order, up to and including ``before_bucket``.
 
-    The entry that was yielded last may be deleted meanwhile; entries may be added behind it. Those of databases that this
-    process was not told of are left to processes that were.
+    The caller may delete the last yielded entry, and add entries after it. Entries of databases that this process has
+    not opened are left to other processes.
     """
     known = context.store.databases
     cursor = context.txn.cursor(db=context.store.deadlines)
@@ -118,10 +119,10 @@ def due_entries(context: WriteContext, before_bucket: int) -> Iterator[tuple[byt
 
 
 def settle(context: WriteContext, entry: bytes, bucket: int, database: int, key: bytes) -> bytes | None:
-    """Settle one entry: drop it if it is stale, move it if it stands too early.
+    """Settle one entry: drop it if it is stale, move it if it is too early.
 
     Returns:
-        The record, if the entry is where the record's deadline is (its entry then still stands); otherwise None.
+        The record if its entry is in the right bucket, and so was kept; otherwise None.
     """
     txn, handle = context.txn, context.store.databases[database]
     record: bytes | None = txn.get(key, db=handle)
@@ -130,7 +131,8 @@ def settle(context: WriteContext, entry: bytes, bucket: int, database: int, key:
         if record_bucket == bucket:
             if bucket_of(deadline_ms) == bucket:
                 return record
-            # An early entry of a record that now lives longer, or for ever. The value did not change: same revision.
+            # The entry is too early: the record's deadline was extended or removed. The value is unchanged, so it keeps
+            # its revision.
             moved = index_deadline(context, database, key, deadline_ms)
             txn.put(key, with_deadline(record, revision, deadline_ms, moved), db=handle)
     context.changed = True
@@ -139,17 +141,17 @@ def settle(context: WriteContext, entry: bytes, bucket: int, database: int, key:
 
 
 def is_sweep_due(context: WriteContext) -> bool:
-    """Return whether the index begins with an entry whose whole bucket is over, or a name's deadline is. Only looks."""
+    """Return whether the first bucket of the index has fully passed, or a key's own expiry has. Writes nothing."""
     if next(expiry_by_name.fired(context), None) is not None:
         return True
     return next(due_entries(context, bucket_of(context.log_time_ms) - 1), None) is not None
 
 
 def sweep(context: WriteContext, records: int) -> tuple[int, bool]:
-    """Delete expired records and names' deadlines that are over, at most ``records`` entries' worth.
+    """Delete expired records and expired overlay entries, visiting at most ``records`` entries.
 
     Returns:
-        ``(deleted, more)``: how many records went, and whether others are due.
+        ``(deleted, more)``: how many records were deleted, and whether more are due.
     """
     now_bucket = bucket_of(max(context.log_time_ms, 1))
     visited, deleted, more = expiry_by_name.sweep(context, records)
@@ -163,7 +165,7 @@ def sweep(context: WriteContext, records: int) -> tuple[int, bool]:
         if record is None:
             continue
         if unpack_header(record)[4] > context.log_time_ms:
-            continue  # due within this bucket, but not yet: its entry stays
+            continue  # in the current bucket but not expired yet, so keep the entry
         context.txn.delete(entry, db=context.store.deadlines)
         context.drop(database, key, record)
         deleted += 1

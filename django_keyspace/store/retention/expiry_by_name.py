@@ -1,19 +1,19 @@
-"""The expiry overlay: deadlines that hang on a key's name, whether or not there is a record under it.
+"""The expiry overlay: expiries that are set on a key itself, whether or not it has a record.
 
-Source: Keyspace's ``set_expiry``, ``remove_expiry`` and ``clear_expiries``; rulings in docs/internals/clocks.md. A name's
-deadline outlives writes, deletes and evictions of its record. It stays with the old name when the record is renamed, and goes
-when it has made a record expire.
+It implements Keyspace's ``set_expiry``, ``remove_expiry`` and ``clear_expiries``; see docs/internals/clocks.md. A key's
+expiry survives writes, deletes and evictions of its record. It stays with the old key when the record is renamed, and
+is removed once it has fired.
 
-Reads know nothing of it: a write puts the earlier one of both deadlines into the record's header, sets
-:attr:`~django_keyspace.store.record.Flag.OVERLAID`, and keeps the record's own deadline in the name's entry. Writes look
-here only while the meta record says that the overlay may have entries: who has none pays nothing.
+Reads never consult the overlay. A write puts the earlier of the two deadlines into the record's header, sets
+:attr:`~django_keyspace.store.record.Flag.OVERLAID`, and saves the record's own deadline in the key's entry. Writes
+consult the overlay only while the meta record says that it may have entries, so it costs nothing when unused.
 
-One sub-database with two entries for each name::
+One sub-database with two entries for each key::
 
-    "n", database (2 bytes), key                           ->  the name's deadline, its record's own one (8 bytes each)
+    "n", database (2 bytes), key                           ->  the key's deadline, the record's own (8 bytes each)
     "t", deadline (8 bytes, big-endian), database, key     ->  nothing: the order in which they fire
 
-An entry whose deadline is over has fired: it counts as gone, and whoever comes across it deletes it.
+An entry whose deadline has passed has *fired*. It counts as absent, and the next write that finds it deletes it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _TIMES: Final = b"t"
 
 
 def fold(context: WriteContext, database: int, key: bytes, flags: int, own_ms: int) -> tuple[int, int]:
-    """Return what a record that is about to be written gets of its name's deadline.
+    """Combine the deadline of a record that is about to be written with its key's expiry.
 
     Arguments:
         context: the write transaction.
@@ -62,14 +62,14 @@ def fold(context: WriteContext, database: int, key: bytes, flags: int, own_ms: i
 
 
 def own_deadline(context: WriteContext, database: int, key: bytes, record: bytes) -> int:
-    """The deadline that a live record has of its own, 0 for none."""
+    """Return a live record's own deadline, ignoring its key's expiry; 0 for none."""
     _, flags, _, _, deadline_ms, _ = unpack_header(record)
     entry = _read(context, database, key) if flags & _OVERLAID else None
     return entry[1] if entry is not None else deadline_ms
 
 
 def set_expiry(context: WriteContext, database: int, key: bytes, expiry: Expire) -> bool:
-    """Hang a deadline on a name. One that is over already fires at once."""
+    """Set an expiry on a key. One in the past fires at once."""
     stored, live = context.find(database, key)
     own_ms = own_deadline(context, database, key, live) if live is not None else 0
     deadline_ms = context.deadline(expiry)
@@ -87,7 +87,7 @@ def set_expiry(context: WriteContext, database: int, key: bytes, expiry: Expire)
 
 
 def remove_expiry(context: WriteContext, database: int, key: bytes) -> int:
-    """Take the deadline off a name, unless it has fired; the record's own deadline counts again."""
+    """Remove a key's expiry, unless it has fired. The record's own deadline applies again."""
     stored, live = context.find(database, key)
     own_ms = own_deadline(context, database, key, live) if live is not None else 0
     deadline_ms = remove_entry(context, database, key)
@@ -97,17 +97,17 @@ def remove_expiry(context: WriteContext, database: int, key: bytes) -> int:
         _rewrite(context, database, key, live, own_ms)
         return 1
     if stored is not None and live is None:
-        context.drop(database, key, stored)  # it fired; what it made expire goes with it
+        context.drop(database, key, stored)  # the expiry has fired, so delete the record too
     return 0
 
 
 def clear_expiries(context: WriteContext, database: int) -> int:
-    """Take the deadlines off all names of a database."""
+    """Remove the expiries of all keys in a database."""
     return sum(remove_expiry(context, database, key) for key in _names(context, database))
 
 
 def forget_cleared(context: WriteContext, database: int) -> None:
-    """After a database was cleared: the names of records that are still there keep their deadlines, the others lose them."""
+    """After a database was cleared, remove the expiries of the keys that no longer have a record."""
     handle = context.databases[database]
     for key in _names(context, database):
         if context.txn.get(key, None, handle) is None:
@@ -115,7 +115,7 @@ def forget_cleared(context: WriteContext, database: int) -> None:
 
 
 def remove_entry(context: WriteContext, database: int, key: bytes) -> int | None:
-    """Delete a name's deadline, and answer it; None if it had none. Its record is left as it is."""
+    """Delete a key's overlay entry, and return its deadline, or None if it had none. The record is not changed."""
     entry = _read(context, database, key)
     if entry is None:
         return None
@@ -124,9 +124,9 @@ def remove_entry(context: WriteContext, database: int, key: bytes) -> int | None
 
 
 def entries(txn: Any, store: Environment, database: int) -> Iterator[tuple[bytes, int, int]]:
-    """The names of a database that have a deadline, in order: ``(key, deadline_ms, own_ms)``.
+    """Yield ``(key, deadline_ms, own_ms)`` for each key of a database that has an expiry, in key order.
 
-    The last one is the deadline that the record under the name has of its own, 0 for none.
+    ``own_ms`` is the record's own deadline, 0 for none.
     """
     start = _NAME.pack(_NAMES, database)
     cursor = txn.cursor(db=store.overlay)
@@ -138,10 +138,10 @@ def entries(txn: Any, store: Environment, database: int) -> Iterator[tuple[bytes
 
 
 def fired(context: WriteContext) -> Iterator[tuple[int, int, bytes]]:
-    """Names' deadlines that are over, in their order: ``(deadline_ms, database, key)``.
+    """Yield ``(deadline_ms, database, key)`` for each expiry that has fired, earliest first.
 
-    The name that was yielded last may lose its entries meanwhile. Those of databases that this process was not told of are
-    left to processes that were.
+    The caller may delete the entries of the last yielded key. Entries of databases that this process has not opened are
+    left to other processes.
     """
     known = context.store.databases
     cursor = context.txn.cursor(db=context.store.overlay)
@@ -157,13 +157,13 @@ def fired(context: WriteContext) -> Iterator[tuple[int, int, bytes]]:
 
 
 def sweep(context: WriteContext, names: int) -> tuple[int, int, bool]:
-    """Delete names' deadlines that are over, and the records that they made expire.
+    """Delete the expiries that have fired, and the records that expired with them.
 
     Arguments:
         context: the write transaction.
-        names: at most so many.
+        names: the most keys to visit.
     Returns:
-        ``(visited, deleted, more)``: names, records, and whether others are due.
+        ``(visited, deleted, more)``: the numbers of visited keys and deleted records, and whether more are due.
     """
     visited = deleted = 0
     for deadline_ms, database, key in fired(context):
@@ -179,7 +179,7 @@ def sweep(context: WriteContext, names: int) -> tuple[int, int, bool]:
 
 
 def _read(context: WriteContext, database: int, key: bytes) -> tuple[int, int] | None:
-    """``(deadline_ms, own_ms)`` of a name, or None."""
+    """Return ``(deadline_ms, own_ms)`` of a key's overlay entry, or None."""
     if not context.has_overlay:
         return None
     entry: Any = context.txn.get(_NAME.pack(_NAMES, database) + key, None, context.store.overlay)
@@ -195,14 +195,14 @@ def _delete(context: WriteContext, database: int, key: bytes, deadline_ms: int) 
 
 
 def _rewrite(context: WriteContext, database: int, key: bytes, live: bytes | None, own_ms: int) -> None:
-    """Write a record anew, with what it has of its name's deadline now."""
+    """Rewrite a record so that its header reflects its key's current expiry."""
     if live is not None:
         tag, flags, _, _, _, _ = unpack_header(live)
         context.put(database, key, tag, flags & ~_OVERLAID, live[HEADER_BYTES:], own_ms, live)
 
 
 def _names(context: WriteContext, database: int) -> list[bytes]:
-    """The names of a database that have a deadline."""
+    """Return the keys of a database that have an expiry."""
     if not context.has_overlay:
         return []
     return [key for key, _, _ in entries(context.txn, context.store, database)]

@@ -1,7 +1,7 @@
 """Runs Lua scripts in worker processes. A script reads a snapshot, and its writes become one ``atomic`` operation.
 
-``runner.py`` is the way of a call; ``worker.py`` and ``lua/`` are what runs in the other process, ``pool.py`` keeps such
-processes; ``database.py`` and ``view.py`` are what a script sees; ``library/`` are the functions that come with the package.
+``runner.py`` takes a call from start to commit. ``worker.py`` and ``lua/`` run in the worker process, and ``pool.py``
+manages the workers. ``database.py`` and ``view.py`` are what a script sees. ``library/`` has the bundled functions.
 """
 
 from __future__ import annotations
@@ -33,17 +33,18 @@ def script_call(
     """Return the operation ``script``.
 
     Arguments:
-        database: number of the database that ``db`` stands for.
-        function: name of the Lua function; empty: only load the sources, and answer the names of the last one's functions.
+        database: number of the database that ``db`` refers to.
+        function: name of the Lua function. If it is empty, only load the sources and return the last one's function
+            names.
         arguments: a mapping, which the function gets as one table; or a sequence, which it gets one by one.
-        prefix: what stands before each key that the script names.
-        sources: Lua to load before the function is looked for.
-        library: where the function is looked for at last: ``kyoto`` or ``tokyo``.
-        tag: of the records of strings that the script writes; 0: text if it is UTF-8, otherwise bytes.
-        flags: of the records that it makes.
+        prefix: prepended to each key that the script uses.
+        sources: Lua to load before the function is looked up.
+        library: the fallback library for the function: ``kyoto`` or ``tokyo``.
+        tag: the type of the strings that the script writes; 0 means text for UTF-8 and bytes otherwise.
+        flags: the flags of the records that the script creates.
         time_ms: how long it may take; 0: :data:`TIME_MS_DEFAULT`.
     Raises:
-        InvalidArgument: Lua has no value for an argument.
+        InvalidArgument: an argument cannot be converted to Lua.
     """
     if isinstance(arguments, str | bytes):
         raise InvalidArgument("A script's arguments must be a mapping or a list, not a string. Nothing was changed.")
@@ -56,7 +57,7 @@ def script_result(answer: bytes, *, text: bool = True) -> Any:
     """Return the result of the operation ``script``.
 
     Arguments:
-        answer: what the operation has answered.
-        text: whether strings that are UTF-8 become str; all of them are bytes otherwise.
+        answer: the operation's encoded result.
+        text: whether to decode UTF-8 strings to str; otherwise all strings are bytes.
     """
     return decode(answer, text=text)

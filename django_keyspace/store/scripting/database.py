@@ -64,9 +64,9 @@ class ScriptDatabase(Steppable):
         environment: handles and limits.
         now_ms: the time of the snapshot.
         number: number of the database.
-        prefix: what stands before each key that the script names.
-        tag: of strings that the script writes; 0: by what they are.
-        flags: of records that the script makes.
+        prefix: prepended to each key that the script uses.
+        tag: the type of the strings that the script writes; 0 infers it from the content.
+        flags: the flags of the records that the script creates.
 
     Attributes:
         calls: what the script has written, as operations in their order.
@@ -97,7 +97,7 @@ class ScriptDatabase(Steppable):
         """Run a method for Lua. Returns the encoded result, or ``E`` and an error message.
 
         Raises:
-            ScriptLimit: the script asks or writes too much; it must not go on.
+            ScriptLimit: the script has read or written too much, and must stop.
         """
         self._questions += 1
         if self._questions > QUESTIONS_MAX:
@@ -125,7 +125,7 @@ class ScriptDatabase(Steppable):
             )
         return conditions
 
-    # ------------------------------------------------------------------------------------------- between Lua and records
+    # --- conversion between Lua and records
 
     def _key(self, key: Any) -> bytes:
         if isinstance(key, int | float) and not isinstance(key, bool):
@@ -186,7 +186,7 @@ class ScriptDatabase(Steppable):
         check_call((name, self._number, *arguments), self._environment.limits)
         txn = self._view
         if name == "count" and not self.calls:
-            # Fast path: with nothing written, LMDB's own cursor counts, and the range is recorded once.
+            # Fast path: if nothing was written, count with LMDB's own cursor, and record the range once.
             txn, prefix = self._view.base, arguments[0]
             self._view.note_span(prefix, end_of_prefix(prefix) or b"", self._environment.databases[self._number])
         return READS[name](txn, self._environment, self._now_ms, self._number, *arguments)
@@ -195,7 +195,7 @@ class ScriptDatabase(Steppable):
         """Apply an operation to the view, and keep it for the commit unless it has no effect.
 
         Arguments:
-            is_blind: its result does not depend on what is there.
+            is_blind: whether the result is independent of the stored data.
         """
         call = (name, self._number, *arguments)
         check_call(call, self._environment.limits)
@@ -241,7 +241,7 @@ class ScriptDatabase(Steppable):
         if not isinstance(text, bytes):
             raise InvalidArgument(f"only a string can be appended, not {_lua_name(text)}")
         record = self._read("get", full)
-        # What is there decides between text and bytes, which Lua does not tell apart.
+        # The existing record decides between text and bytes, which Lua does not distinguish.
         tag = unpack_header(record)[0] if record is not None else self._string_tag(text, None)
         return int(self._write("append", full, (tag, self._flags, text), _kept_expire(expire)))
 
@@ -254,7 +254,7 @@ class ScriptDatabase(Steppable):
         return self._lua(self._write("remove", self._key(key)))
 
     def exists(self, key: Any) -> bool:
-        """Return whether the key is there."""
+        """Return whether the key exists."""
         return bool(self._read("exists", self._key(key)))
 
     def length(self, key: Any) -> int | None:
@@ -281,7 +281,10 @@ class ScriptDatabase(Steppable):
         return bool(self._write("rename", self._key(key), self._key(new_key)))
 
     def increment(self, key: Any, delta: Any = None, default: Any = None, expire: Any = None) -> int:
-        """Add to an integer, and return the sum. A missing key counts from ``default``, or is an error if that is false."""
+        """Add to an integer, and return the sum.
+
+        A missing key starts at ``default``, or is an error if that is false.
+        """
         by, base = integer_of(delta, 1), None if default is False else integer_of(default, 0)
         try:
             return int(self._write("incr", self._key(key), by, base, _kept_expire(expire), self._flags))
@@ -340,7 +343,7 @@ class ScriptDatabase(Steppable):
         return self._run(count_keys(self._number, self._prefixed(prefix)))
 
     def page(self, prefix: Any, start: Any, skip: Any, forward: Any, rows: Any, with_values: Any) -> dict[str, Any]:
-        """Return one page of a listing: its rows, and whether there are more. For the methods that list, in Lua."""
+        """Return one page of a listing: its rows, and whether there are more. Used by the listing methods in Lua."""
         full = self._prefixed(prefix)
         begin = self._key(start) if start else b""
         skipped = AFTER if skip == b"after" else bool(skip)
@@ -358,7 +361,7 @@ class ScriptDatabase(Steppable):
         return self._environment.used_bytes(self._view.base)
 
     def time(self) -> float:
-        """Return the time by which keys expire, in seconds since the epoch. It stands still while a script runs."""
+        """Return the time by which keys expire, in seconds since the epoch. It does not advance while a script runs."""
         return self._now_ms / 1000
 
 
@@ -389,7 +392,7 @@ def _lua_name(value: Any) -> str:
 
 
 def expire_of(seconds: Any) -> Expire:
-    """Return a script's ``expire``: nil never, "keep", seconds from now, or negative: seconds since the epoch."""
+    """Convert a script's expiry: nil for never, "keep", seconds from now, or if negative, seconds since the epoch."""
     if seconds is None:
         return None
     if seconds == b"keep":

@@ -43,10 +43,10 @@ class OriginalsDatabase(ScriptDatabase):
 
     Arguments:
         stash: the volatile records, as this run sees them.
-        more: as for :class:`ScriptDatabase`.
+        more: the arguments of :class:`ScriptDatabase`.
 
     Attributes:
-        stash: that view, to be kept if the script succeeds.
+        stash: the script's view of the stash, which is applied if the script succeeds.
         lines: ``(level, text)`` for the log.
     """
 
@@ -131,7 +131,7 @@ class OriginalsDatabase(ScriptDatabase):
         return bool(self._write("set", self._key(key), self._typed(data), moment, presence.decode(), is_blind=is_blind))
 
     def count_up(self, key: Any, by: Any, base: Any, expires_s: Any) -> int:
-        """Add to an integer. A missing key counts from ``base``, or is an error if that is nil."""
+        """Add to an integer. A missing key starts at ``base``, or is an error if that is nil."""
         base = None if base is None else integer_of(base, 0)
         return int(self._write("incr", self._key(key), integer_of(by, 0), base, _kept(expires_s), self._flags))
 
@@ -187,7 +187,7 @@ class OriginalsDatabase(ScriptDatabase):
         return self.stash.put(key, data)
 
     def stash_clear(self) -> None:
-        """Delete all that is in the stash."""
+        """Delete all records of the stash."""
         self.stash.clear()
 
     def stash_rows(self, skipped: int) -> list[list[bytes]]:
@@ -219,7 +219,7 @@ OriginalsDatabase.methods = {**ScriptDatabase.methods, **methods_of(OriginalsDat
 
 
 def _moment(expires_s: Any) -> Expire:
-    """Return the operation's ``expire`` for a script's expiry: nil never, seconds from now, or a moment."""
+    """Return the operation's ``expire`` for a script's expiry: nil (never), seconds from now, or a timestamp."""
     if expires_s is not None and expires_s != b"keep" and not isinstance(expires_s, bytes):
         if expires_s >= NEVER_S:
             return None

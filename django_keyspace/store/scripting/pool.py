@@ -1,7 +1,7 @@
 """The processes that run Lua: started on demand, reused, and killed when a script does not end.
 
-A worker is nobody's child for long: it ends when the pipe from its process does. A forked child lets go of those it
-inherited; they stay the parent's.
+A worker never outlives its parent for long: it exits when its input pipe closes. A forked child drops the workers it
+inherited, which still belong to the parent.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class WorkerEnded(ScriptError):
 
 
 class Worker:
-    """One process.
+    """One worker process.
 
     Raises:
         NotSupported: lupa is not installed.
@@ -77,7 +77,7 @@ class Worker:
         lupa_folder = str(Path(found.origin).resolve().parent.parent)
         program = str(Path(__file__).resolve().parent / "worker.py")
         command = [_python(), "-I", "-S", "-B", program, lupa_folder, str(MEMORY_BYTES)]
-        # What finds the interpreter's own libraries, and nothing else of this process.
+        # Pass on only the variables that the interpreter needs to find its libraries.
         environment = {name: value for name in ("LD_LIBRARY_PATH", "SYSTEMROOT") if (value := os.environ.get(name))}
         try:
             self._process = subprocess.Popen(
@@ -121,8 +121,8 @@ class Worker:
         """Send a frame.
 
         Raises:
-            ScriptTimeout: the worker does not take it in time.
-            WorkerEnded: it is gone.
+            ScriptTimeout: the worker did not read the frame in time.
+            WorkerEnded: the worker has exited.
         """
         rest = memoryview(_LENGTH.pack(len(frame)) + frame)
         while rest:
@@ -138,10 +138,10 @@ class Worker:
 
         Arguments:
             deadline_s: when to give up, by the monotonic clock.
-            interrupted: called now and then meanwhile.
+            interrupted: called periodically while waiting.
         Raises:
-            ScriptTimeout: none came in time.
-            ScriptLimit: it is too large.
+            ScriptTimeout: no frame arrived in time.
+            ScriptLimit: the frame is too large.
             WorkerEnded: the worker is gone.
         """
         wanted = _LENGTH.size
@@ -176,7 +176,7 @@ class Worker:
             left_s = deadline_s - monotonic()
             if left_s <= 0:
                 raise ScriptTimeout("The script timed out. Nothing was changed.")
-            # Rounded up: a wait of no milliseconds would be a busy one.
+            # Round up, because a timeout of 0 ms would busy-wait.
             if poll.poll(int(min(left_s, SLICE_S if interrupted else left_s) * 1000) + 1):
                 return
             if interrupted is not None:
@@ -187,7 +187,7 @@ class Worker:
         return self._process.poll() is None
 
     def kill(self) -> None:
-        """End the process, whatever it does, and wait until it is gone."""
+        """Kill the process, and wait until it has exited."""
         self._process.kill()
         self._process.wait()
         self._close()
@@ -207,7 +207,7 @@ class WorkerPool:
     """The workers of this process.
 
     Arguments:
-        workers_max: how many there may be.
+        workers_max: the maximum number of workers.
     """
 
     def __init__(self, workers_max: int = WORKERS_MAX) -> None:
@@ -226,8 +226,8 @@ class WorkerPool:
         Arguments:
             deadline_s: how long to wait for one, by the monotonic clock.
         Raises:
-            ScriptTimeout: all were busy for all that time.
-            NotSupported, ScriptError: there can be none.
+            ScriptTimeout: no worker became free in time.
+            NotSupported, ScriptError: no worker can be started.
         """
         with self._changed:
             while True:
@@ -246,7 +246,7 @@ class WorkerPool:
                     )
         worker_or_none: Worker | None = None
         try:
-            worker_or_none = Worker()  # it takes some time, and is not counted as the script's
+            worker_or_none = Worker()  # the startup time does not count against the script
             return worker_or_none
         finally:
             with self._changed:
@@ -285,7 +285,10 @@ class WorkerPool:
             worker.kill()
 
     def after_fork(self) -> None:
-        """In a forked child: the workers are the parent's, and a thread that is not here may hold the lock."""
+        """Reset the pool in a forked child.
+
+        The workers belong to the parent, and one of its threads may hold the lock.
+        """
         workers = list(self._all)
         self._reset()
         for worker in workers:

@@ -50,23 +50,23 @@ class Orderer(Protocol):
     """Commits a script's writes: a store, or a node's log."""
 
     def write_many(self, calls: Sequence[Call]) -> list[Any]:
-        """Do operations in one transaction: the result, or the :class:`KeyspaceError`, of each."""
+        """Apply operations in one transaction. Returns the result or the :class:`KeyspaceError` of each."""
 
     def exclusive(self, wait_s: float) -> contextlib.AbstractContextManager[WriteMany]:
         """Block other writers within a ``with`` block, which gets a replacement for :meth:`write_many`."""
 
 
 class _SnapshotLost(Exception):
-    """The snapshot had to be given back: run again on another one."""
+    """The snapshot had to be released, so the script must run again on a new one."""
 
 
 class ScriptRunner:
     """Runs the scripts of one store.
 
     Arguments:
-        store: where they read.
-        orderer: where they write; the store itself if it is embedded.
-        sources: Lua that every call finds loaded, before its own.
+        store: the store that scripts read.
+        orderer: commits their writes; the store itself if it is embedded.
+        sources: Lua that is loaded for every call, before the call's own sources.
         workers: the processes that run Lua.
         hosts: the database classes of libraries that need methods of their own, by library.
     """
@@ -88,17 +88,17 @@ class ScriptRunner:
         self._stash = stash_of(store)
 
     def run(self, call: Call) -> bytes:
-        """Carry out the operation ``script``, in the calling thread.
+        """Run the operation ``script`` in the calling thread.
 
         Arguments:
-            call: the operation, or ``once`` with it: then what it wrote is kept under its session and sequence, with its
-                result, and a script that was done before is not run.
+            call: the operation, optionally wrapped in ``once``. Then the result is saved under the session and
+                sequence, and a script that has already run is not run again.
         Returns:
             The function's result, as ``values.py`` encodes it.
         Raises:
-            ScriptError: it was not carried out. Nothing was changed.
+            ScriptError: the script failed. Nothing was changed.
             NotSupported: lupa is not installed.
-            KeyspaceError: the operation is not legal, or what it wrote could not be stored. Nothing was changed.
+            KeyspaceError: the operation is invalid, or its writes could not be stored. Nothing was changed.
         """
         check_call(call, self._store.limits)
         write_id, call = write_id_of(call), unwrap_once(call)
@@ -134,7 +134,7 @@ class ScriptRunner:
         calls = database.calls
         if not calls and not (write_id and write_id[3]):
             self._keep(database)
-            return result  # nothing was written: what it read was true at one moment
+            return result  # nothing to commit, and all reads came from one snapshot
         block = ("atomic", conditions, calls)
         (answer,) = write_many([block if write_id is None else wrap_once(write_id, block, result)])
         if isinstance(answer, KeyspaceError):
@@ -150,7 +150,7 @@ class ScriptRunner:
         database.log_lines()
 
     def _read_and_run(self, script: _Script) -> tuple[bytes, list[Any], OriginalsDatabase]:
-        """Run the script on a snapshot: its result, the conditions, and the database with what it wrote."""
+        """Run the script on a snapshot. Returns its result, the commit conditions, and the database with its writes."""
         for _ in range(_LOST_SNAPSHOTS_MAX):
             worker = None if script.is_builtin else self._workers.take(script.wait_until_s())
             is_idle = False
@@ -169,7 +169,7 @@ class ScriptRunner:
             except (ScriptFailed, ScriptSyntaxError, UnknownScript):
                 is_idle = True
                 raise
-            except lmdb.BadTxnError:  # see Store._recover: the next transaction is a new one
+            except lmdb.BadTxnError:  # see Store._recover: a new transaction will succeed
                 continue
             except lmdb.Error as error:
                 raise explain(error, self._store.path) from error

@@ -18,9 +18,9 @@ def read_sources(paths: Iterable[Any]) -> list[Source]:
     """Return the text of script files.
 
     Arguments:
-        paths: files, or folders whose ``*.lua`` files are meant, in the order of their names.
+        paths: files, or folders whose ``*.lua`` files are read in name order.
     Raises:
-        ConfigurationError: one cannot be read, or is no text.
+        ConfigurationError: a file cannot be read, or is not text.
     """
     sources: list[Source] = []
     for path in paths:

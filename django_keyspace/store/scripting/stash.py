@@ -1,7 +1,7 @@
 """Tokyo Tyrant's stash: records that scripts share in the memory of one process, and that are gone when it ends.
 
-A script works on a view. What it has written there is kept when the script succeeds; of several that change a record at the
-same time, the last one counts.
+A script works on a view, and its writes are applied when it succeeds. If several scripts change a record concurrently,
+the last one wins.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Stash:
     """The shared records.
 
     Attributes:
-        place: the key that Tokyo Tyrant's iterator gave last; None if it was not begun.
+        place: the last key that Tokyo Tyrant's iterator returned; None before it starts.
     """
 
     def __init__(self) -> None:
@@ -73,7 +73,7 @@ class StashView:
 
     @property
     def place(self) -> bytes | None:
-        """Return where the iterator stands."""
+        """Return the iterator's position."""
         return self._place
 
     @place.setter
@@ -87,7 +87,7 @@ class StashView:
         return self._stash.records.get(key)
 
     def put(self, key: bytes, data: bytes | None) -> bool:
-        """Store bytes, or delete the key for None. Returns whether it was there."""
+        """Store bytes, or delete the key for None. Returns whether the key existed."""
         old = self.get(key)
         self.changes[key] = data
         self._grown_bytes += (0 if data is None else size_of(key, data)) - (0 if old is None else size_of(key, old))

@@ -20,7 +20,7 @@ from django_keyspace.store.search import compile_for_texts
 
 TEXT_BYTES_MAX: Final = 16 * 2**20
 _RAW, _ZLIB, _GZIP = -15, 15, 31
-"""``zlib``'s numbers for the three forms of a compressed text."""
+"""``zlib``'s ``wbits`` values for the three compressed formats."""
 
 
 def _too_long(limit_bytes: float) -> ScriptLimit:
@@ -73,7 +73,7 @@ def codec(mode: str, text: bytes) -> bytes:
     """Encode a text, or decode it if the mode begins with ``~``.
 
     Raises:
-        InvalidArgument: there is no such mode, or the text was not encoded so.
+        InvalidArgument: the mode is unknown, or the text is not valid for it.
     """
     if mode not in _CODECS:
         raise InvalidArgument(f"there is no codec {mode!r:.20}; choose from {', '.join(_CODECS)}")

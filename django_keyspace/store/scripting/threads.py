@@ -21,7 +21,7 @@ class ScriptThreads:
     """Threads for scripts, started by their first use.
 
     Arguments:
-        threads_max: how many there may be.
+        threads_max: the maximum number of threads.
         waiting_max: how many scripts may run or wait.
     """
 
@@ -31,7 +31,7 @@ class ScriptThreads:
         self.after_fork()
 
     def after_fork(self) -> None:
-        """In a forked child: the threads are the parent's."""
+        """Reset the pool in a forked child, which has none of the parent's threads."""
         self._lock = threading.RLock()  # a destructor may submit a script in the middle of another one
         self._executor: ThreadPoolExecutor | None = None
         self._waiting = 0
@@ -40,7 +40,7 @@ class ScriptThreads:
         """Run a function on one of the threads.
 
         Raises:
-            Overloaded: too much is waiting already.
+            Overloaded: the queue is full.
         """
         with self._lock:
             if self._waiting >= self._waiting_max:

@@ -14,7 +14,8 @@ A       a list: its length, 4 bytes, and the items
 M       a table with other keys: the number of pairs, 4 bytes, and key, value ...
 ======  ====================================================================
 
-All numbers are little-endian. A reader refuses what is nested too deeply or has too many items, before it makes them.
+All numbers are little-endian. A reader rejects data that is nested too deeply or has too many items, before it
+allocates them.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def encode(value: Any) -> bytes:
     Arguments:
         value: None, bool, int of 64 bits, float, str, bytes, or a list, tuple or dict of such; keys are str, bytes or int.
     Raises:
-        InvalidArgument: it is something else, or nested too deeply.
+        InvalidArgument: the value has another type, or is nested too deeply.
     """
     parts: list[bytes] = []
     _put(value, parts.append, 0)
@@ -93,10 +94,10 @@ def decode(data: bytes, *, text: bool = False) -> Any:
 
     Arguments:
         data: what :func:`encode` or a worker has made.
-        text: whether strings that are UTF-8 become str; all of them are bytes otherwise.
+        text: whether to decode UTF-8 strings to str; otherwise all strings are bytes.
     Raises:
-        InvalidArgument: the bytes are no value.
-        ScriptLimit: they are nested too deeply, or have too many items.
+        InvalidArgument: the bytes are malformed.
+        ScriptLimit: the value is nested too deeply, or has too many items.
     """
     reader = _Reader(data, text)
     try:

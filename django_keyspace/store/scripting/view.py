@@ -44,7 +44,7 @@ class _Changes:
         self.records[key] = record
 
     def forget(self, key: bytes) -> None:
-        """Let the snapshot's record of a key show again."""
+        """Discard the change to a key, so that the snapshot's record is visible again."""
         self.note(key, None)
         del self.records[key]
         self._jumps.clear()
@@ -70,7 +70,7 @@ class ViewTransaction:
         watched: the LMDB database whose reads become conditions.
 
     Attributes:
-        is_watching: False while reads do not matter, since the answer will not depend on them.
+        is_watching: False while reads need not be recorded, because the result does not depend on them.
     """
 
     def __init__(self, base: Any, watched: Any) -> None:
@@ -84,11 +84,11 @@ class ViewTransaction:
         self.watch(watched)
 
     def watch(self, db: Any) -> None:
-        """Let the reads of one more LMDB database become conditions."""
+        """Also record the reads of another LMDB database as conditions."""
         self._seen.setdefault(id(db), set())
         self._spans.setdefault(id(db), [])
 
-    # ------------------------------------------------------------------------------------------- as LMDB's
+    # --- LMDB's transaction interface
 
     def get(self, key: bytes, default: Any = None, db: Any = None) -> Any:
         """Return the record under a key."""
@@ -127,7 +127,7 @@ class ViewTransaction:
         return ViewCursor(self, db)
 
     def stat(self, db: Any = None) -> dict[str, int]:
-        """LMDB's figures, with the number of entries as the script sees it."""
+        """Return LMDB's statistics, with the number of entries as the script sees it."""
         figures: dict[str, int] = dict(self.base.stat(db))
         changes = self._changes.get(id(db))
         if changes is not None:
@@ -168,7 +168,10 @@ class ViewTransaction:
     # ------------------------------------------------------------------------------------------- for the cursor
 
     def neighbour(self, key: bytes | None, db: Any, *, forward: bool, inclusive: bool) -> bytes | None:
-        """The next key in a direction, or None at the end. A ``key`` of None stands before the first, or behind the last."""
+        """Return the next key in a direction, or None at the end.
+
+        A ``key`` of None starts from the first or last key.
+        """
         changes = self._changes.get(id(db))
         cursor = self.base.cursor(db=db)
         stored = None if id(db) in self._cleared else _step(cursor, key, forward, inclusive)
@@ -184,7 +187,7 @@ class ViewTransaction:
             return
         if spans:
             last_low, last_high = spans[-1]
-            if (not last_high or low <= last_high) and (not high or high >= last_low):  # it goes on from the last one
+            if (not last_high or low <= last_high) and (not high or high >= last_low):  # it extends the previous span
                 spans[-1] = min(low, last_low), max(high, last_high) if high and last_high else b""
                 return
         spans.append((low, high))
@@ -195,7 +198,7 @@ class ViewTransaction:
         """Return conditions that hold while everything that the script has read is unchanged.
 
         Arguments:
-            environment: with the handles of the databases.
+            environment: provides the database handles.
             database: number of a database that was watched.
             now_ms: the time of the snapshot: what was expired then counts as absent.
         """
@@ -217,7 +220,7 @@ class ViewTransaction:
 
 
 class ViewCursor:
-    """A cursor over a :class:`ViewTransaction`, as far as ``apply.py`` and ``queries.py`` use one."""
+    """A cursor over a :class:`ViewTransaction`, with only the methods that ``apply.py`` and ``queries.py`` use."""
 
     def __init__(self, view: ViewTransaction, db: Any) -> None:
         self._view = view
@@ -257,7 +260,7 @@ class ViewCursor:
         return self._iterate(self.next, values)
 
     def iterprev(self, keys: bool = True, values: bool = False) -> Iterator[Any]:
-        """Like :meth:`iternext`, downwards."""
+        """Like :meth:`iternext`, in descending order."""
         return self._iterate(self.prev, values)
 
     def _iterate(self, step: Callable[[], bool], values: bool) -> Iterator[Any]:

@@ -1,13 +1,13 @@
 """The process that runs Lua. It is started with this file's path, and imports nothing of the package.
 
-It reads frames from its standard input and writes frames to its standard output: a length of 4 bytes, one letter, and what
-belongs to it. It answers each order (``O``) with any number of questions about the database (``C``, each of which waits for
-an answer) and one result (``R``) or failure (``X``). Its first frame says that it is ready (``K``), or why it is not (``E``).
-It has no other way to anything, and ends when its input does.
+It reads frames from its standard input and writes frames to its standard output: a length of 4 bytes, one letter, and
+the payload. It answers each order (``O``) with any number of questions about the database (``C``, each of which waits
+for an answer) and one result (``R``) or failure (``X``). Its first frame says that it is ready (``K``), or why it is
+not (``E``). It has no other channel, and exits when its input closes.
 
-Each script gets a Lua state of its own, which is gone before its result is sent: nothing of it is left for the next one. No
-Python object is within a script's reach: the Lua around it (``lua/``) keeps the one function that asks questions to itself.
-Should a script break out of Lua all the same, it finds a process that can open no file and no socket, and start no process.
+Each script gets its own Lua state, which is destroyed before the result is sent, so nothing carries over to the next
+script. Scripts can reach no Python object: the Lua wrapper (``lua/``) keeps its one callback private. If a script
+escapes from Lua anyway, the process cannot open files or sockets, or start processes.
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ def write_frame(letter: bytes, data: bytes) -> None:
 def ask(question: bytes) -> bytes:
     """Send a database call from Lua to the host, and return the answer.
 
-    It must not raise, for Lua would catch a Python object then: whatever goes wrong here ends the process.
+    It must not raise, because Lua would then catch a Python object. So any error here ends the process.
     """
     try:
         write_frame(b"C", question)
@@ -141,8 +141,8 @@ class Libraries:
     """The shipped Lua files, read before the process gives up opening files.
 
     Arguments:
-        folder: a folder with a folder of ``.lua`` files for each library. A file answers a table of functions.
-        runtime_class: lupa's.
+        folder: has a subfolder of ``.lua`` files for each library. Each file returns a table of functions.
+        runtime_class: lupa's runtime class.
 
     Attributes:
         index: a line ``library.function file`` for each function.
@@ -175,7 +175,7 @@ def run(order: bytes, prelude: bytes, libraries: Libraries, lua: Any) -> tuple[b
         libraries: the shipped Lua.
         lua: the module ``lupa.lua54``.
     Returns:
-        Letter and content of the last frame about it.
+        The letter and the content of the script's final frame.
     """
     memory_bytes, cpu_s = _ORDER.unpack_from(order)
     _limit_cpu(cpu_s)
@@ -202,7 +202,7 @@ def run(order: bytes, prelude: bytes, libraries: Libraries, lua: Any) -> tuple[b
 
 
 def _limit(limits: Any, name: str, soft: int, hard: int) -> None:
-    """Set a limit, as far as this system has it and does not have a lower one already."""
+    """Set a resource limit, if the system supports it and the current one is not lower."""
     number = getattr(limits, name, None)
     if number is None:
         return
@@ -211,12 +211,12 @@ def _limit(limits: Any, name: str, soft: int, hard: int) -> None:
         soft, hard = min(soft, most), min(hard, most)
     try:
         limits.setrlimit(number, (soft, hard))
-    except (OSError, ValueError):  # the other limits hold all the same
+    except (OSError, ValueError):  # the other limits still apply
         return
 
 
 def close_in(memory_bytes_max: int) -> None:
-    """Give up files, sockets and processes, for good, and bound the memory of the process.
+    """Permanently give up opening files and sockets and starting processes, and limit the process's memory.
 
     Arguments:
         memory_bytes_max: the most that any script may have.
@@ -239,12 +239,12 @@ def close_in(memory_bytes_max: int) -> None:
 
 
 def confine(control: Any) -> bool:
-    """Make sure that root and its capabilities do not get round the limits.
+    """Make sure that root and its capabilities do not bypass the limits.
 
     Arguments:
         control: what :func:`load_prctl` returned before the process gave up opening files.
     Returns:
-        False if this process can start others all the same.
+        False if this process can still start others.
     """
     give_up_root()
     filter_system_calls(control)
@@ -264,7 +264,7 @@ def load_prctl() -> Any:
 
 
 def give_up_root() -> None:
-    """Become the user nobody: root may have any number of processes, and may raise its limits again."""
+    """Switch to the user ``nobody``, because root ignores the process limit and may raise its limits again."""
     if os.geteuid() == 0:
         try:
             os.setgroups([])
@@ -275,7 +275,7 @@ def give_up_root() -> None:
 
 
 def filter_system_calls(control: Any) -> None:
-    """Let Linux refuse the system calls that start processes, open something, or touch others.
+    """Make Linux refuse the system calls that start processes, open files or sockets, or act on other processes.
 
     Arguments:
         control: as in :func:`confine`.
@@ -287,15 +287,17 @@ def filter_system_calls(control: Any) -> None:
     # Classic BPF over struct seccomp_data: the number of the call is at 0, the architecture at 4, the second argument at 24.
     load, equal, at_least, answer = 0x20, 0x15, 0x35, 0x06
     steps = [(load, 0, 0, 4), (equal, 0, len(refused) + 6, architecture), (load, 0, 0, 0)]
-    steps.append((at_least, len(refused) + 4, 0, 0x40000000))  # the same calls under other numbers
+    # x32 system calls, which are the same calls under other numbers.
+    steps.append((at_least, len(refused) + 4, 0, 0x40000000))
     steps += [(equal, len(refused) + 3 - index, 0, number) for index, number in enumerate(refused)]
-    steps += [(equal, 0, 2, prlimit), (load, 0, 0, 24), (equal, 0, 1, 0)]  # of the limits, only that of processor time
+    # Allow changing only the processor time limit.
+    steps += [(equal, 0, 2, prlimit), (load, 0, 0, 24), (equal, 0, 1, 0)]
     steps += [(answer, 0, 0, 0x7FFF0000), (answer, 0, 0, 0x00050000 | 1)]  # allowed; refused with EPERM
     import ctypes
 
     code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *step) for step in steps))
     program = ctypes.create_string_buffer(struct.pack("@HP", len(steps), ctypes.addressof(code)))
-    if control(38, 1, None, 0, 0) == 0:  # PR_SET_NO_NEW_PRIVS, without which a filter is for root alone
+    if control(38, 1, None, 0, 0) == 0:  # PR_SET_NO_NEW_PRIVS, without which only root may install a filter
         control(22, 2, program, 0, 0)  # PR_SET_SECCOMP with SECCOMP_MODE_FILTER
 
 
@@ -320,12 +322,12 @@ def _limit_cpu(cpu_s: int) -> None:
 
 
 def serve(read: Callable[[], bytes], handle: Callable[[bytes], tuple[bytes, bytes]], warning: bytes = b"") -> None:
-    """Carry out orders until the input ends.
+    """Run orders until the input ends.
 
     Arguments:
         read: returns the next order.
-        handle: carries it out.
-        warning: what the host is told of this process.
+        handle: runs an order.
+        warning: a warning about this process, to send to the host.
     """
     import gc
 
@@ -352,7 +354,7 @@ def main(arguments: list[str]) -> None:
     """Start the worker.
 
     Arguments:
-        arguments: the folder that lupa lies in, the most memory that any script may have, in bytes.
+        arguments: the folder that contains lupa, and the memory limit for any script, in bytes.
     """
     lupa_folder, memory_bytes_max = arguments
     sys.path.append(lupa_folder)
@@ -362,7 +364,7 @@ def main(arguments: list[str]) -> None:
 
         prelude = compiled(b"".join(_source(here, name) for name in _PRELUDE), lua54.LuaRuntime)
         libraries = Libraries(os.path.join(here, "library"), lua54.LuaRuntime)
-        run(_ORDER.pack(16 * _MIB, 60) + b"N", prelude, libraries, lua54)  # what is imported lazily is imported now
+        run(_ORDER.pack(16 * _MIB, 60) + b"N", prelude, libraries, lua54)  # a dry run, which triggers the lazy imports
         control = load_prctl()
         close_in(int(memory_bytes_max))
         is_confined = confine(control)

@@ -1,7 +1,7 @@
 """Counts calls by key: in all processes that use a folder while an operator watches it, and for the reports of nodes.
 
-:func:`watch_folder` creates a subfolder in the store's folder, for which processes check every two seconds. While it exists,
-they replace their read functions with counting ones, so counting costs nothing at other times.
+:func:`watch_folder` creates a subfolder in the store's folder, and processes check for it every two seconds. While it
+exists, they replace their read functions with counting ones, so counting costs nothing at other times.
 
 Each process counts in its own memory-mapped file. The watcher reads these files twice and takes the difference, so a process
 that idles or exits loses no counts. The subfolder also records when the watch ends, in case the watcher is killed.
@@ -225,7 +225,7 @@ def watch_folder(folder: str, seconds: float) -> Iterator[Callable[[], Counts]]:
     if _end_of_watch(path):
         raise Overloaded("Another operator is counting the calls of this store. Try again in a moment.")
     try:
-        shutil.rmtree(path, ignore_errors=True)  # of a watcher that was killed
+        shutil.rmtree(path, ignore_errors=True)  # left by a watcher that was killed
         make_folders(path)
         until = os.path.join(path, _END_FILE)
         os.close(create_file(f"{until}.new", os.O_WRONLY | os.O_CREAT))

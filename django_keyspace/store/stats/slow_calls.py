@@ -34,7 +34,7 @@ class SlowCall(NamedTuple):
         at_s: when it was answered, in seconds since the epoch.
         seconds: how long it took.
         operation: the operation's name.
-        database: number of the database; None for those that have none.
+        database: number of the database; None for operations without one.
         keys: the first keys.
         keys_in_all: the total number of keys.
         client: the address of the client.
