@@ -1,8 +1,7 @@
 """The replicated log as a node sees it, and the trivial log of a single node.
 
-This is the seam between serving and replicating: the server proposes writes and waits for read barriers, and does not
-know whether one machine or a cluster makes them true. All methods are called on the event loop's thread, and all
-callbacks come back there.
+This is the seam between serving and replicating. The server proposes writes and waits for read barriers, without
+knowing whether one machine or a cluster is behind them. All methods and callbacks run on the event loop's thread.
 """
 
 from __future__ import annotations
@@ -23,32 +22,33 @@ from django_keyspace.operations.results import Members
 logger = logging.getLogger("django_keyspace.node")
 
 UNKNOWN_AGE_MS: Final = 2**53
-"""The age of a copy of which nobody knows it: larger than any that somebody would allow."""
+"""Stands for unknown staleness. It exceeds any bound that a caller would set."""
 
 GROUPS_MAX: Final = 2
-"""Groups handed to the store at a time: one that is being written, and one that is ready when it is done."""
+"""The number of groups submitted to the store at a time: one being written, and the next one."""
 
 HERE_CALLS_MAX: Final = 128
-"""A group of at most so many quick writes may be written on the loop's thread, if its durability needs no disk."""
+"""The most quick writes in a group that is written on the loop's thread, which requires that commits do not sync."""
 HERE_BYTES_MAX: Final = 64 * 1024
 HERE_MS_MAX: Final = 5
-"""A group that took longer sends those of the next moment to the store's thread."""
+"""After a group on the loop's thread takes longer than this, groups go to the store's thread for a back-off period."""
 AWAY_S_MIN: Final = 0.05
 AWAY_S_MAX: Final = 1.0
-"""That moment's length: it doubles with each slow group, as long as the first one after it is slow again."""
+"""The longest back-off. The period doubles whenever the first group after it is slow again."""
 QUICK_WRITES: Final = frozenset(
     {"set", "set_many", "touch", "delete", "delete_many", "incr", "incr_float", "append", "cas", "remove", "rename"}
 )
-"""Writes whose work is in proportion to their frame."""
+"""Writes whose cost is proportional to the size of their frame."""
 
 
 class View(Protocol):
-    """A state of the store to read from, at once.
+    """A state of the store that can be read immediately.
 
     Attributes:
         index: the last entry of the log that it holds.
-        age_ms: 0 if it holds all that was acknowledged when the read came; otherwise how long ago, at most, the copy was current.
-        node: the name of the node that it is on.
+        age_ms: 0 if it holds every write acknowledged before the read arrived; otherwise an upper bound on its
+            staleness.
+        node: the name of its node.
     """
 
     index: int
@@ -56,46 +56,46 @@ class View(Protocol):
     node: str
 
     def read(self, name: str, *arguments: Any) -> Any:
-        """Do a read operation."""
+        """Run a read operation."""
 
     def answer(self, call: Call) -> tuple[Any, int, int, str]:
-        """Do a read, or a batch of reads, and say what its result is as of: what the operation ``at`` answers."""
+        """Run a read or a batch of reads, and return the reply of ``at``: the result, index, staleness and node."""
 
 
 Ready = Callable[[View | KeyspaceError], None]
 
 
 class Reads(Protocol):
-    """Tells when a read may be answered from the local store."""
+    """Decides when a read may be answered from the local store."""
 
     @property
     def applied_index(self) -> int:
         """The last entry of the log that the local store holds."""
 
     def members(self) -> Members:
-        """Return what the operation ``members`` answers, as far as this node knows."""
+        """Return the result of the operation ``members``, as far as this node knows it."""
 
     def at_once(self, level: str, min_index: int = 0, max_staleness_ms: int | None = None) -> View | None:
-        """The view of a read that need not wait for anything; None if :meth:`read` has to see to it. Arguments as there."""
+        """Return a view if the read need not wait. Otherwise return None, and the caller must use :meth:`read`."""
 
     def read(self, level: str, ready: Ready, min_index: int = 0, max_staleness_ms: int | None = None) -> None:
-        """Have a read told when and from what it may be answered.
+        """Call ``ready`` as soon as a read may be answered.
 
         Arguments:
-            level: a word of ``operations.LEVELS``.
-            ready: takes the view to read from, or why there is none; perhaps before this method returns.
+            level: one of ``operations.LEVELS``.
+            ready: receives the view to read from, or an error. It may be called before this method returns.
             min_index: for a session read: the view holds everything up to this index of the log.
-            max_staleness_ms: for session and dirty reads: how long ago, at most, the node's copy was current.
+            max_staleness_ms: for session and dirty reads: the most staleness that the caller accepts.
         """
 
 
 class ReplicatedLog(Protocol):
-    """Puts writes in one order and makes them durable.
+    """Orders writes and makes them durable.
 
     Attributes:
-        reads: whom to ask before a read; None if there is no other copy, so that whatever is in the store is current.
-        pending_calls: writes that are accepted and not answered.
-        pending_bytes: the same, in bytes of their frames.
+        reads: the read barrier; None on a single node, whose store is always current.
+        pending_calls: the number of writes that are accepted but not yet answered.
+        pending_bytes: the total size of their frames.
     """
 
     @property
@@ -111,75 +111,74 @@ class ReplicatedLog(Protocol):
         """See above."""
 
     def require_leader(self) -> None:
-        """Raise the error of a node that takes no writes, if this one does not."""
+        """Raise the error that explains why this node accepts no writes, unless it does accept them."""
 
     def propose(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:
-        """Have checked writes done, in order.
+        """Submit validated writes, to be applied in order.
 
         Arguments:
-            calls: the operations; each stands for itself, whatever becomes of the others.
-            size_bytes: about how much memory they take.
+            calls: the operations; each succeeds or fails independently.
+            size_bytes: their approximate size in memory.
             done: gets the results when they are as durable as the node promises.
         Raises:
             KeyspaceError: not accepted; nothing was done, and ``done`` will not be called.
         """
 
     def write_at_once(self, call: Call, size_bytes: int, writer: int) -> list[Any] | None:
-        """Have a checked write done before this returns, where that is quicker and holds nobody up.
+        """Fast path: apply a validated write before returning, if that is quicker and delays no other client.
 
         Arguments:
             call: the operation.
-            size_bytes: about how much memory it takes.
-            writer: a number that tells clients apart.
+            size_bytes: its approximate size in memory.
+            writer: a number that identifies the client.
         Returns:
-            A list of its result or error; None if nothing was done, and :meth:`propose` has to see to it.
+            A list with its result or error; None if nothing was done, and the caller must use :meth:`propose`.
         """
 
     def on_commit(self, callback: Callable[[int], None]) -> None:
-        """Have ``callback`` called after each commit of proposed writes and its results, with the number of calls in it."""
+        """Register a callback that gets the number of calls in each commit, after their results have been delivered."""
 
     def hold(self, granted: Granted) -> Hold:
-        """Keep everybody's writes waiting until :meth:`let_go`. For a script that was overtaken again and again: what it
-        reads from now on nobody changes.
+        """Block all other writes until :meth:`let_go`, so that a script that keeps losing conflicts can finish.
 
         Arguments:
-            granted: called when no write is under way, or with the reason why that will not be.
+            granted: called when no write is in flight, or with the error that prevents the hold.
         """
 
     def propose_held(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:
-        """As :meth:`propose`, for the one who holds the others: these writes are the very next ones."""
+        """Like :meth:`propose`, for the owner of the hold. These writes go before all queued ones."""
 
     def let_go(self, turn: Hold) -> None:
-        """End what :meth:`hold` began."""
+        """Release a hold, so that other writes can continue."""
 
 
 class WriterStore(Protocol):
     """The store's interface for a log."""
 
     def write_many(self, calls: Sequence[Call], *, wait_s: float | None = None) -> list[Any]:
-        """Do operations in one transaction on this thread; :class:`LockTimeout` if that has to wait for longer."""
+        """Run operations in one transaction on this thread. Raises :class:`LockTimeout` after ``wait_s``."""
 
     def submit(self, calls: Sequence[Call], done: Done) -> None:
-        """Do operations in one transaction on the store's own thread; ``done`` is called from there."""
+        """Run operations in one transaction on the store's thread, which then calls ``done``."""
 
 
 class LocalLog:
-    """The log of a single node: what arrives in one turn of the loop becomes one transaction of the store.
+    """The log of a single node: the writes of one loop iteration become one transaction of the store.
 
-    While a group is being written, the next one gathers: the slower the disk, the larger the groups.
+    While a group is being written, the next one accumulates: the slower the disk, the larger the groups.
 
-    Handing a group to another thread and back costs as much as a small transaction. So where durability needs no disk (a
-    commit is then a copy into the system's page cache, as a read is a copy out of it), a small group is written at once on
-    the loop's own thread, unless the store's lock is taken or the last such group was slow. A client that writes alone need not
-    even wait for the next turn, in which others could join it.
+    Handing a group to another thread and back costs as much as a small transaction. So if commits do not sync, and only
+    copy to the page cache, a small group is written on the loop's thread. The exceptions are when the store's lock is
+    held, or the last such group was slow. If only one client is writing, its write does not even wait for the next
+    iteration.
 
     Arguments:
         store: where the writes go.
         loop: the event loop whose thread calls this object.
-        calls_max: writes that may be pending before more are refused.
-        bytes_max: the same in bytes.
-        may_write_here: whether a commit needs no disk.
-        on_group: told of each group of writes: how many, and the seconds that they took.
+        calls_max: the maximum number of pending writes; more are refused.
+        bytes_max: their maximum total size.
+        may_write_here: whether commits skip the sync, and may run on the loop's thread.
+        on_group: called after each group with its number of writes and its duration in seconds.
     """
 
     def __init__(
@@ -226,7 +225,7 @@ class LocalLog:
             self._loop.call_soon(self._flush)
 
     def write_at_once(self, call: Call, size_bytes: int, writer: int) -> list[Any] | None:
-        """See :meth:`ReplicatedLog.write_at_once`. The next turn's group is for those who write at the same time as others."""
+        """See :meth:`ReplicatedLog.write_at_once`. Writes of concurrent clients are grouped instead."""
         if writer != self._last_writer:
             self._last_writer = writer
             return None
@@ -253,7 +252,7 @@ class LocalLog:
         self._barrier.let_go(turn)
 
     def _flush(self) -> None:
-        """Write what is waiting, or hand the store as many groups as it may have."""
+        """Write the queued proposals here, or submit up to :data:`GROUPS_MAX` groups to the store's thread."""
         self._flush_scheduled = False
         queue = self._queue
         while queue.is_waiting and self._groups < GROUPS_MAX and not self._barrier.is_held:
@@ -267,7 +266,7 @@ class LocalLog:
                 self._deliver(group, results)
 
     def _submit(self, group: list[Proposal], calls: Sequence[Call], began_s: float) -> None:
-        """Have a group written on the store's own thread."""
+        """Submit a group to the store's thread."""
         self._groups += 1
         try:
             self._store.submit(calls, self._handover(group, len(calls), began_s))
@@ -277,7 +276,7 @@ class LocalLog:
             self._deliver(group, [error] * len(calls))
 
     def _write_here(self, calls: Sequence[Call], size_bytes: int, began_s: float) -> list[Any] | None:
-        """Write a group on this thread. Returns the results; None if it is better done on the store's own."""
+        """Write a group on this thread and return the results. Returns None if the store's thread should write it."""
         if size_bytes > HERE_BYTES_MAX or began_s < self._write_here_from_s or len(calls) > HERE_CALLS_MAX:
             return None
         for call in calls:
@@ -300,7 +299,7 @@ class LocalLog:
         return results
 
     def _handover(self, group: list[Proposal], size: int, began_s: float) -> Done:
-        """Return what the store's thread calls: it brings the results over to the loop."""
+        """Return the callback with which the store's thread passes the results to the loop."""
 
         def hand_over(results: list[Any]) -> None:
             if len(results) != size:
@@ -313,7 +312,7 @@ class LocalLog:
         return hand_over
 
     def _finish(self, group: list[Proposal], results: list[Any], began_s: float) -> None:
-        """The store has done a group."""
+        """Deliver the results of a group that the store has written, and start the next one."""
         self._groups -= 1
         self._note_group(len(results), monotonic() - began_s)
         self._deliver(group, results)

@@ -1,7 +1,6 @@
-"""Account of the writes that a node has accepted and not answered: limits, counts, groups, and who gets which result.
+"""Tracks the writes that a node has accepted but not yet answered: limits them, groups them, and delivers results.
 
-The log of a single node, of a cluster's member and of a node on etcd keep it here, so that their limits, refusals and metrics
-mean the same.
+The standalone, Raft and etcd logs all use this queue, so that their limits, refusals and metrics have the same meaning.
 """
 
 from __future__ import annotations
@@ -14,16 +13,16 @@ from django_keyspace.exceptions import Overloaded
 from django_keyspace.operations import Call
 
 CALLS_MAX: Final = 100_000
-"""Writes that may wait or be under way; more are refused as :class:`Overloaded`."""
+"""The maximum number of queued and in-flight writes. More are refused with :class:`Overloaded`."""
 BYTES_MAX: Final = 256 * 1024 * 1024
-"""The same, in bytes of their frames."""
+"""The maximum total size of their frames."""
 GROUP_CALLS_MAX: Final = 1_000
-"""A group takes no further proposal after so many calls."""
+"""A group accepts no further proposal once it has this many calls."""
 GROUP_BYTES_MAX: Final = 8 * 1024 * 1024
-"""A group has at most so many bytes, unless a single proposal is larger."""
+"""The size limit of a group, unless a single proposal is larger."""
 
 Done = Callable[[list[Any]], None]
-"""Takes one result, or one :class:`KeyspaceError`, for each call."""
+"""Receives one result, or one :class:`KeyspaceError`, for each call."""
 
 
 class Proposal(NamedTuple):
@@ -35,17 +34,17 @@ class Proposal(NamedTuple):
 
 
 class WriteQueue:
-    """The writes that a node has accepted and not answered.
+    """The writes that a node has accepted but not yet answered.
 
     Arguments:
         calls_max: writes that may be pending before more are refused.
         bytes_max: the same in bytes.
-        group_calls_max: a group takes no further proposal after so many calls.
+        group_calls_max: a group accepts no further proposal once it has this many calls.
         group_bytes_max: bytes of a group, unless a single proposal is larger.
 
     Attributes:
-        calls: how many writes are pending: queued or under way.
-        bytes: about how much memory they take.
+        calls: how many writes are pending: queued or in flight.
+        bytes: their approximate size in memory.
         waiting_bytes: the bytes of those that are still queued.
     """
 
@@ -76,7 +75,7 @@ class WriteQueue:
     def put(self, proposal: Proposal) -> None:
         """Queue a proposal. Raises :class:`Overloaded` if too many writes are pending."""
         calls, size_bytes = self.calls + len(proposal.calls), self.bytes + proposal.size_bytes
-        # One proposal larger than the limit is taken when nothing else is pending: otherwise it never could be.
+        # Accept an oversized proposal if nothing else is pending, or it could never be accepted.
         if self.calls and (calls > self._calls_max or size_bytes > self._bytes_max):
             raise Overloaded(
                 f"The node has {self.calls:,} writes of {self.bytes:,} bytes waiting. Nothing was done. Try again later."
@@ -86,7 +85,7 @@ class WriteQueue:
         self._waiting.append(proposal)
 
     def account(self, proposal: Proposal) -> None:
-        """Count a proposal that is not queued, because it is the very next one."""
+        """Count a proposal that bypasses the queue."""
         self.calls += len(proposal.calls)
         self.bytes += proposal.size_bytes
 

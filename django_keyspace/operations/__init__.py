@@ -1,9 +1,9 @@
 """The table of the store's operations, with their arguments and their effect on deadlines.
 
 An operation in flight is a plain tuple ``(name, *arguments)``: cheap to make, the same inside one process, on the wire
-(``[id, name, arguments...]``) and in a node's log. This module says which names exist, what their arguments are and which
-values are legal. What an operation *does* is in ``store/apply.py`` (writes) and ``store/queries.py`` (reads), keyed by the
-same names; a test compares the tables.
+(``[id, name, arguments...]``) and in a node's log. This module says which names exist, what their arguments are and
+which values are valid. What an operation *does* is in ``store/apply.py`` (writes) and ``store/queries.py`` (reads),
+keyed by the same names; a test compares the tables.
 
 Vocabulary of the arguments:
 
@@ -27,10 +27,10 @@ Vocabulary of the arguments:
     live keys from ``low`` to ``high``, both included (an empty ``high``: to the end), and their revisions are those of the
     digest that ``queries.range_digest`` made.
 
-Two columns say what an operation does to deadlines. ``record_deadline`` is about the deadline in the record: ``keep`` leaves
-it, ``set`` replaces it by the ``expire`` argument, ``none`` means that the operation has nothing to do with one. A
-``keep`` operation that creates a record uses its ``expire`` argument for it, and ``("set", expire)`` makes it a ``set``.
-``overlay`` is about the expiries on keys (``store/retention/expiry_by_name.py``): ``keep`` leaves them,
+Two columns say what an operation does to deadlines. ``record_deadline`` describes the deadline in the record: ``keep``
+leaves it, ``set`` replaces it by the ``expire`` argument, ``none`` means that the operation does not touch it. A
+``keep`` operation that creates a record uses its ``expire`` argument for it, and ``("set", expire)`` makes it a
+``set``. ``overlay`` describes the expiries on keys (``store/retention/expiry_by_name.py``): ``keep`` leaves them,
 ``set`` sets one, ``drop`` removes them. If a record has both, the earlier deadline applies.
 """
 
@@ -207,7 +207,7 @@ def named_keys(call: Call) -> list[bytes] | None:
         return [call[2]]
     if name in BLOCKS:
         keys = [condition[1] for _, condition in call[1]] if name == "atomic" else []
-        # Beside a write, a cull evicts, and so changes no value.
+        # In a block, a cull only evicts, so it changes no value.
         for inner in (named_keys(each) for each in call[-1] if each[0] != "cull"):
             if inner is None:
                 return None
@@ -474,7 +474,7 @@ _OPERATIONS: Sequence[Operation] = (
 )
 
 OPERATIONS: Final[dict[str, Operation]] = {operation.name: operation for operation in _OPERATIONS}
-"""The table."""
+"""All operations, by name."""
 
 WRITES: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.writes)
 """Names of the operations that write."""
@@ -532,7 +532,7 @@ CONTROLS: Final[dict[str, Operation]] = {
 """Administrative requests to a node. They never reach a store or the log, and cannot be part of a batch."""
 
 _INTERNAL: Final = frozenset({"sweep", "evict", "expire_sessions"})
-"""Operations that only the orderer of writes proposes; a client's request for one is refused."""
+"""Operations that only the store or the leader proposes. A client's request for one is refused."""
 
 
 _ALONE: Final = frozenset({"once", "at", "members"})
@@ -548,10 +548,10 @@ def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = 
         call: ``(name, *arguments)``.
         limits: sizes to check against.
         nesting: how many batches or atomic blocks this call is inside of.
-        internal: whether operations of the orderer itself (sweep, evict) are legal here.
+        internal: whether internal operations (sweep, evict) are allowed here.
     Raises:
         UnknownOperation: there is no such operation.
-        InvalidArgument: an argument is missing, superfluous or not legal. (Or one of its subclasses.)
+        InvalidArgument: an argument is missing, superfluous or invalid. The error may be of a subclass.
     """
     if not isinstance(call, list | tuple) or not call or not isinstance(call[0], str):
         raise UnknownOperation(f"An operation must be a list that starts with its name, not {call!r:.80}.")
@@ -560,7 +560,7 @@ def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = 
         raise UnknownOperation(f"There is no operation {call[0]!r:.80}. Is the other side a newer release?")
     if nesting and (operation.runs or operation.name in _NOT_INSIDE):
         raise InvalidArgument(f"The operation {operation.name} cannot be part of a batch.")
-    # Not in blocks: these go into the log, which nodes of earlier releases apply too.
+    # No fingerprint inside blocks: they go into the log, which nodes of earlier releases also apply.
     if operation.name == "get" and len(call) == 4 and type(call[3]) is bytes and not nesting:
         arguments.check_prefix("held", call[3], limits)
         call = call[:3]

@@ -79,7 +79,7 @@ def _fail(name: str, argument: Any, wanted: str) -> InvalidArgument:
 
 
 def check_key(name: str, key: Any, limits: Limits | None = None) -> None:
-    """Raise :class:`InvalidKey` or :class:`KeyTooLong` unless ``key`` is a legal key."""
+    """Raise :class:`InvalidKey` or :class:`KeyTooLong` unless ``key`` is a valid key."""
     if type(key) is not bytes:
         raise InvalidKey(f"Argument {name!r} must be bytes, not {type(key).__name__}. Nothing was changed.")
     if not key:

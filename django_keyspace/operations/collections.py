@@ -28,7 +28,7 @@ REPLY_BYTES_MAX: Final = 32 * 2**20
 """The most bytes of members that one command may return or combine. A single member may be larger."""
 PAGES_READ_MAX: Final = 50_000
 PAGE_BYTES_READ_MAX: Final = 256 * 2**20
-"""How much of its collections one command may search or rewrite."""
+"""The limit on collection pages, in bytes, that one command may search or rewrite."""
 
 Reply = Literal["plain", "ok", "map", "set", "pairs"]
 """How a Redis client receives a result: as it is, as ``OK``, as a map, as a set, or with pairs that RESP2 flattens."""
@@ -40,7 +40,7 @@ class Command:
 
     Attributes:
         name: in lowercase.
-        type: of its keys, as Redis' ``TYPE`` names it.
+        type: the type of its keys, as Redis' ``TYPE`` names it.
         arity: the number of words, including the name. A negative number is a minimum.
         writes: False if it only reads.
         grows: True if it may need new space: a full store refuses it.
@@ -135,7 +135,7 @@ def collection_call(
 
     Arguments:
         words: its arguments, with whole keys.
-        flags: of the record, if the command creates one.
+        flags: the record's flags, if the command creates one.
         expire: as for ``incr``.
     """
     seed = getrandbits(63) if name in _RANDOM else 0
@@ -145,12 +145,12 @@ def collection_call(
 
 
 def command_of(call: Sequence[Any]) -> Command:
-    """Return the row of the command that either operation carries."""
+    """Return the command that a ``collection_read`` or ``collection_write`` carries."""
     return _ROWS[call[2]]
 
 
 def is_brief(call: Sequence[Any]) -> bool:
-    """Return whether any operation is a ``collection_write`` that takes no longer than a plain write of some keys."""
+    """Return whether a call is a ``collection_write`` that takes no longer than a plain write of a few keys."""
     return call[0] == "collection_write" and call[2] in _BRIEF and len(call[3]) <= _BRIEF_WORDS_MAX
 
 
@@ -175,7 +175,7 @@ def check_words(name: str, words: Any, limits: Limits) -> None:
 
 
 def check_command(call: Sequence[Any]) -> None:
-    """Check that the arguments of either operation fit its command."""
+    """Check that the arguments of a ``collection_read`` or ``collection_write`` fit its command."""
     command, (operation, _, name, words) = command_of(call), call[:4]
     if command.writes != (operation == "collection_write"):
         raise InvalidArgument(f"The operation {operation} cannot carry {name}. Nothing was changed.")

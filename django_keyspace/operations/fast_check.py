@@ -29,7 +29,7 @@ _ONCE_TYPES: Final = (bytes, int, int, bool, tuple)
 
 
 def passes_fast_check(call: Any, limits: Limits) -> bool:
-    """Return True if a call is certainly legal.
+    """Return True if a call is certainly valid.
 
     Arguments:
         call: ``(name, *arguments)`` as it came over the wire: a tuple, with tuples in it.

@@ -73,7 +73,7 @@ class RangeScan:
             )
 
     def take(self, answer: tuple[list[Any], bool]) -> list[Any]:
-        """Returns the rows of an answer. The next page begins after them."""
+        """Return the rows of an answer, and advance the scan past them."""
         page, self.more = answer
         if page:
             self._start, self._skip = (page[-1][0] if self._with_values else page[-1]), AFTER
@@ -111,7 +111,7 @@ class RangeCount:
             yield "count", self._database, self._prefix, self._last, self._skip, self._forward, left
 
     def take(self, answer: tuple[int, bytes | None]) -> None:
-        """Add the number of a slice. The next one begins after its last key."""
+        """Add a slice's count, and advance past its last key."""
         number, self._last = answer
         self.number += number
         self._skip = AFTER

@@ -43,7 +43,7 @@ def match_similar(
         nearest += [(edits, key) for key, edits in found]
         if found and limit is not None and 0 < limit <= len(nearest):
             nearest = sorted(nearest)[:limit]
-            distance = nearest[-1][0] - 1  # a later key has to be nearer to replace one of these
+            distance = nearest[-1][0] - 1  # a later key must be closer to replace one of these
             if distance < 0:
                 break
     return sorted(nearest)

@@ -22,7 +22,7 @@ class Steppable:
     """Base class that runs steps."""
 
     _thrown: ClassVar[Thrown] = (KeyspaceError,)
-    """The exceptions that are raised at the ``yield``. Any other propagates without entering the steps."""
+    """The exceptions that are raised at the ``yield``. Others propagate without entering the steps."""
 
     def _execute(self, call: Call) -> Any:
         raise NotImplementedError

@@ -102,13 +102,13 @@ def read_secret(path: str) -> bytes:
 
 
 def check_private(path: str, what: str) -> None:
-    """Check that other users of this host may not read a file, nor write to it.
+    """Check that other users of this host can neither read nor write a file.
 
     Arguments:
         path: the file.
         what: its name in the message.
     Raises:
-        ConfigurationError: they may, or the file cannot be read.
+        ConfigurationError: other users have access, or the file cannot be read.
     """
     try:
         with open(path, "rb") as file:
@@ -130,7 +130,8 @@ def _is_exposed(descriptor: int) -> bool:
 def secrets_of(secret: bytes) -> tuple[bytes, ...]:
     """Return the secrets that a text stands for, in order of preference. Comments are skipped.
 
-    Releases up to 0.2.0 take a text with comments as one secret, unless it has two lines. That text stays valid as a whole.
+    Releases up to 0.2.0 treat a text with comments as one secret, unless it has two lines. That text stays valid as a
+    whole.
     """
     plain = without_comments(secret)
     if plain == secret:
@@ -140,7 +141,7 @@ def secrets_of(secret: bytes) -> tuple[bytes, ...]:
 
 
 def _split(secret: bytes) -> tuple[bytes, ...]:
-    """Return each of two lines as a secret. Any other text is one, including a base64 key that was wrapped."""
+    """Split a text of two lines into two secrets. Any other text is one secret, including a wrapped base64 key."""
     lines = [line.strip() for line in secret.split(b"\n")]
     if len(lines) != 2 or min(map(len, lines)) < SECRET_BYTES_MIN:
         return (secret,)
@@ -152,9 +153,9 @@ def shared_secret(secret: bytes, proofs: Sequence[object], make: Callable[[bytes
     """Return the secret for which the other side has sent a valid proof.
 
     Arguments:
-        secret: what this side knows, perhaps two secrets.
+        secret: this side's secret, or two during a rotation.
         proofs: what the other side has sent, one proof for each secret that it accepts.
-        make: makes the expected proof from one secret.
+        make: computes the expected proof for one secret.
         sentence: the message if there is no such secret.
     Raises:
         AuthenticationFailed: the sides have no secret in common.

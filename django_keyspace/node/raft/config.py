@@ -19,15 +19,15 @@ class Config:
     """Settings of one core; the same on all nodes of a cluster.
 
     Attributes:
-        election_ticks: the election timeout. Each attempt waits for a random time between this and its double. A
-            follower that heard from its leader within this time grants no vote, and neither does a node that has started
-            within this time.
+        election_ticks: the election timeout. Each attempt waits for a random time between this and twice this. A
+            follower that heard from its leader within this time grants no vote, and neither does a node that has
+            started within this time.
         heartbeat_ticks: the leader's time between two heartbeats; at most a tenth of the election timeout.
         pre_vote: ask whether an election could be won before the term is raised for it.
         check_quorum: a leader that has not heard from a majority for an election timeout steps down, and followers in
             contact with a leader ignore votes.
-        lease_drift_max: None switches lease reads off. Otherwise the largest difference of speed between any two nodes'
-            clocks that lease reads survive, as a fraction: 0.1 means that one clock may run 10 % faster than another.
+        lease_drift_max: None switches lease reads off. Otherwise the largest difference in rate between any two nodes'
+            clocks that lease reads tolerate, as a fraction: 0.1 means that one clock may run 10 % faster than another.
         entry_bytes_max: the largest proposal.
         append_bytes_max: bytes of entries in one message, unless a single entry is larger.
         append_entries_max: entries in one message.
@@ -39,7 +39,7 @@ class Config:
         reads_max: reads that may wait for a confirmation before more are refused.
         promote_lag_max: entries by which a learner may be behind when it is promoted.
         members_max: voters and learners together.
-        snapshot_ticks: a snapshot transfer that does not move for so long counts as failed.
+        snapshot_ticks: a snapshot transfer fails after this long without progress.
     """
 
     election_ticks: int = 10
@@ -86,10 +86,11 @@ class Config:
 
     @property
     def lease_ticks(self) -> int:
-        """For how many ticks a lease lasts, counted from the tick in which its heartbeats were sent; 0 without leases.
+        """The length of a lease in ticks, from the tick in which its heartbeats were sent; 0 without leases.
 
         A follower keeps its promise for `election_ticks` of its own ticks. The first of these may come right after the
-        heartbeat, so the promise lasts one tick less, and it may run faster than the leader by the drift bound.
+        heartbeat, so the promise lasts one tick less. Its clock may also run faster than the leader's, by up to the
+        drift bound.
         """
         if self.lease_drift_max is None:
             return 0

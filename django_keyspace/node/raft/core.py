@@ -50,12 +50,12 @@ class Raft:
 
     Arguments:
         node: this node's id.
-        storage: the durable log, with what :func:`bootstrap_snapshot` gave it or an earlier run left there.
-        random: a source of its own; only election timeouts and ids of attempts come from it.
+        storage: the durable log, initialised with :func:`bootstrap_snapshot` or left by an earlier run.
+        random: a private random source, used only for election timeouts and pre-vote ids.
         config: limits and times.
         applied: how far the state machine has applied; 0 for an empty one.
     Raises:
-        BrokenInvariant: log, hard state and state machine do not fit together.
+        BrokenInvariant: log, hard state and state machine are inconsistent.
     """
 
     def __init__(
@@ -94,7 +94,7 @@ class Raft:
             self._step(state, message)
 
     def propose(self, data: bytes) -> Entry:
-        """Put an entry into the log, if this node leads.
+        """Append an entry to the log, if this node leads.
 
         Arguments:
             data: the driver's commands.
@@ -132,7 +132,7 @@ class Raft:
             return reads.read_index(state, lease)
 
     def transfer(self, target: str | None = None) -> str:
-        """Hand leadership to another voter; proposals are refused until it has it, or an election timeout has passed.
+        """Transfer leadership to another voter. Proposals are refused meanwhile, for up to an election timeout.
 
         Arguments:
             target: the new leader; None for the voter with the longest log.
@@ -287,9 +287,9 @@ class Raft:
         """Report that the writes of this `Ready` and all earlier ones are durable.
 
         Arguments:
-            number: of a `Ready` whose `must_sync` is true; others need no report.
+            number: the number of a `Ready` whose `must_sync` is true; others need no report.
         Raises:
-            BrokenInvariant: no such `Ready` waits for that.
+            BrokenInvariant: no `Ready` with this number is waiting for a sync.
         """
         with self._guard() as state:
             waiting = state.unpersisted
@@ -319,7 +319,7 @@ class Raft:
         if ready.committed:
             self.applied(ready.committed[-1].index)
 
-    # --- The end ------------------------------------------------------------------------------------------------------
+    # --- Failure ------------------------------------------------------------------------------------------------------
 
     def fail(self, reason: str) -> None:
         """Stop permanently after a failed write, because it is unknown what is durable (rule 42)."""
@@ -336,7 +336,7 @@ class Raft:
         self._is_settled = False  # any call may create work
         return self._the_guard
 
-    # --- Looking ------------------------------------------------------------------------------------------------------
+    # --- Status -------------------------------------------------------------------------------------------------------
 
     @property
     def role(self) -> Role:
@@ -345,7 +345,7 @@ class Raft:
 
     @property
     def term(self) -> int:
-        """The highest term that it has seen."""
+        """The highest term that this node has seen."""
         return self._state.term
 
     @property
@@ -355,12 +355,12 @@ class Raft:
 
     @property
     def membership(self) -> Membership:
-        """The members, by the latest entry in the log, committed or not."""
+        """The members according to the latest membership entry in the log, committed or not."""
         return self._state.membership
 
     @property
     def replayed(self) -> bool:
-        """Return whether the state machine has applied what was known to be committed at the start (rule 23)."""
+        """Whether the state machine has applied all entries that were known to be committed at startup (rule 23)."""
         return self._state.log.applied >= self._state.commit_at_start
 
     @property
@@ -453,7 +453,7 @@ class Raft:
     def _may_use_old(self, state: State, message: Message) -> bool:
         """Reply to a request from a lower term, so that its sender catches up (rule 7). Returns whether to handle it."""
         if isinstance(message, PreVoteRequest | PreVoteResponse):
-            return True  # A voter of a lower term may say that it would vote for a higher one.
+            return True  # A voter in a lower term may still grant a pre-vote for a higher one.
         if isinstance(message, FROM_LEADERS):
             state.send(AppendResponse(message.sender, state.node, state.term, False, 0, 0, 0))
         elif isinstance(message, VoteRequest):

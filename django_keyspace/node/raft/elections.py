@@ -93,7 +93,7 @@ def stand(state: State, forced: bool) -> None:
     state.send(VoteResponse(state.node, state.node, state.term, True, state.log_time_ms))
 
 
-# --- Being asked ------------------------------------------------------------------------------------------------------
+# --- Requests ---------------------------------------------------------------------------------------------------------
 
 
 def ignores_candidates(state: State) -> bool:
@@ -102,7 +102,7 @@ def ignores_candidates(state: State) -> bool:
 
 
 def on_pre_vote_request(state: State, message: PreVoteRequest) -> None:
-    """Say whether a vote would be granted. Changes nothing here (rule 5)."""
+    """Reply whether this node would grant its vote, without changing any state (rule 5)."""
     if message.term < state.term:
         # The sender may have the longer log. It must learn the term, or no node could ever be elected (rule 7).
         state.send(PreVoteResponse(message.sender, state.node, state.term, message.attempt, False))
@@ -130,11 +130,11 @@ def on_timeout_now(state: State, message: TimeoutNow) -> None:
         campaign(state, forced=True)
 
 
-# --- Being answered ---------------------------------------------------------------------------------------------------
+# --- Responses --------------------------------------------------------------------------------------------------------
 
 
 def on_pre_vote_response(state: State, message: PreVoteResponse) -> None:
-    """Count an answer, if it is one to the present attempt (rule 3)."""
+    """Count a pre-vote response if it belongs to the current attempt (rule 3)."""
     if state.role is Role.PRE_CANDIDATE and is_to_present_attempt(state, message):
         count_pre_vote(state, message.sender, message.granted)
 
@@ -155,7 +155,7 @@ def count_pre_vote(state: State, voter: str, granted: bool) -> None:
 
 
 def on_vote_response(state: State, message: VoteResponse) -> None:
-    """Count a vote of this term, if this node still is a candidate (rule 3)."""
+    """Count a vote of this term, if this node is still a candidate (rule 3)."""
     if state.role is not Role.CANDIDATE:
         return
     state.votes.setdefault(message.sender, message.granted)
@@ -167,8 +167,8 @@ def on_vote_response(state: State, message: VoteResponse) -> None:
     if result is Outcome.LOST:
         state.become_follower(state.term, None)
     if not message.granted and state.config.pre_vote:
-        # There is a rival: the pre-vote showed that this node's log is long enough. A split vote leaves this term without a
-        # leader, so there is no point in waiting.
+        # The pre-vote showed that this node's log is up to date, so the refusal means a rival candidate. A split vote
+        # leaves this term without a leader, so retry soon.
         state.try_again_soon()
 
 

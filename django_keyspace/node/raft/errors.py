@@ -33,19 +33,19 @@ class NotLeader(Refused):
 
 
 class Overloaded(Refused):
-    """A bound is reached; the same call may succeed later."""
+    """A limit has been reached; the same call may succeed later."""
 
 
 class EntryTooLarge(Refused):
-    """The proposal is larger than an entry may be; it would never be accepted."""
+    """The proposal exceeds the size limit of an entry, so retrying cannot help."""
 
 
 class ChangeRefused(Refused):
-    """The membership cannot be changed like this, or not now."""
+    """The membership change is invalid, or not possible at the moment."""
 
 
 class TransferRefused(Refused):
-    """Leadership cannot be handed to that node, or not now."""
+    """Leadership cannot be transferred to that node, or not at the moment."""
 
 
 class BadMessage(RaftError, ValueError):
@@ -57,17 +57,17 @@ class BrokenInvariant(RaftError):
 
 
 class Stopped(RaftError):
-    """The core has stopped for good and takes no more calls; restart the node from what is on its disk."""
+    """The core has stopped permanently and accepts no more calls. Restart the node from its disk."""
 
 
 def require(condition: bool, sentence: str) -> None:
-    """Stop at a broken invariant. (Not `assert`, which `python -O` removes.)
+    """Check an invariant. Unlike `assert`, this also runs under `python -O`.
 
     Arguments:
         condition: what must hold.
         sentence: the error message.
     Raises:
-        BrokenInvariant: it does not hold.
+        BrokenInvariant: the condition is false.
     """
     if not condition:
         raise BrokenInvariant(sentence)

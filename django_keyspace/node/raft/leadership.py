@@ -40,7 +40,7 @@ def lost_quorum(state: State) -> bool:
 
 
 def can_decide(state: State, membership: Membership) -> bool:
-    """Return whether a majority of a membership's voters answered lately."""
+    """Return whether a majority of a membership's voters answered within an election timeout."""
     heard = [
         voter
         for voter in membership.voters
@@ -53,7 +53,7 @@ def can_decide(state: State, membership: Membership) -> bool:
 
 
 def propose(state: State, data: bytes) -> Entry:
-    """Put commands into the log. See :meth:`Raft.propose`."""
+    """Append commands to the log. See :meth:`Raft.propose`."""
     state.require_leader()
     if state.transferee is not None:
         raise Overloaded(
@@ -78,11 +78,11 @@ def has_room(state: State, size_bytes: int) -> bool:
     return not state.uncommitted or state.uncommitted_bytes + size_bytes <= state.config.uncommitted_bytes_max
 
 
-# --- Changes of membership --------------------------------------------------------------------------------------------
+# --- Membership changes -----------------------------------------------------------------------------------------------
 
 
 def propose_change(state: State, change: Change) -> Entry:
-    """Put one change into the log; it holds at once. See :meth:`Raft.propose_change`."""
+    """Append a membership change, which takes effect at once. See :meth:`Raft.propose_change`."""
     state.require_leader()
     require_changeable(state)
     after = state.membership.after(change)
@@ -134,7 +134,7 @@ def require_caught_up(state: State, learner: str) -> None:
 
 
 def require_still_decides(state: State, after: Membership) -> None:
-    """A change that would leave the cluster without a majority that answers is refused (rule 41)."""
+    """Refuse a change that would leave the cluster without a reachable majority (rule 41)."""
     if not can_decide(state, after):
         raise ChangeRefused(
             f"After this change, the reachable voters would not be a majority of {', '.join(after.voters)}. Nothing "
@@ -142,7 +142,7 @@ def require_still_decides(state: State, after: Membership) -> None:
         )
 
 
-# --- Handing over -----------------------------------------------------------------------------------------------------
+# --- Leadership transfer ----------------------------------------------------------------------------------------------
 
 
 def transfer(state: State, target: str | None) -> str:

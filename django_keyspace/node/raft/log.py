@@ -1,6 +1,6 @@
-"""The log: what the storage holds, and in memory the tail that is not known to be durable yet.
+"""The log: the entries in storage, and an in-memory tail that is not yet known to be durable.
 
-From left to right, each index at most the next one::
+The indexes are always in this order::
 
     applied <= handed <= min(commit, stable) <= last
                                      stable = the last durable index; later entries are the tail
@@ -63,7 +63,7 @@ class Log:
         self.applied = applied
         self.pending_snapshot: SnapshotMeta | None = None
 
-    # --- Looking ------------------------------------------------------------------------------------------------------
+    # --- Reading ------------------------------------------------------------------------------------------------------
 
     @property
     def first_index(self) -> int:
@@ -76,7 +76,7 @@ class Log:
         return self.term(self.last_index) or 0
 
     def term(self, index: int) -> int | None:
-        """The term of an index; None if it is compacted away or not there yet."""
+        """Return the term of an index, or None if that entry is compacted or does not exist yet."""
         if index >= self._tail_first:
             offset = index - self._tail_first
             return self._tail[offset].term if offset < len(self._tail) else None
@@ -89,7 +89,7 @@ class Log:
         return self._storage.term(index)
 
     def matches(self, index: int, term: int) -> bool:
-        """Return whether the entry at `index` is there and of that term; then all before it are equal too."""
+        """Return whether the entry at `index` has that term. If so, all earlier entries match too."""
         return self.term(index) == term
 
     def entries(self, low: int, bytes_max: int, count_max: int, high: int | None = None) -> tuple[Entry, ...]:
@@ -201,14 +201,14 @@ class Log:
         self.commit = self.handed = snapshot.index
         self.pending_snapshot = snapshot
 
-    # --- To the disk and to the state machine -------------------------------------------------------------------------
+    # --- Output for the disk and the state machine --------------------------------------------------------------------
 
     def take_writes(self, number: int, snapshot: SnapshotMeta | None) -> tuple[Entry, ...]:
         """Return the entries that the `Ready` of this number must make durable.
 
         Arguments:
-            number: of the `Ready`.
-            snapshot: the snapshot that it installs, if it does.
+            number: the number of the `Ready`.
+            snapshot: the snapshot that it installs, if any.
         """
         if snapshot is None and not self.has_writes:
             return ()
@@ -258,7 +258,7 @@ class Log:
         return self.commit > self.handed < self.stable and self.pending_snapshot is None
 
     def applied_to(self, index: int) -> None:
-        """The state machine has applied everything up to `index`."""
+        """Record that the state machine has applied everything up to `index`."""
         if index > self.handed:
             require(False, f"Entry {index} was reported as applied, and {self.handed} was the last one handed out.")
         self.applied = max(self.applied, index)

@@ -29,7 +29,7 @@ class Change(NamedTuple):
     Attributes:
         kind: :data:`ADD`, :data:`PROMOTE`, :data:`REMOVE` or :data:`MOVE`.
         node: the member's id.
-        info: for :data:`ADD` and :data:`MOVE`: what the driver wants all nodes to know of it, such as its address.
+        info: for :data:`ADD` and :data:`MOVE`: the driver's text about the member, such as its address.
     """
 
     kind: str
@@ -134,7 +134,7 @@ def membership_from_wire(value: object) -> Membership:
     """Check and rebuild a membership from plain tuples or lists.
 
     Raises:
-        BadMessage: it is not one.
+        BadMessage: the value is not a valid membership.
     """
     if (
         not isinstance(value, tuple | list)
@@ -159,7 +159,7 @@ def membership_from_bytes(data: bytes) -> Membership:
     """Decode the data of a membership entry.
 
     Raises:
-        BadMessage: the data is not one.
+        BadMessage: the data is not a valid membership.
     """
     try:
         return membership_from_wire(json.loads(data))

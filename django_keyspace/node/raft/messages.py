@@ -1,6 +1,6 @@
 """Entries and the messages between nodes, and their wire form: plain tuples of numbers, text, bytes and tuples.
 
-Every message begins with `to`, `sender` and `term`. The term is always the sender's own current term, also in a
+Every message begins with `to`, `sender` and `term`. The term is always the sender's own current term, even in a
 pre-vote, which names the term it asks about separately.
 """
 
@@ -15,7 +15,7 @@ from .membership import NODE_CHARACTERS_MAX, Membership, membership_from_bytes, 
 NOOP: Final = 0
 """An entry without data, with which a leader begins its term."""
 COMMANDS: Final = 1
-"""An entry of the driver's; the core does not look into it."""
+"""An entry with the driver's commands, which the core does not interpret."""
 CHANGE: Final = 2
 """An entry that holds a whole membership."""
 KINDS: Final = frozenset({NOOP, COMMANDS, CHANGE})
@@ -32,7 +32,7 @@ class Entry(NamedTuple):
         index: its position, starting at 1.
         term: the term of the leader that made it.
         kind: :data:`NOOP`, :data:`COMMANDS` or :data:`CHANGE`.
-        data: bytes.
+        data: its payload.
     """
 
     index: int  # type: ignore[assignment]  # tuple.index is not needed here
@@ -222,7 +222,7 @@ def entry_from_wire(value: Any) -> Entry:
     """Check and rebuild an entry from a tuple or list of its four fields.
 
     Raises:
-        BadMessage: it is not one, or of a kind that this version does not know.
+        BadMessage: the value is not a valid entry, or this release does not know its kind.
     """
     if not isinstance(value, _SEQUENCES) or len(value) != 4:
         raise BadMessage("An entry must have four parts.")
@@ -278,10 +278,10 @@ def to_wire(message: Message) -> tuple[Any, ...]:
 
 
 def from_wire(value: Any) -> Message:
-    """Check and rebuild a message from what :func:`to_wire` made; lists may stand for tuples.
+    """Check and rebuild a message from the result of :func:`to_wire`. Lists are accepted for tuples.
 
     Raises:
-        BadMessage: it is not a message of this version.
+        BadMessage: the value is not a message that this release supports.
     """
     if not isinstance(value, _SEQUENCES) or not value or type(value[0]) is not int or not 0 <= value[0] < len(_CLASSES):
         raise BadMessage("This is not a Raft message that this release supports.")

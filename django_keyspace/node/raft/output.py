@@ -21,8 +21,8 @@ class Ready(NamedTuple):
         snapshot: a snapshot to install in place of store and log, before `entries` are written.
         entries: to be written to the log, which they replace from the first one's index on.
         hard_state: to be written together with the entries or after them, unless it is None.
-        must_sync: whether any of this has to be durable before it is reported as persisted. A new commit index alone
-            does not.
+        must_sync: whether the writes must be synced and then reported as persisted. A new commit index alone needs no
+            sync.
         committed: durable and committed, for the state machine, in order.
         reads: reads that may be answered once the state machine has applied their index.
         refused_reads: ids of reads that were refused because this node lost its leadership. Retry them elsewhere.
@@ -51,11 +51,11 @@ class PeerStatus(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A core at one moment, for pages, metrics and traces.
+    """The core's state at one moment, for status pages, metrics and traces.
 
     Attributes:
         leader_contact_ticks: ticks since this node heard from a leader, 0 for a leader itself, None if it knows of none.
-        peers: what a leader knows of the others; empty for others.
+        peers: the leader's view of each peer; empty on other nodes.
     """
 
     node: str

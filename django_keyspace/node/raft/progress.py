@@ -1,9 +1,9 @@
 """The leader's view of one peer: its position in the log, and what may be sent to it.
 
 =============  =======================================================================================================
-``probe``      It is not known where the peer's log leaves the leader's: one append at a time, then wait for an answer.
-``replicate``  The peer follows: appends are sent without waiting, within the windows of messages and bytes.
-``snapshot``   The peer needs what the leader has compacted: nothing is appended until the snapshot has arrived.
+``probe``      The point where the logs diverge is unknown: send one append at a time, and wait for its reply.
+``replicate``  The logs match: appends are pipelined, within the windows of messages and bytes.
+``snapshot``   The peer needs compacted entries: no appends are sent until the snapshot has arrived.
 =============  =======================================================================================================
 
 ::
@@ -37,14 +37,14 @@ class Progress:
     Attributes:
         match: the peer's log is proven equal to the leader's, and durable there, up to this index (rule 13).
         next_index: the next entry to send.
-        flow: see the module.
+        flow: how entries are sent; see the module's docstring.
         probing: an append was sent while probing and is unanswered.
         check: a lagging peer has answered a heartbeat. It needs an append, even an empty one, to reveal a lost message.
         pending_snapshot: index of the snapshot that is on its way.
-        snapshot_tick: when that transfer last moved.
+        snapshot_tick: when that transfer last made progress.
         heard_tick: when the peer last answered anything in this term.
         round: the last heartbeat round that it answered.
-        sent_commit: the commit index that it was last told.
+        sent_commit: the last commit index that was sent to it.
     """
 
     __slots__ = (
@@ -78,7 +78,7 @@ class Progress:
 
     @property
     def inflight_messages(self) -> int:
-        """Appends that are unanswered."""
+        """The number of unanswered appends."""
         return len(self._inflight)
 
     def _change_flow(self, flow: Flow, next_index: int) -> None:
@@ -118,7 +118,7 @@ class Progress:
         return self.flow is Flow.PROBE and not self.probing
 
     def sent(self, last_index: int, size_bytes: int) -> None:
-        """An append with entries up to `last_index` was sent; none if `size_bytes` is 0."""
+        """Record that an append up to `last_index` was sent. It had no entries if `size_bytes` is 0."""
         if self.flow is Flow.PROBE:
             self.probing = True
         elif size_bytes:
@@ -127,7 +127,7 @@ class Progress:
             self._inflight_bytes += size_bytes
 
     def accepted(self, index: int) -> None:
-        """The peer's log is durable and equal up to `index`; answers may be late or doubled."""
+        """Record that the peer's log is durable and matches up to `index`. Replies may be late or duplicated."""
         self.match = max(self.match, index)
         self.next_index = max(self.next_index, self.match + 1)
         while self._inflight and self._inflight[0][0] <= index:
@@ -135,7 +135,7 @@ class Progress:
         self.probing = False
 
     def is_stale_rejection(self, rejected_index: int) -> bool:
-        """Return whether a rejection is older than what is known by now."""
+        """Return whether a rejection is outdated by later replies."""
         if self.flow is Flow.REPLICATE:
             return rejected_index <= self.match
         return self.flow is Flow.SNAPSHOT or rejected_index != self.next_index - 1

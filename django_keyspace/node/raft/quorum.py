@@ -33,11 +33,11 @@ def reached_by_majority(values: Collection[int]) -> int:
 
 
 def outcome(voters: Collection[str], votes: Mapping[str, bool]) -> Outcome:
-    """Count the votes of those who may vote.
+    """Return the outcome of an election so far.
 
     Arguments:
-        voters: their ids.
-        votes: what has been answered; answers of others are not counted.
+        voters: the ids of the voters.
+        votes: the responses so far; those of other nodes are ignored.
     """
     granted = sum(1 for voter in voters if votes.get(voter))
     refused = sum(1 for voter in voters if votes.get(voter) is False)

@@ -1,4 +1,4 @@
-"""Reads that see all earlier writes, without writing: ReadIndex by heartbeat rounds, and leases.
+"""Linearizable reads that do not write to the log: ReadIndex with heartbeat rounds, and leases.
 
 A read records the commit index and waits until a majority has answered a heartbeat round that *began after the read arrived*.
 That proves that no other node was the leader when the round began. Round numbers are never reused, so a reply that was
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class ReadState(NamedTuple):
-    """A read may be answered from the state machine once that has applied `index`."""
+    """A confirmed read, which may be answered once the state machine has applied `index`."""
 
     read_id: int
     index: int  # type: ignore[assignment]  # tuple.index is not needed here
@@ -74,13 +74,13 @@ class Reads:
         self.starts: deque[tuple[int, int, int]] = deque()
         """(tick, first round that began in it, log time that it carried), oldest first."""
         self.regular_round = 0
-        """The last round that went to everybody."""
+        """The last round that was sent to all peers."""
         self.quickest: list[str] = []
         """The peers that have answered that round, fastest first."""
 
     @property
     def count(self) -> int:
-        """Reads that are not confirmed."""
+        """The number of unconfirmed reads."""
         return len(self.waiting) + len(self.pending)
 
     def refuse_all(self) -> None:
@@ -131,7 +131,7 @@ def quickest_majority(state: State) -> list[str] | None:
 
 
 def begin_round(state: State, only: list[str] | None = None) -> None:
-    """Send a heartbeat to everybody, or only to some; the reads that wait join this round."""
+    """Send a heartbeat to all peers, or to those in `only`. Waiting reads join this round."""
     reads = state.reads
     state.round += 1
     if only is None:
@@ -141,7 +141,7 @@ def begin_round(state: State, only: list[str] | None = None) -> None:
         while reads.starts[0][0] < state.ticks - state.config.election_ticks:
             reads.starts.popleft()
     if state.has_committed_in_term:
-        # Before that a new leader may not know of the latest commits (rule 19).
+        # Until then, a new leader may not know of the latest commits (rule 19).
         reads.pending.extend(
             _Pending(read_id, state.log.commit, state.round, state.log_time_ms) for read_id in reads.waiting
         )
@@ -155,7 +155,7 @@ def begin_round(state: State, only: list[str] | None = None) -> None:
 
 
 def on_heartbeat_response(state: State, message: HeartbeatResponse) -> None:
-    """A peer answered a round: it counts for all reads that joined that round or an earlier one."""
+    """Count a heartbeat response towards all reads of its round and of earlier rounds."""
     progress = state.peers.get(message.sender)
     if not state.is_leader or progress is None:
         return
@@ -208,7 +208,7 @@ def lease(state: State) -> Lease | None:
 
 
 def confirmed_log_time_ms(state: State) -> int:
-    """The latest log time of which a majority has heard from this leader, as far as its answers say."""
+    """Return the latest log time that a majority has confirmed to this leader."""
     if not state.is_leader:
         return 0
     confirmed = confirmed_round(state)

@@ -1,4 +1,4 @@
-"""Replication: the leader's appends and commits, and what a follower does with them."""
+"""Replication: the leader sends and commits entries, and followers append them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from .state import Role, State
 
 
 def append_own(state: State, kind: int, data: bytes) -> Entry:
-    """Put an entry of this leader's term into its log. It is sent with the next `Ready`."""
+    """Append an entry of this leader's term to its log. It is sent with the next `Ready`."""
     entry = Entry(state.log.last_index + 1, state.term, kind, data)
     state.append(entry)
     state.uncommitted.append((entry.index, entry.size_bytes))
@@ -32,7 +32,7 @@ def append_own(state: State, kind: int, data: bytes) -> Entry:
 
 
 def send_appends(state: State) -> None:
-    """Send every peer what it lacks, as far as its window allows, and what is committed."""
+    """Send each peer its missing entries, as far as its window allows, and the commit index."""
     last_index, committed = state.log.last_index, state.log.commit
     for peer, progress in state.peers.items():
         while progress.next_index <= last_index and progress.has_room(state.config):
@@ -54,7 +54,7 @@ def tell_commit(state: State, peer: str, progress: Progress) -> None:
 
 
 def send_append(state: State, peer: str, progress: Progress, with_entries: bool) -> None:
-    """Send one append, or a snapshot if what the peer needs is compacted."""
+    """Send one append, or a snapshot if the entries that the peer needs are compacted."""
     prev_index = progress.next_index - 1
     prev_term = state.log.term(prev_index)
     if prev_term is None or progress.next_index < state.log.first_index:
@@ -71,7 +71,7 @@ def send_append(state: State, peer: str, progress: Progress, with_entries: bool)
 
 
 def send_snapshot(state: State, peer: str, progress: Progress) -> None:
-    """Tell a peer which snapshot it gets. The driver sees this message and sends the snapshot along."""
+    """Offer a peer the newest snapshot. The driver sees this message and sends the snapshot's bytes first."""
     snapshot = state.storage.snapshot()
     require(
         snapshot.index >= state.log.first_index - 1,
@@ -81,7 +81,7 @@ def send_snapshot(state: State, peer: str, progress: Progress) -> None:
     state.send(SnapshotRequest(peer, state.node, state.term, snapshot))
 
 
-# --- The leader: answers ----------------------------------------------------------------------------------------------
+# --- The leader: responses --------------------------------------------------------------------------------------------
 
 
 def on_append_response(state: State, message: AppendResponse) -> None:
@@ -100,7 +100,7 @@ def on_append_response(state: State, message: AppendResponse) -> None:
 
 
 def accept(state: State, peer: str, progress: Progress, index: int) -> None:
-    """A peer's log is durable and equal up to `index`."""
+    """Record that a peer's log is durable and matches up to `index`, and commit what that allows."""
     progress.accepted(index)
     if progress.flow is Flow.PROBE or (
         progress.flow is Flow.SNAPSHOT and progress.match >= min(progress.pending_snapshot, state.log.first_index - 1)
@@ -113,13 +113,13 @@ def accept(state: State, peer: str, progress: Progress, index: int) -> None:
 
 
 def send_timeout_now(state: State, peer: str) -> None:
-    """Tell a peer to campaign. This voids the lease: from now on votes may be granted despite it, and counted much later."""
+    """Tell a peer to campaign. This voids the lease, since forced votes ignore it and may be counted much later."""
     state.lease_given_up = True
     state.send(TimeoutNow(peer, state.node, state.term))
 
 
 def own_match(state: State) -> int:
-    """Return how far this leader's own log counts: as far as it is durable (rule 1)."""
+    """Return the leader's own match index: the end of its durable log (rule 1)."""
     return state.log.stable
 
 
@@ -137,7 +137,7 @@ def may_commit(state: State, index: int) -> bool:
 
 
 def advance_commit(state: State) -> None:
-    """Commit the entries that a majority has. Retires if they include this leader's removal."""
+    """Commit the entries that a majority has. Step down if they include this leader's removal."""
     index = majority_match(state)
     if index <= state.log.commit or not may_commit(state, index):
         return
@@ -186,7 +186,7 @@ def follow(state: State, leader: str) -> None:
 
 
 def on_append_request(state: State, message: AppendRequest) -> None:
-    """Take the leader's entries if they fit."""
+    """Append the leader's entries if they continue this log, and reject them otherwise."""
     follow(state, message.sender)
     if not fits(state, message):
         hint_index, hint_term = state.log.last_possible_match(message.prev_index, message.prev_term)
@@ -206,7 +206,7 @@ def fits(state: State, message: AppendRequest) -> bool:
 
 
 def take_entries(state: State, message: AppendRequest) -> int:
-    """Append what is missing; drop the log's own end only where it differs.
+    """Append the missing entries. Truncate the log only from the first entry that conflicts.
 
     Returns:
         The last index that is known to match the leader's log, by this message or because it is committed. This may be less
@@ -224,17 +224,17 @@ def take_entries(state: State, message: AppendRequest) -> int:
 
 
 def follower_commit(message: AppendRequest, verified: int) -> int:
-    """Return how far a follower may take the log as committed (rule 15)."""
+    """Return the highest index that a follower may treat as committed (rule 15)."""
     return min(message.commit, verified)
 
 
 def answer(state: State, leader: str, index: int) -> None:
-    """Acknowledge, once it is durable, that the log is as the leader's up to `index`."""
+    """Acknowledge that this log matches the leader's up to `index`. The reply waits until that is durable."""
     state.send(AppendResponse(leader, state.node, state.term, True, index, 0, 0))
 
 
 def on_heartbeat(state: State, message: Heartbeat) -> None:
-    """Handle a heartbeat. The leader counts this node as having entries up to `commit`, so it must (rule 10)."""
+    """Handle a heartbeat. The leader believes that this node has all entries up to `commit`, so it must (rule 10)."""
     follow(state, message.sender)
     state.log_time_ms = max(state.log_time_ms, message.log_time_ms)
     state.log.commit_to(message.commit)
@@ -243,7 +243,7 @@ def on_heartbeat(state: State, message: Heartbeat) -> None:
 
 
 def is_old(state: State, snapshot: SnapshotMeta) -> bool:
-    """Return whether a snapshot has nothing that is not committed here already."""
+    """Return whether this node has already committed everything in a snapshot."""
     return snapshot.index <= state.log.commit
 
 
@@ -255,7 +255,7 @@ def on_snapshot_request(state: State, message: SnapshotRequest) -> None:
         answer(state, message.sender, state.log.commit)
         return
     if state.log.matches(snapshot.index, snapshot.term):
-        # The log has it, and perhaps more: keep that (rule 35).
+        # The log contains the snapshot's last entry, so keep it and any later entries (rule 35).
         state.log.commit_to(snapshot.index)
         answer(state, message.sender, snapshot.index)
         return

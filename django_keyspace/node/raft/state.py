@@ -1,4 +1,4 @@
-"""The state of a core that all its parts share: roles, timers, and messages held back until they may be sent.
+"""The state that all parts of the core share: role, timers, and messages that are held until data is durable.
 
 Rules for elections, replication, reads and changes are in the modules of these names; they are functions over this state.
 """
@@ -57,14 +57,14 @@ TRANSITIONS: Final = frozenset(
 
 
 class Unpersisted(NamedTuple):
-    """A `Ready` that has something to write and is not reported as persisted: its number, and when it was handed out."""
+    """A `Ready` whose writes are not yet reported as persisted: its number, and the tick when it was handed out."""
 
     number: int
     tick: int
 
 
 def replaces(new: Message, held: Message) -> bool:
-    """Return whether an answer makes an earlier one of the same kind to the same node superfluous."""
+    """Return whether a reply supersedes a held one of the same kind to the same node."""
     if type(new) is not type(held) or new[:3] != held[:3]:
         return False
     if isinstance(new, AppendResponse) and isinstance(held, AppendResponse):
@@ -79,7 +79,7 @@ class State:
         node: this node's id.
         config: limits and times.
         storage: the durable log.
-        random: where election timeouts and ids of attempts come from.
+        random: the source of election timeouts and pre-vote ids.
         applied: how far the state machine has applied.
     """
 
@@ -116,7 +116,7 @@ class State:
         self.peers: dict[str, Progress] = {}
         self.term_start_index = 0
         self.uncommitted: deque[tuple[int, int]] = deque()
-        """(index, bytes) of the own entries that are not committed."""
+        """The index and size of each entry that this leader has appended but not committed."""
         self.uncommitted_bytes = 0
         self.reads = Reads()
         self.read_id = 0
@@ -130,24 +130,24 @@ class State:
         self.handed_number = 0
         self.persisted_number = 0
         self.hard_number = 0
-        """The `Ready` that holds the present term and vote."""
+        """The number of the `Ready` that holds the current term and vote."""
         self.entries_number = 0
-        """The `Ready` that holds the present log."""
+        """The number of the `Ready` that holds the latest change to the log."""
         self.handed_hard = HardState(hard.term, hard.vote, hard.commit)
         self.unpersisted: deque[Unpersisted] = deque()
         self.outbox: list[Message] = []
         self.held: list[tuple[int, Message]] = []
         self.snapshot_to_install: SnapshotMeta | None = None
         if self.log.last_term > self.term:
-            # A crash came between the entries and the hard state. Nothing of that term has left this node.
+            # The node crashed between writing the entries and the hard state, so it sent no message in that term.
             self.set_term(self.log.last_term, "")
         self.reset_timer()
 
-    # --- Questions ----------------------------------------------------------------------------------------------------
+    # --- Queries ------------------------------------------------------------------------------------------------------
 
     @property
     def membership(self) -> Membership:
-        """The latest in the log, committed or not."""
+        """The latest membership in the log, committed or not."""
         return self.history.latest
 
     @property
@@ -157,7 +157,7 @@ class State:
 
     @property
     def has_committed_in_term(self) -> bool:
-        """Return whether this leader knows for sure how far the log is committed: its own first entry is (rules 19, 39)."""
+        """Whether this leader has committed an entry of its term, and so knows the commit index (rules 19, 39)."""
         return self.is_leader and self.log.commit >= self.term_start_index
 
     @property
@@ -172,7 +172,7 @@ class State:
 
     @property
     def hears_leader(self) -> bool:
-        """Return whether a leader was heard within an election timeout, or this node is one: then no vote is granted (rule 6)."""
+        """Whether this node leads, or heard a leader within an election timeout. If so, it grants no vote (rule 6)."""
         return (
             self.config.check_quorum
             and self.leader is not None
@@ -181,11 +181,11 @@ class State:
 
     @property
     def disk_is_stuck(self) -> bool:
-        """Return whether something has been waiting to become durable for an election timeout (rule 47)."""
+        """Whether a write has been waiting to become durable for an election timeout (rule 47)."""
         return bool(self.unpersisted) and self.ticks - self.unpersisted[0].tick >= self.config.election_ticks
 
     def require_leader(self) -> None:
-        """Refuse what only the leader may do. Raises :class:`NotLeader`."""
+        """Raise :class:`NotLeader` unless this node is the leader."""
         if not self.is_leader:
             raise NotLeader(self.leader)
 
@@ -212,7 +212,7 @@ class State:
         self.timeout_ticks = min(self.timeout_ticks, self.elapsed_ticks + moment_ticks)
 
     def change_role(self, role: Role, leader: str | None) -> None:
-        """Take a role and forget what belonged to the last one."""
+        """Switch to a role, and clear the state of the previous one."""
         require((self.role, role) in TRANSITIONS, f"A {self.role.value} cannot become a {role.value}.")
         self.role = role
         self.is_leader = role is Role.LEADER
@@ -227,13 +227,13 @@ class State:
         self.reset_timer()
 
     def become_follower(self, term: int, leader: str | None) -> None:
-        """Follow in a term, which is this node's or a higher one."""
+        """Become a follower in this node's term or a higher one."""
         if term > self.term:
             self.set_term(term, "")
         self.change_role(Role.FOLLOWER, leader)
 
     def set_term(self, term: int, vote: str) -> None:
-        """Take a term and a vote; what depends on them is held back until they are durable (rule 1)."""
+        """Set the term and vote. Messages that depend on them are held until they are durable (rule 1)."""
         require(
             term > self.term or (term == self.term and self.vote in ("", vote)),
             "The term must not decrease, and a node may vote only once in a term.",
@@ -273,7 +273,7 @@ class State:
         self.held.append((needed, message))
 
     def needed_number(self, message: Message) -> int:
-        """The number of the `Ready` that has to be durable before a message may leave."""
+        """Return the number of the `Ready` that must be durable before a message may be sent."""
         if isinstance(message, AppendResponse) and message.accepted:
             return max(self.hard_number, self.entries_number)
         return self.hard_number

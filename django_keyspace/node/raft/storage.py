@@ -26,8 +26,8 @@ class HardState(NamedTuple):
 class LogStorage(Protocol):
     """The durable part of the log. The core only reads it; the driver writes what :meth:`Raft.ready` hands out.
 
-    All methods are called on the thread that calls the core. They show what is durable: what a `Ready` holds has to be
-    visible here when it is reported as persisted. Indexes begin at 1; index 0 has term 0 and is always known.
+    All methods are called on the thread that calls the core. They show only durable data. The writes of a `Ready` must
+    be visible here before it is reported as persisted. Indexes begin at 1; index 0 has term 0 and is always known.
     """
 
     def hard_state(self) -> HardState:
@@ -52,7 +52,7 @@ class LogStorage(Protocol):
         """The term of an index between :meth:`first_index` - 1 and :meth:`last_index`."""
 
     def entries(self, low: int, high: int, bytes_max: int) -> Sequence[Entry]:
-        """The entries from `low` to `high`, both included and both kept.
+        """Return the entries from `low` to `high`, inclusive. Both must be in the log.
 
         Returns:
             A prefix of them with at most `bytes_max` bytes of :attr:`Entry.size_bytes`, but at least the first entry.

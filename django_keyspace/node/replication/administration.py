@@ -37,7 +37,7 @@ def _change(runtime: RaftDriver, kind: str, member: str, told: Told) -> None:
     if core.role == "leader":
         among = core.membership.learners if kind == PROMOTE else core.membership.members
         member = find_member(core.membership, member, among)
-    runtime.change(Change(kind, member), told)  # who does not lead says so
+    runtime.change(Change(kind, member), told)  # a node that does not lead answers NotLeader
 
 
 def _move(runtime: RaftDriver, member: str, address: str, told: Told) -> None:
@@ -59,20 +59,20 @@ def _transfer(runtime: RaftDriver, member: str | None, told: Told) -> None:
     if member is not None and core.role == "leader":
         member = find_member(core.membership, member, core.membership.voters)
     if member == core.node:
-        told(None)  # it leads already
+        told(None)  # it is already the leader
     else:
         runtime.transfer(member, told)
 
 
 def find_member(membership: Membership, member: str, among: tuple[str, ...]) -> str:
-    """The id of a member.
+    """Return the id of a member.
 
     Arguments:
         membership: the members.
         member: its name or its id.
-        among: the ids from which one is wanted if several members have the name.
+        among: the ids to prefer if several members have the name.
     Raises:
-        ChangeRefused: there is none, or nobody can tell which is meant.
+        ChangeRefused: there is no such member, or the name is ambiguous.
     """
     if member in membership.members:
         return member
@@ -149,7 +149,7 @@ def _role(node: str, role: str, membership: Membership) -> str:
 
 
 def why_no_leader(status: RuntimeStatus, connected: Collection[str]) -> str:
-    """Why a node knows of no leader, as far as it can tell. What the others say may be the better part of the answer."""
+    """Explain why a node knows of no leader, from its own view. Other nodes may know more about the cause."""
     core = status.core
     voters = core.membership.voters
     if not voters:

@@ -15,9 +15,9 @@ from django_keyspace.node.state.entries import LoggedCalls, logged_calls
 THREAD = "applier"
 RETRY_MS = 500
 LATER_MS = 5
-"""How long entries wait at most that nobody waits for. Those of that time are applied in one transaction."""
+"""The longest delay for entries that no request is waiting for. They are then applied in one transaction."""
 LARGE_BYTES = 256 * 1024
-"""Such an entry does not wait for others: it is worth a transaction, and still in the processor's cache."""
+"""An entry of this size is applied without delay: it is worth a transaction, and is still in the CPU cache."""
 GROUP_ENTRIES_MAX = 256
 GROUP_BYTES_MAX = 4 * 1024 * 1024
 
@@ -32,15 +32,15 @@ class Applies(Protocol):
 
 
 class Applier:
-    """The queue of entries before the state machine.
+    """The queue of committed entries that wait for the state machine.
 
     Arguments:
         machine: the state machine.
         scheduler: the node's loop and threads.
-        settings: what may be applied on the loop's thread.
-        applied: told of each group of entries that was applied, with their results, on the loop's thread.
-        failed: told of what must not happen; the node stops.
-        full: told when the disk has no room for what has to be applied (True), and when it has again (False).
+        settings: limit the size of a group that is applied on the loop's thread.
+        applied: called on the loop's thread with each applied group of entries and their results.
+        failed: called with a fatal error, to stop the node.
+        full: called with True when the disk has no room to apply entries, and with False when it has room again.
     """
 
     def __init__(
@@ -66,20 +66,21 @@ class Applier:
 
     @property
     def is_idle(self) -> bool:
-        """Return whether nothing is being applied or waits for it."""
+        """Whether no entry is queued or being applied."""
         return not self._is_busy and not self._queue
 
     @property
     def is_busy(self) -> bool:
-        """Return whether another thread is applying something."""
+        """Whether another thread is applying entries, or a retry on a full disk is pending."""
         return self._is_busy
 
     def put(self, entries: Sequence[Entry], *, at_once: bool = True) -> None:
-        """Queue committed entries, and apply what can be applied.
+        """Queue committed entries, and apply them now or soon.
 
         Arguments:
-            entries: those that follow the last ones.
-            at_once: False if there is something more urgent than these: they are applied soon, with what comes until then.
+            entries: the next entries of the log.
+            at_once: False to let more urgent work go first. The entries are then applied soon, together with later
+                ones.
         """
         self._queue.extend(entries)
         if at_once or len(self._queue) >= GROUP_ENTRIES_MAX or entries[-1].size_bytes >= LARGE_BYTES:
@@ -89,7 +90,7 @@ class Applier:
             self._scheduler.call_later(LATER_MS, self._later)
 
     def hurry(self) -> None:
-        """Apply what can be applied now."""
+        """Apply the queued entries now, unless the applier is busy."""
         if not self._is_busy:
             self._go_on()
 
@@ -98,7 +99,7 @@ class Applier:
         self.hurry()
 
     def drop(self) -> None:
-        """Forget what waits: a snapshot takes its place. What another thread is applying is finished."""
+        """Drop the queued entries, which a snapshot replaces. A group that is being applied still finishes."""
         self._queue.clear()
         self._life += 1
 
@@ -119,10 +120,10 @@ class Applier:
                 self._not_applied(group, error)
                 return
             self._done(group, results)
-            del results  # before the next ones are built
+            del results  # free them before the next group's results are built
 
     def _take(self) -> tuple[list[Entry], int]:
-        """The next entries to apply in one transaction, and their bytes: small ones together, so that a large one waits alone."""
+        """Return the next transaction's entries and their size. Small entries never wait for a later large one."""
         queue = self._queue
         group = [queue.popleft()]
         size_bytes = group[0].size_bytes
@@ -155,7 +156,7 @@ class Applier:
         self._applied(group[: len(results)], results)
 
     def _not_applied(self, group: list[Entry], error: Exception) -> None:
-        """A full disk holds everything up until there is room. Nothing is ever skipped: anything else ends the node."""
+        """Retry on a full disk until there is room. Any other error stops the node: no entry may be skipped."""
         if not isinstance(error, NoSpace):
             self._failed(error)
             return

@@ -1,7 +1,8 @@
 """Decides when followers learn of a commit: with the next entry, or in a message of its own.
 
-A message per commit to each follower would cost about as much as the entry itself, on both sides. Under load the next entry says
-the same a moment later; when nothing follows, it is said after a few milliseconds, so that reads of followers stay fresh.
+A message per commit to each follower would cost both sides about as much as the entry itself. Under load, the next
+entry carries the commit index a moment later. If none follows, the index is sent after a few milliseconds, so that
+reads on followers stay fresh.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ class CommitNotifier:
 
     Arguments:
         scheduler: the node's loop.
-        is_busy: whether an entry is under way, so that others are likely to follow.
-        flush: have the runtime look at what there is to do.
+        is_busy: whether an entry is in flight, which suggests that more will follow.
+        flush: schedules a flush of the driver.
     """
 
     def __init__(self, scheduler: Scheduler, is_busy: Callable[[], bool], flush: Callable[[], None]) -> None:
@@ -31,7 +32,7 @@ class CommitNotifier:
         self._is_due = False
 
     def committed(self) -> None:
-        """Something is committed."""
+        """Note a new commit, and schedule a notification."""
         if not self._is_waiting:
             self._is_waiting = True
             self._scheduler.call_later(NOTICE_MS, self._notify_if_idle)
@@ -45,6 +46,6 @@ class CommitNotifier:
             self._flush()
 
     def take(self) -> bool:
-        """Return whether it is time to tell."""
+        """Return True if followers should get the commit index now."""
         is_due, self._is_due = self._is_due, False
         return is_due

@@ -1,16 +1,16 @@
-"""Disk space of a clustered node: store, snapshots and journal together keep to a multiple of ``max_bytes``.
+"""Keeps a cluster node's store, snapshots and journal together within a multiple of ``max_bytes``.
 
 =============  ============================================================================================================
-store          ``max_bytes``, and the pages that LMDB needs to replace others
-snapshots      two. The older one of a large store goes before the next one is made
-journal        a quarter of ``max_bytes`` between two snapshots, and what is written while one is being made
+store          ``max_bytes``, plus the pages that LMDB needs for copy-on-write
+snapshots      two. For a large store, the older one is removed before the next one is made
+journal        a quarter of ``max_bytes`` between two snapshots, plus the writes that arrive while one is being made
 =============  ============================================================================================================
 
-On a disk that is nearly full, one finished snapshot has to do, and the journal begins right after it. The room for the next one
-is kept free: without a snapshot the journal could never be shortened again.
+On a nearly full disk, the node keeps only one snapshot, and the journal starts right after it. Space for the next
+snapshot stays reserved, because the journal cannot be compacted without one.
 
-A node whose log is elsewhere has no journal: see :class:`StoreSpace`. What a node does once its disk is full is in its driver:
-see ``no_room`` and ``_store_is_full``.
+A node whose log is in etcd has no journal: see :class:`StoreSpace`. The driver handles a full disk: see ``no_room`` and
+``_store_is_full``.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ logger = logging.getLogger("django_keyspace.node")
 
 _MIB: Final = 1024 * 1024
 VOLUME_SHARE: Final = 5
-"""A volume has to have so many times ``max_bytes``. On a smaller one the node keeps to a fifth of it."""
+"""A volume should hold this many times ``max_bytes``. On a smaller one, the store is limited to a fifth of it."""
 SNAPSHOT_SHARE: Final = 4
 """A snapshot is made when a quarter of ``max_bytes`` was written since the last one."""
 SNAPSHOT_BYTES_LEAST: Final = _MIB // 4
 SEGMENTS_PER_SNAPSHOT: Final = 4
 SEGMENT_BYTES_LEAST: Final = _MIB
 RESERVE_BYTES: Final = 4 * _MIB
-"""A member that runs full leaves this much free, so that it can receive the snapshot of a cleared store."""
+"""A member whose disk fills up leaves this much free, so that it can receive the snapshot of a cleared store."""
 SPARE_SEGMENTS: Final = 4
-"""So many files of the journal have to find room beside the next snapshot; otherwise the disk counts as nearly full."""
+"""The disk counts as nearly full unless this many journal segments fit in addition to the next snapshot."""
 
 
 def segment_bytes_for(volume_bytes: int) -> int:
-    """Return the largest size of the journal's files that suits a volume."""
+    """Return the largest segment size that suits a volume."""
     return max(volume_bytes // (VOLUME_SHARE * SNAPSHOT_SHARE * SEGMENTS_PER_SNAPSHOT), SEGMENT_BYTES_LEAST)
 
 
@@ -47,11 +47,11 @@ class Room(NamedTuple):
     """A measurement of the disk space.
 
     Attributes:
-        is_short: there is hardly room for another snapshot, or none.
-        keep_free_bytes: what the journal has to leave for the next snapshot.
-        store_bytes_max: how large the store may become, so that the next snapshots find room as well.
+        is_short: whether there is little or no room for another snapshot.
+        keep_free_bytes: the space that the journal must leave for the next snapshot.
+        store_bytes_max: how large the store may become, while leaving room for its snapshots.
         store_bytes: how large the store is.
-        volume_bytes: the free space, and what the node has taken.
+        volume_bytes: the free space plus the space that the node uses.
     """
 
     is_short: bool
@@ -67,13 +67,13 @@ class Room(NamedTuple):
 
 
 class StoreSpace:
-    """The space of a node's store and its snapshots.
+    """Tracks the disk space of a node's store and its snapshots.
 
     Arguments:
-        parts: of the node.
+        parts: the node's components.
 
     Attributes:
-        journal_bytes_max: what a journal may take besides.
+        journal_bytes_max: the additional space that a journal may use.
         first_room: the space when the node started.
     """
 
@@ -90,46 +90,47 @@ class StoreSpace:
         parts.machine.store.limit_to(self._max_bytes)
 
     def _journal_bytes(self) -> int:
-        """Return what the journal takes."""
+        """Return the journal's size on disk."""
         return 0
 
     def _spare_bytes(self) -> int:
-        """Return what the journal needs beside the next snapshot."""
+        """Return the space that the journal needs in addition to the next snapshot."""
         return 0
 
     def _volume_bytes(self) -> int:
-        """Return what the disk has for this node: what is free, and what the node has taken."""
+        """Return the disk space available to this node: the free space plus the space that it uses."""
         snapshots = self._snapshots
         taken_bytes = snapshots.size_of(snapshots.kept) + self._journal_bytes() + self._machine.store.copy_bytes()
         return snapshots.disk.free_bytes() + taken_bytes
 
     def measure(self, *, makes_snapshot: bool = False) -> Room:
-        """Look at the disk, on the thread of the snapshots. If it is nearly full, drop all snapshots but the newest.
+        """Measure the disk, on the snapshot thread. If it is nearly full, remove all snapshots but the newest.
 
         Arguments:
-            makes_snapshot: one is about to be made; the older one also goes if three would take more than their share.
+            makes_snapshot: whether a snapshot is about to be made. If so, the older one is also removed if three would
+                exceed their share.
         """
         snapshots, spare_bytes = self._snapshots, self._spare_bytes()
         needed_bytes = self._machine.store.copy_bytes()
         free_bytes = snapshots.disk.free_bytes()
         is_short = free_bytes < needed_bytes + spare_bytes
-        all_bytes = 4 * needed_bytes + self._journal_bytes()  # with the store and three snapshots
+        all_bytes = 4 * needed_bytes + self._journal_bytes()  # the store, three snapshots and the journal
         if is_short or (makes_snapshot and all_bytes > 4 * self._machine.store.options.max_bytes):
             snapshots.keep_newest()
             free_bytes = snapshots.disk.free_bytes()
         keep_free_bytes = needed_bytes
-        if free_bytes < needed_bytes:  # no snapshot of this store fits in any case, but one of a smaller store may come
+        if free_bytes < needed_bytes:  # no snapshot of this store fits, but the leader may send a smaller one
             keep_free_bytes = RESERVE_BYTES if needed_bytes > RESERVE_BYTES else 0
         others_bytes = (
             snapshots.size_of(snapshots.kept[:-1]) + self._journal_bytes() - self.journal_bytes_max - spare_bytes
         )
         left_bytes = free_bytes + others_bytes - needed_bytes
-        # What the store grows by, it and both snapshots grow by. When it shrinks, only the next snapshot does.
+        # When the store grows, both snapshots grow with it. When it shrinks, only the next snapshot gets smaller.
         change_bytes = left_bytes // 4 if left_bytes > 0 else left_bytes
         return Room(is_short, keep_free_bytes, needed_bytes + change_bytes, needed_bytes, self._volume_bytes())
 
     def limit_store(self, room: Room) -> None:
-        """Have this node, when it leads, keep the store to what its disk has room for."""
+        """Limit the store to what the disk has room for. The limit takes effect when this node leads."""
         self._machine.store.limit_to(room.store_bytes_max)
         self.warn_if_small(room)
 
@@ -147,14 +148,14 @@ class StoreSpace:
 
 
 class DiskSpace(StoreSpace):
-    """The space of a node with a journal.
+    """Tracks the disk space of a node with a journal.
 
     Arguments:
-        parts: of the node.
+        parts: the node's components.
 
     Attributes:
-        snapshot_bytes: a snapshot is made when so many bytes were applied since the last one.
-        journal_bytes_max: the leader takes no more writes while a snapshot is being made and the journal takes more than that.
+        snapshot_bytes: the number of applied bytes between snapshots.
+        journal_bytes_max: the journal size above which the leader pauses writes while a snapshot is being made.
     """
 
     def __init__(self, parts: Parts) -> None:
@@ -173,7 +174,7 @@ class DiskSpace(StoreSpace):
         return max(SPARE_SEGMENTS * self._journal.segment_bytes, 2 * max(self._journal.file_sizes))
 
     def pieces_of(self, copy: Iterable[bytes]) -> Iterator[bytes]:
-        """Hand the pieces of a copy on. The room that was kept free for a snapshot is that snapshot's, piece by piece."""
+        """Yield the pieces of a copy, and shrink the space reserved for the snapshot as they are written."""
         journal = self._journal
         for piece in copy:
             yield piece
@@ -181,7 +182,7 @@ class DiskSpace(StoreSpace):
 
     @property
     def is_journal_long(self) -> bool:
-        """Return whether the journal has files that another snapshot would make superfluous."""
+        """Whether another snapshot would let the journal remove segments."""
         return len(self._journal.file_sizes) > 2
 
     @property

@@ -1,11 +1,11 @@
 """The replicated log of a node in a cluster: drives the consensus core.
 
-It carries out what ``raft/__init__.py`` asks of a driver, with the parts that ``node/io/interfaces.py`` names. Everything
-happens on one thread, in short steps: something comes in (a tick, a frame, a proposal, a report of the disk), the core is told,
-and what it wants done is carried out. The simulator runs this very class.
+This class fulfils the driver's contract in ``raft/__init__.py``, using the interfaces in ``node/io/interfaces.py``. It
+runs on one thread, in short steps. An event arrives (a tick, a frame, a proposal or a finished write), the core
+processes it, and the driver carries out the resulting work. The simulator runs this same class.
 
-The way of a write is that of ``log_driver.py``: the core replicates an entry while the disk thread writes it here
-(``persistence.py``). The way of a read: ``reads.py``.
+``log_driver.py`` describes the path of a write. The core replicates an entry while the disk thread writes it locally
+(``persistence.py``). ``reads.py`` describes the path of a read.
 """
 
 from __future__ import annotations
@@ -42,17 +42,17 @@ logger = logging.getLogger("django_keyspace.node")
 
 
 class RaftDriver(LogDriver):
-    """One node's part in a log that the bundled consensus orders.
+    """One node's part in a log that the bundled Raft orders.
 
     Arguments:
         node: this node's id among the members.
         cluster: the cluster's id.
-        parts: what it is made of.
+        parts: the node's components.
 
     Attributes:
         raft: the consensus core.
-        reads: the reads: see :class:`~django_keyspace.node.commit_log.Reads`.
-        on_ready: shown what the core wants done, before it is carried out: for the simulator's checks.
+        reads: answers reads: see :class:`~django_keyspace.node.commit_log.Reads`.
+        on_ready: called with each `Ready` before it is carried out, for the simulator's checks.
     """
 
     def __init__(self, node: str, cluster: str, parts: Parts) -> None:
@@ -78,31 +78,31 @@ class RaftDriver(LogDriver):
         self._begin()
 
     def _begin(self) -> None:
-        """Begin from what is durable: at the start, and when a full disk has made a write impossible."""
+        """Create the core from the durable state: at startup, and again after a write has failed on a full disk."""
         parts, applied = self.parts, self._machine.applied_index
         self._persistence = Persistence(self, parts)
         self.raft = Raft(self.node, parts.journal, parts.random, parts.settings.raft, applied=applied)
-        self._log_clock.observe(readable_log_time_of(self.raft.newest_commands()))  # now: the time from here on counts
+        self._log_clock.observe(readable_log_time_of(self.raft.newest_commands()))  # now, so elapsed time counts
         self.raft.raise_log_time(self._log_clock.last_ms)
         self.raft.set_tells_commits(False)
         self._was, self._has_core = (Role.FOLLOWER, 0), True
 
-    # --- Beginning and end --------------------------------------------------------------------------------------------
+    # --- Start and stop -----------------------------------------------------------------------------------------------
 
     @property
     def is_running(self) -> bool:
-        """Return whether there is a core that takes part."""
+        """Whether the core exists and the node has not stopped."""
         return self._has_core and not self.is_over
 
     @fail_stop
     def start(self) -> None:
-        """Begin to tick."""
+        """Start the ticks."""
         self._ticks.begin()
         self._pump()
         self._timer = self._scheduler.call_later(self.settings.tick_ms, self._tick)
 
     def fail(self, error: BaseException) -> None:
-        """Something happened after which this node must not go on: end the process."""
+        """Stop the node after a fatal error, and make the process exit."""
         if self.is_over:
             return
         reason = str(error) or type(error).__name__
@@ -114,13 +114,13 @@ class RaftDriver(LogDriver):
         self.parts.give_up(reason)
 
     def stop(self) -> None:
-        """End it; the journal is closed in good order by who opened it. Call after :meth:`stop_leading` and a drain."""
+        """Shut down, after :meth:`stop_leading` and a drain. The caller that opened the journal closes it."""
         if not self.is_over:
             self.kill()
             self._lead_no_more(NoConnection(f"Node {self.name} has stopped."))
 
     def kill(self) -> None:
-        """Forget everything at once, and tell nobody: what a crash does."""
+        """Stop at once without telling peers or clients, as in a crash."""
         self.is_over = True
         if self._timer is not None:
             self._timer.cancel()
@@ -136,11 +136,11 @@ class RaftDriver(LogDriver):
         if self._proposals.is_waiting:
             self.flush_soon()
         if self.is_running and not self._persistence.is_installing:
-            self._barrier.advance()  # handing over may have ended without an entry
+            self._barrier.advance()  # a leadership transfer may have ended without an entry
             self._upkeep.run_if_due()
 
     def pass_time(self) -> None:
-        """Deliver the ticks that are due, before anything that came meanwhile (step 11 of the driver's contract)."""
+        """Deliver the due ticks before any input that arrived meanwhile (step 11 of the driver's contract)."""
         if self._has_core:
             self._ticks.deliver(self.raft, self._log_clock, self.parts.journal)
 
@@ -188,7 +188,7 @@ class RaftDriver(LogDriver):
 
     @fail_stop
     def _flush(self) -> None:
-        """Pack what has come together, and ask a majority for the reads that have."""
+        """Pack the queued writes, and ask a majority to confirm the queued reads."""
         self._flush_scheduled = False
         if not self._has_core:
             return
@@ -196,7 +196,7 @@ class RaftDriver(LogDriver):
         self._persistence.note()
         self.reads.ask()
         if self._proposals.waiting_bytes >= LONG_BYTES:
-            self._pump()  # heartbeats first: packing a large write takes its time
+            self._pump()  # send heartbeats first, because packing a large write is slow
         if not self._keeper.is_behind:
             self._packer.pack_waiting()
         if self._notices.take():
@@ -204,7 +204,7 @@ class RaftDriver(LogDriver):
         self._pump()
 
     def _applied(self, entries: Sequence[Entry], results: list[list[Any]]) -> None:
-        """The state machine has applied entries: answer those who wait for them."""
+        """Answer the writes and reads that were waiting for these applied entries."""
         for entry, entry_results in zip(entries, results, strict=True):
             self._keeper.applied_bytes += entry.size_bytes
             self._give_results(entry, entry_results)
@@ -222,13 +222,13 @@ class RaftDriver(LogDriver):
 
     @fail_stop
     def receive(self, sender: str, frames: Sequence[tuple[Any, ...]]) -> None:
-        """Take what another node has sent.
+        """Process frames from another node.
 
         Arguments:
-            sender: who it is, as its link knows.
-            frames: of :meth:`Links.send`, in the order of their arrival.
+            sender: the sender's id, as its link has verified it.
+            frames: frames of :meth:`Links.send`, in order of arrival.
         Raises:
-            BadMessage: one of them makes no sense. What came before it was used.
+            BadMessage: a frame is invalid. Earlier frames were processed.
         """
         if not self._has_core:
             return
@@ -249,28 +249,28 @@ class RaftDriver(LogDriver):
             raise BadMessage(f"{sender} sent a frame of the unknown kind {kind!r:.40}.")
         message = core_message(sender, frame)
         if needs_room(message) and (self.is_full or self._keeper.holds_back_entries(self._applier.is_busy)):
-            return  # as if it were lost
+            return  # drop it, as the network might have
         self.raft.step(message)
         if isinstance(message, consensus.Heartbeat) and message.term >= self.raft.term:
             self.reads.heard_leader(message.leader_commit, message.log_time_ms)
 
     @fail_stop
     def peer_lost(self, peer: str, *, is_gone: bool = False) -> None:
-        """The link to another node broke, perhaps with messages in it; or (`is_gone`) nobody listens there any more."""
+        """Report a broken link, which may have lost messages. `is_gone` means that the peer refuses connections."""
         if self._has_core:
             self.raft.report_unreachable(peer, is_gone=is_gone)
             self._pump()
 
     @fail_stop
     def step(self, message: SnapshotRequest) -> None:
-        """Give the core a request whose snapshot is here."""
+        """Pass the core a request whose snapshot has arrived."""
         if self._has_core:
             self.raft.step(message)
             self._pump()
 
     @fail_stop
     def report_snapshot(self, peer: str, arrived: bool | None) -> None:
-        """Tell the core how the transfer of a snapshot goes."""
+        """Report the state of a snapshot transfer to the core."""
         if self._has_core:
             self.raft.report_snapshot(peer, arrived=arrived)
             self._pump()
@@ -278,27 +278,27 @@ class RaftDriver(LogDriver):
     # --- Changes ------------------------------------------------------------------------------------------------------
 
     def change(self, change: consensus.Change, told: Told) -> None:
-        """Add, promote or remove a member; ``told`` takes None once that is committed, or an error."""
+        """Add, promote or remove a member. ``told`` receives None once that is committed, or an error."""
         self._changes.change(change, told)
         self._pump()
 
     def transfer(self, target: str | None, told: Told) -> None:
-        """Hand leadership over to a member, or to whoever has most of the log; ``told`` as for :meth:`change`."""
+        """Transfer leadership, by default to the member with the longest log. ``told`` is as for :meth:`change`."""
         self._changes.transfer(target, told)
         self._pump()
 
     def stop_leading(self, told: Told) -> None:
-        """Hand leadership over if there is somebody, before this node goes. ``told`` as for :meth:`change`."""
+        """Transfer leadership before a shutdown, if this node leads. ``told`` is as for :meth:`change`."""
         if not self.is_running or self.raft.role is not Role.LEADER:
             told(None)
         else:
             self.transfer(None, told)
 
-    # --- Carrying out -------------------------------------------------------------------------------------------------
+    # --- The core's output --------------------------------------------------------------------------------------------
 
     @fail_stop
     def _pump(self) -> None:
-        """Carry out what the core wants done, until it wants nothing. Inner calls leave it to the outer one."""
+        """Carry out each `Ready` until there is none. A nested call leaves the work to the outer one."""
         if self._is_pumping:
             return
         self._is_pumping = True
@@ -322,7 +322,7 @@ class RaftDriver(LogDriver):
                 self.parts.links.send(message.to, (RAFT, *to_wire(message)))
         self._persistence.take(ready)
         if ready.committed:
-            leads = self.raft.role is Role.LEADER  # everybody waits for a follower's disk, and few for its store
+            leads = self.raft.role is Role.LEADER  # on a follower, the journal is more urgent than the store
             self._applier.put(ready.committed, at_once=leads or not ready.entries or self.reads.is_awaited)
             if leads:
                 self._notices.committed()
@@ -330,12 +330,12 @@ class RaftDriver(LogDriver):
             self.reads.take(ready)
 
     def _check_role(self) -> None:
-        """Has this node begun to lead, or ceased to?"""
+        """Handle a change of role or term: this node may have gained or lost leadership."""
         now = (self.raft.role, self.raft.term)
         if now == self._was:
             return
         led, self._was = self._was[0] is Role.LEADER, now
-        self._keeper.report_room()  # before a new leader takes its first writes
+        self._keeper.report_room()  # before a new leader accepts its first writes
         if led:
             logger.info("Node %s is no longer the leader (term %d)", self.node, self.raft.term)
             self._lead_no_more(self.not_leader())
@@ -378,9 +378,10 @@ class RaftDriver(LogDriver):
 
     @fail_stop
     def no_room(self, error: NoSpace) -> None:
-        """See :class:`persistence.Core`. The core's wishes are forgotten, as in a crash; it begins from what is durable.
+        """See :class:`persistence.Core`. Restarts the core from the disk, as after a crash.
 
-        Nothing that depends on them has left this node. Until there is room, it takes no entries and does not lead.
+        Its pending work is discarded; no message that depends on it has been sent. Until there is room, the node
+        accepts no entries and does not lead.
         """
         logger.error("%s Node %s refuses writes until disk space is available.", error, self.node)
         self._set_full(True)
@@ -405,7 +406,7 @@ class RaftDriver(LogDriver):
         self._pump()
 
     def _store_is_full(self, is_full: bool) -> None:
-        """There is no room for what is committed: it waits, and so does whoever reads here; others may lead."""
+        """Note whether the disk has room to apply entries. Without room, entries wait and this node does not lead."""
         if is_full:
             logger.error("Node %s is waiting for disk space to apply committed entries.", self.node)
         self._set_full(is_full)
@@ -413,17 +414,17 @@ class RaftDriver(LogDriver):
             self.raft.set_may_lead(not is_full)
 
     def has_room_again(self) -> None:
-        """Take writes again if the disk has room again."""
+        """Accept writes again if the disk has room."""
         if not self._applier.is_busy and self.parts.journal.has_room():
             logger.info("Node %s has disk space again", self.node)
             self.is_full = False
             self.raft.set_may_lead(True)
 
-    # --- Words --------------------------------------------------------------------------------------------------------
+    # --- Status -------------------------------------------------------------------------------------------------------
 
     @property
     def can_read(self) -> bool:
-        """Return whether the store is at a place in the log that this node may show."""
+        """Whether the store may be read: the node runs, has replayed its log, and is not installing a snapshot."""
         return self.is_running and not self._persistence.is_installing and self.raft.replayed
 
     def members(self) -> Members:
@@ -439,7 +440,7 @@ class RaftDriver(LogDriver):
         administration.administer(self, call, told)
 
     def status(self) -> RuntimeStatus:
-        """The node at this moment."""
+        """Return the node's current status."""
         return RuntimeStatus(
             self.raft.status(),
             self._log_clock.now_ms(),
@@ -450,7 +451,7 @@ class RaftDriver(LogDriver):
         )
 
     def require_leader(self) -> None:
-        """Raise the error of a node that takes no writes, if this one does not."""
+        """Raise the error that explains why this node accepts no writes, unless it does accept them."""
         if self.is_over:
             raise NoConnection(f"Node {self.name} has stopped. Nothing was done.")
         if self.is_full:

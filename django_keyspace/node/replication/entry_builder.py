@@ -1,7 +1,7 @@
 """Packs queued writes into log entries, with the leader's decisions on time and eviction.
 
-The log time, what has to be evicted, and what there is no room for are decided here, before an entry is proposed. All
-nodes apply the same entry; none decides anything again.
+The leader decides the log time, the evictions and which writes to refuse for lack of room before it proposes an entry.
+All nodes apply that entry without deciding anything themselves.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ class EntryBuilder:
 
     Arguments:
         core: the runtime.
-        parts: of the node.
-        proposals: what waits, and what is under way.
-        barrier: who may write alone.
-        log_clock: the node's.
+        parts: the node's components.
+        proposals: the queued and in-flight writes.
+        barrier: grants exclusive writes to scripts.
+        log_clock: the node's log clock.
     """
 
     def __init__(
@@ -57,9 +57,9 @@ class EntryBuilder:
         self._version = ENTRY_VERSION_OLDEST
 
     def pack_waiting(self) -> None:
-        """Make entries of what waits, if it is time, as long as there may be more under way.
+        """Pack the queued writes into entries if a group commit is due, up to the limits on entries in flight.
 
-        While leadership is being handed over, it goes on to wait: soon this node leads on, or says who does.
+        During a leadership transfer the writes stay queued, until this node either stays leader or can redirect them.
         """
         proposals = self._proposals
         if not proposals.is_waiting or not self._gathering.is_due():
@@ -77,7 +77,7 @@ class EntryBuilder:
             self._pack(Group(group), calls_of(group), may_wait=True)
 
     def pack_alone(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:
-        """Make an entry of one proposal that waits for nobody."""
+        """Pack one proposal into an entry of its own, bypassing the queue."""
         proposal = Proposal(calls, size_bytes, done)
         self._proposals.account(proposal)
         self._pack(Group([proposal]), calls)
@@ -107,7 +107,7 @@ class EntryBuilder:
         size_bytes = bytes_of(group.proposals)
         pack = partial(pack_calls, log_ms, [*upkeep, *calls], self._version_for(calls, readers), size_bytes)
         if may_wait and size_bytes >= LONG_BYTES:
-            # Large values are copied, and heartbeats would wait for that.
+            # Pack on another thread, because copying large values would delay heartbeats.
             self._proposals.under_way(PACKING, self._core.term, group)
             self._scheduler.in_thread(THREAD, pack, lambda data: self._packed(group, len(calls), data))
             return
@@ -117,7 +117,7 @@ class EntryBuilder:
             self._fail(group, len(calls), error)
 
     def _packed(self, group: Group, count: int, data: bytes | Exception) -> None:
-        """Another thread has packed an entry."""
+        """Propose an entry that another thread has packed."""
         if not self._proposals.packed(group):
             return
         if isinstance(data, MemoryError):
@@ -154,7 +154,7 @@ class EntryBuilder:
     def _too_new(
         self, calls: Sequence[Call], readers: Readers, refused: Sequence[KeyspaceError | None]
     ) -> Sequence[KeyspaceError | None]:
-        """Return what is refused, with the operations that some member does not know yet."""
+        """Return the refusals, extended by the operations that some member does not support yet."""
         needed = [version_needed(call) for call in calls]
         if max(needed, default=readers.version) <= readers.version:
             return refused
@@ -168,7 +168,7 @@ class EntryBuilder:
         ]
 
     def _fail(self, group: Group, count: int, error: KeyspaceError) -> None:
-        """Nothing of a group was logged."""
+        """Fail a group that was not appended to the log."""
         self._core.answered(count)
         self._proposals.fail(group, error)
 

@@ -1,4 +1,4 @@
-"""Which version of entries the members of a cluster read, so that nobody meets one that it does not know (rule 34)."""
+"""Tracks which entry versions the members can read, so that the leader writes no newer one (rule 34)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from django_keyspace.node.replication.driver import RaftDriver
 
 _LOOK_BACK: Final = 256
-"""So many entries, at most, are looked at to find one with operations."""
+"""The maximum number of entries to search backwards for one with operations."""
 
 
 class MemberVersions:
@@ -22,7 +22,7 @@ class MemberVersions:
 
     Arguments:
         core: the runtime.
-        parts: of the node.
+        parts: the node's components.
     """
 
     def __init__(self, core: RaftDriver, parts: Parts) -> None:
@@ -35,7 +35,8 @@ class MemberVersions:
     def readers(self) -> Readers:
         """See :meth:`LogDriver.readers`.
 
-        A version that is in the log already was known to all when it was written: who cannot read it has to stop there anyway.
+        A version that is already in the log was supported by all members when it was written. A member that cannot read
+        it stops at that entry anyway.
         """
         known, members = self._links.entry_versions, self._core.raft.membership.members
         for member in members:
@@ -56,7 +57,7 @@ class MemberVersions:
         return self._logged_version
 
     def _version_in_log(self) -> int:
-        """The version of the newest entry with operations; a member may be down, so that nobody knows what it reads."""
+        """Return the version of the newest entry with operations, since a member that is down cannot be asked."""
         journal = self._journal
         last = journal.last_index()
         if self._logged_version == ENTRY_VERSION:

@@ -10,7 +10,7 @@ from django_keyspace.node.raft import BadMessage
 
 
 class CanFail(Protocol):
-    """Something that can stop its node."""
+    """An object that can stop its node."""
 
     is_over: bool
 
@@ -23,7 +23,7 @@ P = ParamSpec("P")
 
 
 def fail_stop(method: Callable[Concatenate[T, P], None]) -> Callable[Concatenate[T, P], None]:
-    """Have an unexpected exception of a method stop its node. After that, the method does nothing."""
+    """Make an unexpected exception in a method stop its node. Once the node has stopped, the method does nothing."""
 
     @functools.wraps(method)
     def call(self: T, /, *arguments: P.args, **named: P.kwargs) -> None:

@@ -1,9 +1,11 @@
 """Group commit: propose queued writes now, or wait a moment for more.
 
-An entry costs a node, and every follower, about as much as ten writes in it: a message to each, a sync on each. Callers who wait
-for their answers come back together, a moment after they were answered together; an entry for whoever is first would leave the
-others to the next one, and so on. So as many are waited for as came the last time, or a millisecond. Who is alone never waits.
-(PostgreSQL's ``commit_siblings`` and ``commit_delay`` are of the same kind, with numbers that somebody has to set.)
+An entry costs the leader and each follower about as much as ten writes in it, because of its messages and syncs.
+Blocking callers that were answered together send their next writes at about the same time. Proposing the first of these
+at once would leave the rest for another entry. So the leader waits for as many writes as came together last time, or
+for a millisecond. A single writer never waits.
+
+PostgreSQL's ``commit_siblings`` and ``commit_delay`` serve the same purpose, but need tuning.
 """
 
 from __future__ import annotations
@@ -15,20 +17,20 @@ from django_keyspace.node.io.interfaces import Handle, Scheduler
 from django_keyspace.node.replication.proposals import Proposals
 
 COME_BACK_MS: Final = 1
-"""How long those are waited for who were answered together."""
+"""How long to wait for the next writes of callers that were answered together."""
 UNDER_WAY_MS: Final = 2
-"""How long an entry that is under way is waited for, whose end says more."""
+"""How long to wait for an entry in flight, whose completion shows how many more writes to expect."""
 ENOUGH_BYTES: Final = 64 * 1024
-"""So much waits for nothing: its bytes cost more than the entry around them."""
+"""Writes of this total size are proposed at once, since their bytes cost more than the entry's overhead."""
 
 
 class GroupCommitDelay:
     """Decides whether to propose queued writes now or to wait for more.
 
     Arguments:
-        proposals: what waits, and what is under way.
+        proposals: the queued and in-flight writes.
         scheduler: the node's loop.
-        flush: have the runtime look again.
+        flush: schedules a flush of the driver.
     """
 
     def __init__(self, proposals: Proposals, scheduler: Scheduler, flush: Callable[[], None]) -> None:
@@ -39,7 +41,7 @@ class GroupCommitDelay:
         self._is_over = False
 
     def is_due(self) -> bool:
-        """Return whether to make an entry of what waits now. If not, the runtime is told when to look again."""
+        """Return whether to propose the queued writes now. If not, a timer triggers another flush."""
         proposals = self._proposals
         if (
             self._is_over

@@ -1,11 +1,12 @@
 """The write path that Raft and etcd logs share.
 
-The way of a write: :meth:`LogDriver.propose` queues it, the next turn of the loop packs what has come together into an entry
-with the log time (``entry_builder.py``), :meth:`LogDriver.append` gives the entry its place among all others, ``applier.py``
-applies it once it is committed, and the results go back to who proposed.
+1. :meth:`LogDriver.propose` queues a write.
+2. The next loop iteration packs the queued writes into an entry with the log time (``entry_builder.py``).
+3. :meth:`LogDriver.append` gives the entry its index.
+4. ``applier.py`` applies it once it is committed, and the results go back to the proposers.
 
-A subclass knows who orders: it says when this node leads, appends entries, and hands committed ones to the applier, in order and
-each once. That is all that differs between one log and another, as far as writes are concerned.
+A subclass provides the ordering. It reports when this node leads, appends entries, and hands committed ones to the
+applier, in order and exactly once. For writes, the logs differ in nothing else.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class Readers(NamedTuple):
 
     Attributes:
         version: the newest version of entries that all nodes are known to read.
-        behind: names of the nodes for which it is not this release's newest; empty if it is.
+        behind: the names of the nodes that are not known to read this release's newest version.
     """
 
     version: int
@@ -47,13 +48,13 @@ class LogDriver(ABC):
     Arguments:
         node: this node's id among the members.
         cluster: the cluster's id.
-        parts: what it is made of.
+        parts: the node's components.
 
     Attributes:
-        name: the node's name, for people.
+        name: the node's name, for messages.
         is_over: whether it has been stopped, or has failed.
-        is_full: whether the disk has no room: no writes are taken, and others lead.
-        on_group: told of each entry of this node: how many writes, and the seconds that they took.
+        is_full: whether the disk is full. The node then accepts no writes, and leaves leadership to others.
+        on_group: called for each entry of this node with its number of writes and its duration in seconds.
     """
 
     def __init__(self, node: str, cluster: str, parts: NodeParts) -> None:
@@ -81,90 +82,90 @@ class LogDriver(ABC):
         self._answered = 0
         self._flush_scheduled = False
 
-    # --- What whoever orders has to say -------------------------------------------------------------------------------
+    # --- Ordering, provided by subclasses -----------------------------------------------------------------------------
 
     @property
     @abstractmethod
     def leads(self) -> bool:
-        """Return whether this node orders the entries, and takes writes."""
+        """Whether this node orders the entries and accepts writes."""
 
     @property
     @abstractmethod
     def takes_entries(self) -> bool:
-        """Return whether :meth:`append` is worth an attempt now: this node leads, and does not hand over."""
+        """Whether :meth:`append` can succeed now: this node leads, and is not transferring leadership."""
 
     @property
     @abstractmethod
     def is_handing_over(self) -> bool:
-        """Return whether another node is to lead in a moment: what waits goes on to wait."""
+        """Whether a leadership transfer is in progress, during which queued writes stay queued."""
 
     @property
     @abstractmethod
     def term(self) -> int:
-        """Return the number of this time of leading. Two leaders never have the same."""
+        """The current term. No two leaders share a term."""
 
     @property
     @abstractmethod
     def has_applied_all(self) -> bool:
-        """Return whether the store has everything that is in the log, as the leader knows it."""
+        """Whether the store has applied the leader's whole log."""
 
     @abstractmethod
     def readers(self) -> Readers:
-        """Return which entries all nodes read (rule 34)."""
+        """Return the entry versions that all nodes can read (rule 34)."""
 
     def logged_version(self) -> int:
-        """Return the version of the entries that earlier leaders wrote, where later ones have to continue it."""
+        """Return the entry version that earlier leaders wrote, for logs whose later leaders must keep using it."""
         return ENTRY_VERSION_OLDEST
 
     @abstractmethod
     def require_leader(self) -> None:
-        """Raise the error of a node that takes no writes, if this one does not."""
+        """Raise the error that explains why this node accepts no writes, unless it does accept them."""
 
     @abstractmethod
     def append(self, data: bytes) -> Entry:
-        """Give an entry the next place in the log; that it is committed shows when it is applied.
+        """Append an entry to the log. The caller learns that it was committed when it is applied.
 
         Raises:
-            KeyspaceError: it was not taken, and never will be applied.
+            KeyspaceError: the entry was refused, and will never be applied.
         """
 
     @abstractmethod
     def fail(self, error: BaseException) -> None:
-        """Something happened after which this node must not go on: end the process."""
+        """Stop the node after a fatal error, and make the process exit."""
 
     @abstractmethod
     def _flush(self) -> None:
-        """Pack what has come together since the last turn of the loop, and see to the reads that have."""
+        """Pack the writes, and confirm the reads, that were queued since the last loop iteration."""
 
     @abstractmethod
     def _pump(self) -> None:
-        """Carry out what is to be done now."""
+        """Carry out the pending work."""
 
     @abstractmethod
     def _applied(self, entries: Sequence[Entry], results: list[list[Any]]) -> None:
-        """The state machine has applied entries."""
+        """Handle entries that the state machine has applied."""
 
     @abstractmethod
     def has_room_again(self) -> None:
-        """Take writes again if the disk has room again."""
+        """Accept writes again if the disk has room."""
 
     @abstractmethod
     def _store_is_full(self, is_full: bool) -> None:
-        """There is no room for what is committed, or there is again."""
+        """Note that the disk has no room to apply committed entries, or has room again."""
 
-    # --- What operators ask -------------------------------------------------------------------------------------------
+    # --- Operator requests --------------------------------------------------------------------------------------------
 
     @abstractmethod
     def members(self) -> Members:
-        """The members, as the operation ``members`` answers it."""
+        """Return the result of the operation ``members``."""
 
     @abstractmethod
     def describe(self, connected: Collection[str], entry_versions: Mapping[str, int]) -> dict[str, Any]:
-        """Return what a node of a cluster says of itself beyond what every node does.
+        """Return the status fields that only a node of a cluster has.
 
         Arguments:
-            connected: the ids of the members that it has links to, if it has some.
-            entry_versions: the newest version of entries that each of them has said to read.
+            connected: the ids of the members that it has links to, if any.
+            entry_versions: the newest version of entries that each of them has announced that it reads.
         Returns:
             Plain data. ``heard_ms_ago`` is how long ago it heard from its leader. A member's ``match``, ``lag`` (entries),
             ``flow`` and ``heard_ms_ago`` are what the leader knows of it, and None on other nodes.
@@ -175,26 +176,26 @@ class LogDriver(ABC):
         """Change the members or the leader.
 
         Arguments:
-            call: a checked ``change_member``, ``move_member`` or ``transfer_leadership``.
-            told: takes None when it is done, or an error.
+            call: a validated ``change_member``, ``move_member`` or ``transfer_leadership``.
+            told: receives None on success, or an error.
         Raises:
-            KeyspaceError: it cannot be done. Nothing was changed.
+            KeyspaceError: the request was refused. Nothing was changed.
         """
 
     def digest(self, done: Callable[[tuple[int, bytes] | Exception], None]) -> None:
-        """Compute a digest of all that is stored, beside the loop. Gives it behind the index that it is of."""
+        """Compute a digest of the whole store on another thread. ``done`` receives the applied index and the digest."""
         self._scheduler.in_thread("digest", self._machine.digest_at, done)
 
     # --- Writes -------------------------------------------------------------------------------------------------------
 
     @property
     def pending_calls(self) -> int:
-        """Writes that are accepted and not answered."""
+        """The number of writes that are accepted but not yet answered."""
         return self._proposals.calls
 
     @property
     def pending_bytes(self) -> int:
-        """The same in bytes, about."""
+        """The approximate size of the pending writes."""
         return self._proposals.bytes
 
     @property
@@ -209,7 +210,7 @@ class LogDriver(ABC):
         self.flush_soon()
 
     def write_at_once(self, call: Call, size_bytes: int, writer: int) -> None:
-        """See :meth:`ReplicatedLog.write_at_once`: nothing is done before other nodes have it."""
+        """See :meth:`ReplicatedLog.write_at_once`. Always returns None, since a write must be replicated first."""
         return None
 
     def propose_held(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:
@@ -225,16 +226,16 @@ class LogDriver(ABC):
 
     @property
     def may_log(self) -> bool:
-        """Return whether this node leads and takes writes, and no script writes alone."""
+        """Whether this node leads and accepts writes, and no script holds exclusive access."""
         return self.leads and not self._barrier.is_held
 
     def _is_quiet(self) -> bool:
-        """Return whether a script may begin: this node leads for sure, and its store has everything that is in the log."""
+        """Return whether a script may get exclusive access: this node leads, and has applied its whole log."""
         is_idle = self._applier.is_idle and not self._proposals.entries and not self.is_handing_over
         return self.leads and is_idle and self.has_applied_all
 
     def flush_soon(self) -> None:
-        """Pack what comes together until the next turn of the loop."""
+        """Schedule a flush for the next loop iteration."""
         if not self._flush_scheduled and not self.is_over:
             self._flush_scheduled = True
             self._scheduler.call_soon(self._flush)
@@ -242,7 +243,7 @@ class LogDriver(ABC):
     # --- Answers ------------------------------------------------------------------------------------------------------
 
     def _give_results(self, entry: Entry, results: list[Any]) -> None:
-        """An entry was applied: answer those who wait for it, if it is this node's."""
+        """Deliver the results of an applied entry, if this node proposed it."""
         group = self._proposals.applied(entry.index, entry.term, results)
         if group is not None:
             count = sum(len(proposal.calls) for proposal in group.proposals)
@@ -251,13 +252,13 @@ class LogDriver(ABC):
                 self.on_group(count, (self._clock.monotonic_ms() - group.began_ms) / 1000)
 
     def _refuse_writes(self, refusal: KeyspaceError) -> None:
-        """This node leads no more: what waits was not done, what is under way nobody knows."""
+        """Fail all pending writes after losing leadership. The outcome of those in flight is unknown."""
         self._answered += self._proposals.calls
         self._proposals.leadership_ended(refusal)
         self._barrier.refuse_all(refusal)
 
     def answered(self, count: int, *, now: bool = False) -> None:
-        """Note that calls were answered. With ``now``, the callbacks of :attr:`on_commit` are told at once."""
+        """Note that calls were answered. With ``now``, run the callbacks of :attr:`on_commit` at once."""
         self._answered += count
         if now:
             self._tell_answered()

@@ -36,7 +36,7 @@ class MemberDirectory:
 
     Arguments:
         core: the runtime.
-        clock: the node's.
+        clock: the node's clock.
         patience_ms: how long an election may take.
     """
 
@@ -47,7 +47,7 @@ class MemberDirectory:
         self._full_since_ms = 0
 
     def members(self) -> Members:
-        """The members, as the operation ``members`` answers it."""
+        """Return the result of the operation ``members``."""
         membership = self._core.raft.membership
         nodes = [
             MemberRow(
@@ -69,7 +69,7 @@ class MemberDirectory:
         return address_of(self._core.raft.membership, node) if node else None
 
     def not_leader(self) -> NotLeader:
-        """The error that says who leads."""
+        """Return the error that redirects a client to the leader."""
         leader = self._core.raft.leader if self._core.raft.leader != self._core.node else None
         address = self.address_of(leader)
         where = "the leader is unknown"
@@ -86,13 +86,13 @@ class MemberDirectory:
         self._core.is_full = is_full
 
     def waits_for_room(self, error: NoSpace) -> None:
-        """Something has to be written before this node can go on, and there is no room for it."""
+        """Mark the disk as full, because a write that this node cannot skip has no room."""
         if not self._core.is_full:
             logger.error("%s Node %s is waiting for disk space.", error, self._core.node)
         self.set_full(True)
 
     def no_room(self) -> KeyspaceError:
-        """The error of a node whose disk is full: who else leads, or may soon; otherwise that there is no room."""
+        """Return the error for a full disk: a redirect if another node leads or soon may, else :class:`NoSpace`."""
         raft, name = self._core.raft, self._core.name
         is_new = self._clock.monotonic_ms() - self._full_since_ms < self._patience_ms
         is_led = raft.leader not in (None, self._core.node)
@@ -103,7 +103,7 @@ class MemberDirectory:
         return NotLeader(f"{refusal} Its disk is full.", refusal.leader, refusal.address)
 
     def public(self, error: Exception) -> KeyspaceError:
-        """Return what the core refused, in the words of the package."""
+        """Translate a refusal by the core into the package's error."""
         if isinstance(error, KeyspaceError):
             return error
         if isinstance(error, consensus.NotLeader):

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("django_keyspace.node")
 
 ROOM: Final = "room"
-"""First word of a frame with a :class:`Report`."""
+"""The tag of a frame that carries a :class:`Report`."""
 _MISSED_REPORTS_MAX: Final = 5
 
 
@@ -61,7 +61,7 @@ class MemberRoom:
         self._reports[member] = report, self._parts.clock.monotonic_ms()
 
     def _current(self) -> dict[str, Report]:
-        """Return the reports that still apply. That of a member which is down applies until it is back."""
+        """Return the reports that still apply. The report of a member that is down applies until it returns."""
         now_ms, patience_ms = self._parts.clock.monotonic_ms(), _MISSED_REPORTS_MAX * self._parts.settings.upkeep_ms
         for member, (_, received_ms) in list(self._reports.items()):
             silent_ms = min(now_ms - received_ms, self._parts.links.connected_ms(member))
@@ -91,7 +91,7 @@ class MemberRoom:
         return evict_bytes, refuse_bytes
 
     def awaits_snapshot(self, store_bytes: int) -> bool:
-        """Return whether this node leads, and a member that ran full has room for a snapshot of the store as it is now."""
+        """Return whether this node leads, and a snapshot of its store would fit on a lagging member's full disk."""
         raft = self._core.raft
         full = {
             one for one, report in self._current().items() if report.is_full and report.store_bytes_max >= store_bytes

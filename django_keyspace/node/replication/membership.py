@@ -13,24 +13,24 @@ if TYPE_CHECKING:
     from django_keyspace.node.replication.driver import RaftDriver
 
 Told = Callable[[KeyspaceError | None], None]
-"""Takes None when it is done, or why it was refused, or that nobody knows."""
+"""Receives None on success, or an error for a refusal or an unknown outcome."""
 
 
 AGAIN_MS: Final = 50
-"""Time between two looks whether a node that has just started may take over."""
+"""The interval between checks whether a newly started node can take over."""
 
 
 class Changes:
-    """Changes of membership and of leadership that are under way.
+    """Tracks the membership changes and leadership transfers in progress.
 
-    A node that started within an election timeout neither stands nor votes: it may have forgotten what it had promised. To hand
-    over to such a node would be to keep everybody waiting. So the leader leads on until there is another one.
+    A node that started within an election timeout neither campaigns nor votes, since it may have forgotten a promise. A
+    transfer to such a node would stall all writes. So the leader keeps leading until a successor is eligible.
 
     Arguments:
         core: the runtime.
         scheduler: the node's loop.
-        links: tell for how long the other nodes have run.
-        election_timeout_ms: twice that is how long another node may take to take over.
+        links: report the uptime of the other nodes.
+        election_timeout_ms: the election timeout. A transfer fails after twice this time.
     """
 
     def __init__(self, core: RaftDriver, scheduler: Scheduler, links: Links, election_timeout_ms: int) -> None:
@@ -52,8 +52,10 @@ class Changes:
             self._under_way[entry.index] = (entry.term, told)
 
     def transfer(self, target: str | None, told: Told) -> None:
-        """Begin to hand leadership over: to a member, or to whoever has most of the log. Nobody notices how long it waits
-        for a node that has just started."""
+        """Start a leadership transfer to a member, by default the one with the longest log.
+
+        Writes continue while it waits for a newly started node.
+        """
         self._transfer(target, told, self._election_timeout_ms)
 
     def _transfer(self, target: str | None, told: Told, patience_ms: int) -> None:
@@ -77,13 +79,13 @@ class Changes:
         return self._links.connected_ms(member) < self._election_timeout_ms
 
     def applied(self, entry: consensus.Entry) -> None:
-        """An entry is committed and applied."""
+        """Report the outcome of a change whose entry has been applied."""
         if entry.index in self._under_way:
             term, told = self._under_way.pop(entry.index)
             told(None if term == entry.term else _overtaken())
 
     def leadership_ended(self) -> None:
-        """This node leads no more."""
+        """Complete the pending transfers and fail the pending changes, because this node no longer leads."""
         under_way, self._under_way = self._under_way, {}
         handing_over, self._handing_over = self._handing_over, []
         for _, told in under_way.values():

@@ -39,14 +39,14 @@ class Parts(NodeParts):
 
 @dataclass(frozen=True, slots=True)
 class RuntimeStatus:
-    """A node at one moment.
+    """A node's status at one moment.
 
     Attributes:
-        core: what the consensus core says.
+        core: the status of the consensus core.
         log_ms: the log clock.
-        pending_calls: writes that wait or are under way.
+        pending_calls: the number of queued and in-flight writes.
         is_full: whether the disk has no room.
-        snapshots: the entries of which there are snapshots.
+        snapshots: the index of each snapshot.
         heard_ms_ago: how long ago this node knew of a leader that a majority follows; None if it does not know.
     """
 

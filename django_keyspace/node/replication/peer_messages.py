@@ -7,17 +7,17 @@ from typing import Any, Final
 from django_keyspace.node.raft import AppendRequest, BadMessage, Message, SnapshotRequest, from_wire
 
 RAFT: Final = "raft"
-"""First word of a frame with a message of the core."""
+"""The tag of a frame that carries a message of the core."""
 
 
 def core_message(sender: str, frame: tuple[Any, ...]) -> Message:
-    """The message of the core in a frame.
+    """Decode the core's message in a frame.
 
     Arguments:
-        sender: who sent it, as the link knows.
-        frame: its first word is :data:`RAFT`.
+        sender: the sender's id, as the link has verified it.
+        frame: a frame with the tag :data:`RAFT`.
     Raises:
-        BadMessage: it makes no sense, or is not of that sender.
+        BadMessage: the message is invalid, or claims another sender.
     """
     message = from_wire(frame[1:])
     if message.sender != sender:
@@ -28,5 +28,5 @@ def core_message(sender: str, frame: tuple[Any, ...]) -> Message:
 
 
 def needs_room(message: Message) -> bool:
-    """Return whether the disk must have room for it."""
+    """Return whether processing a message needs disk space."""
     return isinstance(message, AppendRequest) and bool(message.entries)

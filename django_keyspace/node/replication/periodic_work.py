@@ -9,14 +9,14 @@ from django_keyspace.node.replication.log_driver import LogDriver
 from django_keyspace.node.state.state_machine import Machine
 
 SWEEPS_MAX: Final = 3
-"""So many sweeps go into one entry when many records have expired together. Clients' writes wait for that at most."""
+"""The number of sweeps in one entry when many records expire together. It bounds the delay for clients' writes."""
 
 
 class Keeper(Protocol):
     """The interface for creating snapshots."""
 
     def snapshot_if_due(self) -> None:
-        """Make one, if it is time."""
+        """Make a snapshot if one is due."""
 
 
 class Upkeep:
@@ -25,7 +25,7 @@ class Upkeep:
     Arguments:
         core: the runtime.
         machine, keeper, clock, log_clock: parts of the node.
-        every_ms: the time between two looks.
+        every_ms: the interval between runs.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class Upkeep:
         self._is_logging = self._has_more = False
 
     def run_if_due(self) -> None:
-        """Look, if it is time again. What the leader finds due, it logs: nobody deletes by his own clock (rules 25, 30)."""
+        """Run the maintenance if it is due. Expiry is logged: no node deletes by its own clock (rules 25, 30)."""
         now_ms = self._clock.monotonic_ms()
         if now_ms >= self._next_ms:
             self._next_ms = now_ms + self._every_ms
@@ -67,5 +67,5 @@ class Upkeep:
 
     def _logged(self, results: list[Any]) -> None:
         self._is_logging = False
-        # A sweep answers how many records it has deleted, and whether more are due: then it goes on with the next tick.
+        # A sweep returns the number of deleted records, and whether more are due. If so, continue on the next tick.
         self._has_more = any(type(result) is tuple and result[-1] is True for result in results)

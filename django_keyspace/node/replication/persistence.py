@@ -1,9 +1,11 @@
-"""Writes what the consensus core wants durable: entries and votes to the journal, snapshots in place of the store.
+"""Persists the core's output: writes entries and votes to the journal, and installs snapshots in the store.
 
-A received snapshot is installed in steps: the store of it takes the place of the old one (on the applier's thread, behind what is
-being applied), then the journal begins behind it, and only then are the batches written that came meanwhile. If there is no room
-for the store, the installation is given up, as if the snapshot had never come. Once the store has taken its place there is no
-way back: store and journal have to fit together again before anything else is done, also for a core that is gone meanwhile.
+A received snapshot is installed in three steps. First it replaces the store, on the applier's thread, after any entries
+that are being applied. Then the journal restarts after it. Only then are the batches written that arrived meanwhile.
+
+If there is no room for the new store, the installation is abandoned, as if the snapshot had never arrived. Once the
+store is replaced, there is no way back. The journal must then be made consistent with it before any other work, even if
+the core has been discarded meanwhile.
 """
 
 from __future__ import annotations
@@ -28,13 +30,13 @@ class Core(Protocol):
         """Called when the `Ready` with this number is durable."""
 
     def no_room(self, error: NoSpace) -> None:
-        """Nothing of what was wanted could be written, for want of room."""
+        """Called when the disk is full, and nothing of a write was made."""
 
     def waits_for_room(self, error: NoSpace) -> None:
         """Called when the disk is full. The write is retried until it succeeds."""
 
     def installing(self, *, begins: bool) -> None:
-        """A snapshot begins to be installed, or is."""
+        """Called when the installation of a snapshot begins, and when it ends."""
 
     def fail(self, error: BaseException) -> None:
         """Stop the node."""
@@ -45,7 +47,7 @@ class Persistence:
 
     Arguments:
         core: the runtime.
-        parts: of the node.
+        parts: the node's components.
     """
 
     def __init__(self, core: Core, parts: Parts) -> None:
@@ -67,20 +69,20 @@ class Persistence:
 
     @property
     def is_installing(self) -> bool:
-        """Return whether a snapshot is being put in place of the store: everything waits for that."""
+        """Whether a snapshot is being installed. All batches wait until it is."""
         return bool(self._held_back)
 
     @property
     def is_replacing(self) -> bool:
-        """Return whether store and journal do not fit together just now, or may not in a moment. Also after :meth:`abandon`."""
+        """Whether the store may be inconsistent with the journal during an installation, even after :meth:`abandon`."""
         return self._is_replacing
 
     def take(self, ready: consensus.Ready) -> None:
-        """Have written what a `Ready` asks for."""
+        """Start the writes that a `Ready` requires."""
         if ready.hard_state is not None:
             self._hard_state = ready.hard_state
         if not ready.must_sync:
-            return  # a commit index alone is not worth a sync; it goes along with the next batch
+            return  # a new commit index alone needs no sync; it is written with the next batch
         batch = Batch(self._hard_state, ready.entries)
         if self._held_back:
             self._held_back.append((ready, batch))
@@ -109,15 +111,17 @@ class Persistence:
         self._writer.submit(batch, done)
 
     def settle(self) -> None:
-        """Look whether anything waits for what is being written. If not, its end wakes nobody, which costs as much as a short
-        sync: :meth:`report_written` finds it when something else has come."""
+        """Decide whether a finished write should wake the event loop, which costs as much as a short sync.
+
+        If the core is not waiting for it, :meth:`report_written` finds it with the next event.
+        """
         if self._under_way:
             self._is_awaited = self._core.raft.awaits_disk
-            if self._is_awaited and self._done:  # it ended just before that
+            if self._is_awaited and self._done:  # the write finished just before the flag was set
                 self.report_written()
 
     def report_written(self) -> None:
-        """Tell the core what has been written meanwhile. In order: what ends while it is being told comes after that."""
+        """Report finished writes to the core, in order. A write that finishes during a report is reported after it."""
         if self._is_telling:
             return
         self._is_telling = True
@@ -130,14 +134,14 @@ class Persistence:
             self._is_telling = False
 
     def note(self) -> None:
-        """The same, for the runtime when something comes: it tells the core of that, too, and then carries out what it wants."""
+        """Like :meth:`report_written`, but leaves the resulting work to the driver's next step."""
         if self._done and not self._is_telling:
             number = self._newest_done()
             if not self._is_over:
                 self._core.raft.persisted(number)
 
     def _newest_done(self) -> int:
-        """The last of the batches that were written, which stands for those before it."""
+        """Return the number of the last finished batch, which covers all earlier ones."""
         number = 0
         while self._done:
             number = self._done.popleft()
@@ -155,7 +159,7 @@ class Persistence:
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 
     def _install(self) -> None:
-        """Let a received snapshot take the place of the store, and then of the log."""
+        """Replace the store with a received snapshot, and then restart the log after it."""
         wanted = self._held_back[0][0].snapshot
         last_index = wanted.index if wanted is not None else 0
         snapshot = next((one for one in self._snapshots.kept if one.last_index == last_index), None)
@@ -181,7 +185,7 @@ class Persistence:
             self._restore(meta)
 
     def _restore(self, meta: consensus.SnapshotMeta) -> None:
-        """Let the journal begin behind the snapshot whose store counts by now."""
+        """Restart the journal after the snapshot that has replaced the store."""
 
         def restored(error: KeyspaceError | None) -> None:
             self._scheduler.call_threadsafe(self._restored, meta, error)

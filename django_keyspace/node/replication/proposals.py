@@ -1,7 +1,7 @@
-"""The queue of writes of a node whose log others copy: adds the entries that are in the log and not applied yet.
+"""The write queue of a replicated node, which also tracks the entries that are logged but not yet applied.
 
-What has come together in one turn of the loop becomes one entry. Each entry of this node's is remembered until it comes back as
-committed and applied, or until this node ceases to lead.
+The writes of one loop iteration become one entry. The queue tracks each of this node's entries until it is committed
+and applied, or until this node loses leadership.
 """
 
 from __future__ import annotations
@@ -15,16 +15,17 @@ from django_keyspace.node.runtime_settings import RuntimeSettings
 from django_keyspace.node.write_queue import Proposal, WriteQueue, bytes_of
 
 PACKING: Final = 0
-"""Stands for the index of an entry that another thread is packing. No entry has it."""
+"""The placeholder index of an entry that another thread is packing. No real entry has it."""
 
 
 class Group(NamedTuple):
     """Proposals that go into one entry.
 
     Attributes:
-        proposals: they, in order.
-        refused: for each operation of theirs, the error that it got instead of being logged, or None; empty if all are logged.
-        upkeep: operations of the node's own that stand before theirs in the entry.
+        proposals: the proposals, in order.
+        refused: for each operation, the error with which it was refused, or None if it is logged; empty if all are
+            logged.
+        upkeep: the number of the node's own operations that precede the clients' in the entry.
         began_ms: when the entry was made, by the monotonic clock.
     """
 
@@ -34,7 +35,7 @@ class Group(NamedTuple):
     began_ms: int = 0
 
     def results(self, logged: Sequence[Any]) -> list[Any]:
-        """The result of each operation, from those of the entry."""
+        """Return the result of each proposed operation, given the results of the entry."""
         if not self.refused:
             return list(logged[self.upkeep :]) if self.upkeep else list(logged)
         rest = iter(logged[self.upkeep :])
@@ -63,20 +64,20 @@ class Proposals(WriteQueue):
 
     @property
     def entries(self) -> int:
-        """Entries under way."""
+        """The number of entries in flight."""
         return len(self._under_way)
 
     def under_way(self, index: int, term: int, group: Group) -> None:
-        """A group's entry is in the log, at that index and of that term."""
+        """Record that a group's entry is in the log, with that index and term."""
         self._under_way[index] = _UnderWay(term, group)
 
     @property
     def is_packing(self) -> bool:
-        """Return whether another thread is packing an entry: the next one has to come behind it."""
+        """Whether another thread is packing an entry. The next entry must wait for it."""
         return PACKING in self._under_way
 
     def packed(self, group: Group) -> bool:
-        """An entry is packed. Returns: whether anybody waits for it still: not if leadership has ended meanwhile."""
+        """Record that an entry is packed. Returns False if it was abandoned because leadership has ended meanwhile."""
         found = self._under_way.get(PACKING)
         if found is None or found.group is not group:
             return False
@@ -84,12 +85,12 @@ class Proposals(WriteQueue):
         return True
 
     def put_back(self, group: Group) -> None:
-        """Let a group wait again, before all others."""
+        """Return a group to the front of the queue."""
         self._waiting.extendleft(reversed(group.proposals))
         self.waiting_bytes += bytes_of(group.proposals)
 
     def applied(self, index: int, term: int, results: Sequence[Any]) -> Group | None:
-        """An entry was applied: answer its proposals, if it is this node's.
+        """Answer the proposals of an applied entry, if this node proposed it.
 
         Returns:
             The group, if there was one.
@@ -117,7 +118,7 @@ class Proposals(WriteQueue):
         self.deliver(group.proposals, [error] * sum(len(proposal.calls) for proposal in group.proposals))
 
     def leadership_ended(self, refusal: KeyspaceError) -> None:
-        """This node leads no more: what waits was not done, what is under way nobody knows."""
+        """Fail all pending writes after losing leadership. The outcome of those in flight is unknown."""
         packing = self._under_way.pop(PACKING, None)
         if packing is not None:
             self.put_back(packing.group)

@@ -20,7 +20,7 @@ class ServedMember(ABC):
     """A member's store and log. The methods of its lifecycle are listed in the order in which they are called.
 
     Arguments:
-        config: what it was told.
+        config: the node's configuration.
         folder: its data folder, held by this process.
 
     Attributes:
@@ -73,33 +73,33 @@ class ServedMember(ABC):
 
     @abstractmethod
     def describe(self) -> dict[str, Any]:
-        """Return what :meth:`LogDriver.describe` says."""
+        """Return the result of :meth:`LogDriver.describe`."""
 
     @abstractmethod
     def not_ready(self) -> str | None:
-        """Why it cannot answer safe reads or take part, None if it can."""
+        """Return why the node cannot serve safe reads or take part, or None if it can."""
 
     @property
     @abstractmethod
     def age_ms(self) -> int | None:
-        """Return how long ago, at most, the store was known to be current; None if that is unknown."""
+        """An upper bound on the store's staleness; None if it is unknown."""
 
     @property
     @abstractmethod
     def may_be_read(self) -> bool:
-        """Return whether the store may be shown to those who read it beside this node."""
+        """Whether local replicas may read the store."""
 
     def seen(self) -> StorePosition | None:
-        """Return what the store is as of, for them; None while it is not to be shown."""
+        """Return the store's position for local replicas, or None while they must not read it."""
         if not self.may_be_read:
             return None
         return StorePosition(self.machine.generation, self.machine.applied_index, self.log_time_ms(), self.age_ms)
 
     def store_facts(self) -> dict[str, Any]:
-        """Return where the store is and whose, for them."""
+        """Return the store's location and owner, for local replicas."""
         options = self.config.store_options()
         return {
-            "alone": False,  # even the only member of a cluster may get others, and one of them lead
+            "alone": False,  # even a cluster of one may gain members, and then another leader
             "node": self.config.node_id,
             "member": self.runtime.node,
             "cluster": self.runtime.cluster,
@@ -116,7 +116,7 @@ class ServedMember(ABC):
 
     @property
     def counters(self) -> Counters:
-        """Return what this process has done with the store that counts."""
+        """This process's counters for the current store."""
         return self.machine.store.counters
 
     def read_transaction(self, what: str, do: Callable[[Any, Environment], None]) -> None:
@@ -124,5 +124,5 @@ class ServedMember(ABC):
         self.machine.store.read_transaction(what, do)
 
     def read(self, name: str, *arguments: Any) -> Any:
-        """Read what this node has, whether it is current or not: for operators."""
+        """Read from the local store, however stale it is. For operators."""
         return self.machine.read(self.log_time_ms(), name, *arguments)

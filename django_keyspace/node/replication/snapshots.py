@@ -1,7 +1,7 @@
 """Decides when to make a snapshot and compact the log, and sends snapshots to peers that are far behind.
 
-Everything that touches a snapshot's file happens on one thread beside the loop. A transfer carries the core's request along:
-the receiver steps it when the whole file is durable here (step 13 of the driver's contract in ``raft/__init__.py``).
+All access to snapshot files runs on one background thread. A transfer carries the core's request along, and the
+receiver steps it once the whole file is durable (step 13 of the driver's contract in ``raft/__init__.py``).
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ logger = logging.getLogger("django_keyspace.node")
 
 THREAD: Final = "snapshot"
 JITTER: Final = 0.25
-"""By so much, as a share, nodes differ in when they make a snapshot."""
+"""The fraction by which the snapshot interval varies between nodes."""
 BEGIN: Final = "begin"
 CHUNK: Final = "chunk"
 ACK: Final = "ack"
 KINDS: Final = frozenset({BEGIN, CHUNK, ACK, ROOM})
-"""First words of the frames between keepers."""
+"""The tags of the frames that keepers exchange."""
 
 
 class _Sending:
@@ -60,10 +60,10 @@ class SnapshotKeeper:
     Arguments:
         cluster: the cluster's id.
         core: the runtime.
-        parts: of the node.
+        parts: the node's components.
 
     Attributes:
-        is_installing: the runtime is replacing the store: nothing is made or received meanwhile.
+        is_installing: whether the store is being replaced. No snapshot is made or received meanwhile.
         applied_bytes: bytes applied since the last snapshot.
     """
 
@@ -74,13 +74,13 @@ class SnapshotKeeper:
         parts: Parts,
     ) -> None:
         settings = parts.settings
-        # Not all nodes at the same entry: a snapshot takes time from everything else.
+        # Add jitter, so that nodes do not all slow down for a snapshot at the same entry.
         share = 1 + JITTER * parts.random.random()
         self._entries_max = int(settings.snapshot_entries * share)
         self._space = DiskSpace(parts)
         self._room = self._space.first_room
         self._members = MemberRoom(core, parts)
-        # The largest store that the log may still lead through. After a start, the files are the only hint.
+        # The largest size that the store may reach during replay. After a start, file sizes are the only hint.
         self._peak_bytes = parts.snapshots.size_of(parts.snapshots.kept) + sum(parts.journal.file_sizes)
         self._bytes_max = int(self._space.snapshot_bytes * share)
         self._cluster = cluster
@@ -99,7 +99,7 @@ class SnapshotKeeper:
         self._timer: Handle | None = None
         self._is_making = self._is_measuring = self._drops_history = False
         self._was_short = False
-        self._has_received = False  # since the last look: a full member tries one installation in that time
+        self._has_received = False  # limits a member with a full disk to one installation per check
         self.is_installing = False
         self.applied_bytes = 0
 
@@ -120,7 +120,7 @@ class SnapshotKeeper:
             and not self._is_making
             and self._members.awaits_snapshot(store_bytes)
         ):
-            # The store has shrunk, for example by clear(). The member could not get there through the entries in between.
+            # The store has shrunk, for example by clear(). The member has no room to replay the entries in between.
             self._peak_bytes, self._drops_history = store_bytes, True
             self.make()
         elif entries >= self._entries_max or (entries and self.applied_bytes >= self._bytes_max):
@@ -133,7 +133,7 @@ class SnapshotKeeper:
             self._scheduler.in_thread(THREAD, self._space.measure, self._measured)
 
     def hurry(self) -> None:
-        """Make a snapshot now, before the next :meth:`look`, if so much was applied that the journal grows too long."""
+        """Make a snapshot before the next :meth:`snapshot_if_due` if the journal is growing too long."""
         if self.applied_bytes >= self._bytes_max and not self._is_making:
             self.make()
 
@@ -161,7 +161,7 @@ class SnapshotKeeper:
 
     @property
     def is_behind(self) -> bool:
-        """Whether writes have to wait for the snapshot that is being made, or the journal would take too much of the disk."""
+        """Whether writes must wait for the snapshot in progress, because the journal has outgrown its share."""
         return self._is_making and self._space.is_journal_full
 
     def holds_back_entries(self, is_applying: bool) -> bool:
@@ -172,7 +172,7 @@ class SnapshotKeeper:
         return room.is_short or self._space.is_journal_full
 
     def make(self) -> None:
-        """Make a snapshot of the store as it is in a moment, unless one is being made."""
+        """Start a snapshot unless one is in progress."""
         if self._is_making or self.is_installing:
             return
         self._is_making = True
@@ -187,7 +187,7 @@ class SnapshotKeeper:
         self._is_making = may_copy and not self.is_installing and self._copy()
 
     def _copy(self) -> bool:
-        """Begin to copy the store into a file. Returns: whether that is possible just now."""
+        """Start copying the store into a file. Returns False if that is not possible at the moment."""
         copy = self._machine.copy()
         try:
             copy.__enter__()
@@ -229,14 +229,14 @@ class SnapshotKeeper:
         journal, meta = self._journal, snapshot.meta
 
         def note() -> None:
-            # Meanwhile a leader's snapshot may have taken the place of the whole log.
+            # A snapshot from the leader may have replaced the whole log meanwhile.
             if journal.first_index() - 1 <= meta.index and journal.snapshot().index < meta.index:
                 journal.note_snapshot(meta)
 
         self._write(note, self._compact)
 
     def _compact(self) -> None:
-        """Let the log begin later: after the older of the two snapshots, and with a tail for slow followers."""
+        """Compact the log up to the older of the two snapshots, keeping a tail for slow followers."""
         if self.is_installing:
             return
         journal, index = self._journal, self._snapshots.compactable_index
@@ -250,7 +250,7 @@ class SnapshotKeeper:
             self._drops_history = False
 
     def _write(self, work: Callable[[], None], then: Callable[[], None]) -> None:
-        """Do something on the disk thread, and go on on the loop's."""
+        """Run `work` on the disk thread, and afterwards `then` on the loop."""
 
         def done(error: KeyspaceError | None) -> None:
             self._scheduler.call_threadsafe(written, error)
@@ -264,7 +264,7 @@ class SnapshotKeeper:
         self._writer.call(work, done)
 
     def _not_possible(self, what: str, error: Exception) -> None:
-        """A full disk and a copy that was given up pass; a failed disk ends the node."""
+        """Log a temporary error, such as a full disk or a cancelled copy. Stop the node on any other."""
         if isinstance(error, KeyspaceError) and not isinstance(error, DiskFailed):
             logger.warning("%s: %s Retrying.", what, error)
         else:
@@ -273,7 +273,7 @@ class SnapshotKeeper:
     # --- Sending ------------------------------------------------------------------------------------------------------
 
     def send(self, request: SnapshotRequest) -> None:
-        """Send a snapshot, and the request with it, unless that is under way."""
+        """Send a snapshot together with the request, unless a transfer is already in progress."""
         under_way = self._sendings.get(request.to)
         if under_way is not None and under_way.request.term == request.term:
             return
@@ -339,7 +339,7 @@ class SnapshotKeeper:
         for peer, sending in list(self._sendings.items()):
             sender = sending.sender
             if sender is not None and sender.state == REFUSED:
-                # Not at once: whoever has no room would be sent the beginning of a snapshot again and again.
+                # Report the refusal only now, or a peer without room would get the start of a snapshot again and again.
                 logger.warning("The snapshot for %s did not arrive: %s", peer, sender.reason)
                 self._end(peer, arrived=False)
             elif sender is not None and not sending.is_heard:
@@ -350,12 +350,12 @@ class SnapshotKeeper:
             self._timer = self._scheduler.call_later(self._settings.transfer_retry_ms, self._check_transfers)
 
     def stop_sending(self) -> None:
-        """This node leads no more."""
+        """Cancel all transfers, because this node no longer leads."""
         for peer in list(self._sendings):
             self._end(peer, arrived=None)
 
     def _end(self, peer: str, *, arrived: bool | None) -> None:
-        """Forget a transfer; tell the core, unless it does not care any more."""
+        """End a transfer, and report it to the core unless `arrived` is None."""
         sending = self._sendings.pop(peer, None)
         if sending is None:
             return
@@ -368,7 +368,7 @@ class SnapshotKeeper:
     # --- Receiving ----------------------------------------------------------------------------------------------------
 
     def receive(self, peer: str, frame: tuple[Any, ...]) -> None:
-        """Take a frame of another node's keeper. Raises :class:`BadMessage` if it is none."""
+        """Process a frame from another node's keeper. Raises :class:`BadMessage` if it is invalid."""
         kind, fields = frame[0], frame[1:]
         if kind == ACK:
             self._on_ack(peer, SnapshotAck(*_checked(fields, (int, int, str, str))))
@@ -389,7 +389,7 @@ class SnapshotKeeper:
         else:
             message = SnapshotChunk(*_checked(fields, (int, int, bytes, int)))
         if self.is_installing or (self._core.is_full and self._has_received):
-            return  # as if it were lost: it comes again
+            return  # drop it; the sender retries
         receiver, applied = self._receiver, self._machine.applied_index
 
         def done(ack: SnapshotAck | Exception | None) -> None:

@@ -11,40 +11,41 @@ from django_keyspace.node.runtime_settings import RuntimeSettings
 
 AT_ONCE_MAX: Final = 3
 PATIENCE_ELECTIONS: Final = 3
-"""So many election timeouts a step of a large write to the journal may take before the disk counts as stuck."""
+"""The number of election timeouts that one step of a large journal write may take before the disk counts as stuck."""
 
 
 class Ticks:
     """Counts the ticks that have to be delivered.
 
-    A process that had to wait for the processor, or was stopped, has missed some. A follower gets them a few at a time: between
-    them it reads what others have sent meanwhile, so that it does not take a leader for gone that is there. A leader gets all
-    at once, since its lease ends by them. It has not heard the others meanwhile, so it goes on to lead until it has listened.
+    A process that was paused or starved of CPU has missed ticks. A follower gets them a few at a time, and reads its
+    messages in between, so that it does not presume a live leader dead. A leader gets all of them at once, because they
+    expire its lease. It could not hear its peers during the pause, so their silence does not make it step down.
 
     Arguments:
-        clock: the node's.
-        settings: of the runtime.
+        clock: the node's clock.
+        settings: the runtime's settings.
     """
 
     def __init__(self, clock: NodeClock, settings: RuntimeSettings) -> None:
         self._clock = clock
         self._tick_ms = settings.tick_ms
         self._missed_max = 2 * settings.raft.election_ticks
-        self._patience_ticks = (PATIENCE_ELECTIONS - 1) * settings.raft.election_ticks  # the core waits for another one
+        # Raft adds one more election timeout
+        self._patience_ticks = (PATIENCE_ELECTIONS - 1) * settings.raft.election_ticks
         self._last_ms = self._moves = self._patience = 0
 
     def begin(self) -> None:
-        """Count from now on."""
+        """Start counting from now."""
         self._last_ms = self._clock.monotonic_ms()
 
     def deliver(self, raft: Raft, log_clock: LogClock, journal: Journal) -> None:
-        """Deliver the ticks that are due. A disk that writes a large entry is slow, and not stuck."""
+        """Deliver the ticks that are due. A disk that makes progress on a large entry does not count as stuck."""
         leads = raft.role is Role.LEADER
         due = self.take(all_at_once=leads)
         if journal.moves != self._moves:
             self._moves, self._patience = journal.moves, self._patience_ticks
         if leads and due > AT_ONCE_MAX:
-            raft.was_away(due - 1)  # one counts: who is always late and hears nobody steps down as well
+            raft.was_away(due - 1)  # one tick counts, so an isolated leader that is always late still steps down
         for _ in range(due):
             if leads:
                 raft.raise_log_time(log_clock.now_ms())
@@ -54,7 +55,7 @@ class Ticks:
             raft.tick()
 
     def take(self, *, all_at_once: bool) -> int:
-        """Returns how many ticks to deliver now."""
+        """Return the number of ticks to deliver now."""
         due = (self._clock.monotonic_ms() - self._last_ms) // self._tick_ms
         if due <= 0:
             return 0

@@ -61,7 +61,7 @@ class BaseConnection(asyncio.Protocol):
         raise NotImplementedError
 
     def watch(self, note: Callable[[Any], None] | None) -> None:
-        """Pass each request to ``note``. None stops that."""
+        """Pass each request to ``note``, or stop doing so if it is None."""
         raise NotImplementedError
 
     def _opened(self) -> None:
@@ -227,7 +227,7 @@ class BaseConnection(asyncio.Protocol):
             self.close()
 
     def _give_up_waiting(self) -> None:
-        self._last_message = b""  # it would tell the client that its unanswered writes were not applied
+        self._last_message = b""  # the message would wrongly claim that the unanswered writes were not applied
         self.close()
 
     def close(self) -> None:

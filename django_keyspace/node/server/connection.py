@@ -134,7 +134,7 @@ class ClientConnection(BaseConnection):
         """Serve one request. Returns the reply frame, or None if the reply comes later.
 
         Raises:
-            KeyspaceError: the connection cannot go on.
+            KeyspaceError: the connection must be closed.
         """
         message = self._decode(body)
         if type(message) is not tuple or len(message) < 2:
@@ -152,7 +152,7 @@ class ClientConnection(BaseConnection):
             requests = self._requests
             requests[name] = number = requests[name] + 1
             if name == "get" and number & _UNTIMED_GETS != 1 and self._reads is None:
-                # Fast path: two looks at the clock would cost some hundredths of a get.
+                # Fast path: reading the clock twice would add a few percent to a get.
                 return self._answer(request_id, OK, self._read(*call))
             pending = request_id, len(body), call, perf_counter()
             if name in _PROPOSED:
@@ -232,7 +232,7 @@ class ClientConnection(BaseConnection):
         self._took(call, perf_counter() - began_s, self)
         for part in parts:
             self._put(part)
-        # Not at once: many reads become ready in one turn of the loop, and this one perhaps while it is being served.
+        # Flush later: many reads become ready in one loop iteration, and this one may still be inside _serve().
         self._service.unflushed.add(self)
 
     def _ran(self, pending: PendingRequest, results: list[Any]) -> None:
@@ -249,11 +249,11 @@ class ClientConnection(BaseConnection):
         if self._in_flight or self._output or self._backlog or self._reading_paused or self._input_ended:
             self._put(frame)
             self._service.unflushed.add(self)
-        elif self._transport is not None:  # no other answer to this client can come with it
+        elif self._transport is not None:  # no other reply to this client could share the write
             self._transport.write(frame)
 
     def _answer_write(self, pending: PendingRequest, result: Any) -> bytes:
-        """Return the answer to a write that is done."""
+        """Return the reply to a completed write."""
         request_id, _, call, began_s = pending
         self._took(call, perf_counter() - began_s, self)
         if not isinstance(result, Exception):

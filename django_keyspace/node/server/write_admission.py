@@ -149,7 +149,7 @@ class WriteAdmission:
         self._pending: dict[Address, Estimate] = {}
 
     def estimate(self, call: Call, *, decompresses: bool = False) -> Estimate:
-        """Return what a call needs, going by this node's copy of the store."""
+        """Estimate the memory that a call needs, from this node's copy of the store."""
         estimate = Estimate(self._service.hello.frame_bytes_max, self._pending, decompresses)
         with suppress(StorageError):  # the store is being replaced or is damaged, which the call itself will report
             self._service.store.read_transaction("estimate", partial(estimate.add, unwrap_once(call)))
@@ -166,7 +166,7 @@ class WriteAdmission:
         log, refusal = self._service.log, estimate.refusal()
         # A retry may have been applied already, and only the log can tell.
         if refusal is not None and not is_retry(call):
-            if not estimate.has_decompressed:  # the leader would not count that for a forwarded call
+            if not estimate.has_decompressed:  # the leader would not count decompression for a forwarded call
                 log.require_leader()  # a follower's copy may be out of date
             raise refusal
         if estimate.reply_bytes > OUTPUT_BYTES_HIGH:

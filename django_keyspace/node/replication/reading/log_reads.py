@@ -24,16 +24,16 @@ class ReadingCore(Protocol):
 
     @property
     def can_read(self) -> bool:
-        """Return whether the store is at a place in the log that this node may show."""
+        """Whether the store has caught up enough to serve reads."""
 
     def members(self) -> Members:
-        """The members, as the operation ``members`` answers it."""
+        """Return the result of the operation ``members``."""
 
     def hurry(self) -> None:
-        """Apply what can be applied now."""
+        """Apply the committed entries now."""
 
     def flush_soon(self) -> None:
-        """Have :meth:`LogReads.ask` called in the next turn of the loop."""
+        """Schedule :meth:`LogReads.ask` for the next loop iteration."""
 
     def answered(self, count: int, *, now: bool = False) -> None:
         """Note that calls were answered."""
@@ -67,25 +67,25 @@ class LogReads(ABC):
     @property
     @abstractmethod
     def age_ms(self) -> int | None:
-        """Return how long ago, at most, this node's copy was known to be current; None if that is unknown."""
+        """An upper bound on the staleness of this node's copy; None if it is unknown."""
 
     @abstractmethod
     def _leased_view(self) -> View | None:
-        """The view of a read by lease, if it need not wait."""
+        """Return the view for a lease read, or None if the read must wait."""
 
     @abstractmethod
     def _refusal(self) -> KeyspaceError | None:
-        """Why this node cannot have a safe read confirmed; None if it can try."""
+        """Return why this node cannot confirm a safe read, or None if it can try."""
 
     @abstractmethod
     def ask(self) -> None:
-        """Have confirmed what has come together."""
+        """Request confirmation for the queued reads."""
 
     @abstractmethod
     def _answer(self, batch: Batch) -> None:
         """Answer reads from the store as it is now."""
 
-    # --- Asked by those who serve -------------------------------------------------------------------------------------
+    # --- Called by the server -----------------------------------------------------------------------------------------
 
     @property
     def applied_index(self) -> int:
@@ -93,7 +93,7 @@ class LogReads(ABC):
         return self._machine.applied_index
 
     def members(self) -> Members:
-        """The members, as the operation ``members`` answers it."""
+        """Return the result of the operation ``members``."""
         return self._core.members()
 
     def at_once(self, level: str, min_index: int = 0, max_staleness_ms: int | None = None) -> View | None:
@@ -127,7 +127,7 @@ class LogReads(ABC):
             self._wait_for(min_index, ready)
 
     def _gather(self, is_lease: bool, ready: Ready) -> None:
-        """Let a read wait for its confirmation, together with those that come in this turn of the loop."""
+        """Queue a read for confirmation, together with the other reads of this loop iteration."""
         refusal = self._refusal()
         if refusal is not None:
             ready(refusal)
@@ -139,7 +139,7 @@ class LogReads(ABC):
         batch.ready.append(ready)
 
     def _wait_for(self, min_index: int, ready: Ready) -> None:
-        """A session has seen more than this node has: it waits a moment for that."""
+        """Wait briefly for this node to apply the index that a session has already seen."""
         waiting = [ready]
 
         def answer(view: View | KeyspaceError) -> None:
@@ -160,26 +160,26 @@ class LogReads(ABC):
         """Return whether reads wait for something to be applied."""
         return bool(self._waiting)
 
-    # --- Told by the runtime ------------------------------------------------------------------------------------------
+    # --- Called by the driver -----------------------------------------------------------------------------------------
 
     def applied(self, index: int) -> None:
-        """The store has applied everything up to that index."""
+        """Answer the reads that were waiting for the store to apply this index."""
         self._waiting.applied(index)
 
     def confirmations_ended(self, error: KeyspaceError) -> None:
-        """Nobody will confirm what waits for it."""
+        """Refuse the reads that await confirmation, because none will come."""
         gathering, self._gathering = self._gathering, {}
         for batch in gathering.values():
             self._refuse(batch, error)
         self._waiting.refuse_unconfirmed(error)
 
     def refuse_all(self, error: KeyspaceError | None = None) -> None:
-        """The store is being replaced, or the node stops."""
+        """Refuse all reads, because the store is being replaced or the node is stopping."""
         error = error or self._catching_up()
         self.confirmations_ended(error)
         self._waiting.refuse_all(error)
 
-    # --- Inside -------------------------------------------------------------------------------------------------------
+    # --- Internals ----------------------------------------------------------------------------------------------------
 
     def _give(self, batch: Batch, answer: View | KeyspaceError) -> None:
         self._core.answered(len(batch.ready))

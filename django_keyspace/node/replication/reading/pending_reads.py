@@ -28,7 +28,7 @@ class Readable(Protocol):
         """The limit of one reply."""
 
     def read(self, now_ms: int, name: str, *arguments: Any) -> Any:
-        """Do a read operation at a log time."""
+        """Run a read operation at a log time."""
 
 
 class StoreView:
@@ -61,12 +61,12 @@ class StoreView:
 
 
 class Batch(NamedTuple):
-    """Reads that came together.
+    """Reads that arrived together.
 
     Attributes:
-        came_ms: the log time when they did.
-        ready: what takes their views.
-        is_confirmed: whether a majority confirms what they see; otherwise they are of this node's copy, as old as it may be.
+        came_ms: the log time when they arrived.
+        ready: the callbacks that receive their views.
+        is_confirmed: whether a majority confirms what they see; otherwise they see this node's copy, however stale.
     """
 
     came_ms: int
@@ -79,7 +79,7 @@ class WaitingReads:
 
     Arguments:
         answer: answers reads from the store as it is now.
-        refuse: tells reads why they get no view.
+        refuse: fails reads with an error.
     """
 
     def __init__(self, answer: Callable[[Batch], None], refuse: Callable[[Batch, KeyspaceError], None]) -> None:
@@ -94,27 +94,27 @@ class WaitingReads:
         return bool(self._unapplied or self._unconfirmed)
 
     def ask(self, read_id: int, batch: Batch) -> None:
-        """A majority was asked, under that id."""
+        """Hold a batch until a majority confirms the request with this id."""
         self._unconfirmed[read_id] = batch
 
     def confirmed(self, read_id: int, index: int) -> None:
-        """A majority has confirmed: the reads must see everything up to that index."""
+        """Record a majority's confirmation. The reads then wait until `index` is applied."""
         batch = self._unconfirmed.pop(read_id, None)
         if batch is not None:
             self.wait_for(index, batch)
 
     def wait_for(self, index: int, batch: Batch) -> None:
-        """Have reads wait until that index is applied."""
+        """Hold a batch until `index` is applied."""
         self._count += 1
         heappush(self._unapplied, (index, self._count, batch))
 
     def applied(self, index: int) -> None:
-        """Everything up to that index is applied: answer the reads that wait for no more."""
+        """Answer the reads that were waiting for `index` or an earlier one."""
         while self._unapplied and self._unapplied[0][0] <= index:
             self._answer(heappop(self._unapplied)[2])
 
     def give_up(self, batch: Batch) -> None:
-        """The reads of a batch wait no longer. What is left of them goes when it is most of what is here."""
+        """Cancel a batch. Cancelled batches are purged once they make up most of the heap."""
         batch.ready.clear()
         self._given_up += 1
         if 2 * self._given_up > len(self._unapplied):
@@ -123,19 +123,19 @@ class WaitingReads:
             self._given_up = 0
 
     def refuse(self, read_id: int, error: KeyspaceError) -> None:
-        """A majority could not be asked."""
+        """Refuse a batch whose confirmation failed."""
         batch = self._unconfirmed.pop(read_id, None)
         if batch is not None:
             self._refuse(batch, error)
 
     def refuse_unconfirmed(self, error: KeyspaceError) -> None:
-        """No majority will confirm any of them."""
+        """Refuse all reads that await confirmation."""
         waiting, self._unconfirmed = self._unconfirmed, {}
         for batch in waiting.values():
             self._refuse(batch, error)
 
     def refuse_all(self, error: KeyspaceError) -> None:
-        """The store will not get there: it is being replaced, or the node stops."""
+        """Refuse all waiting reads, because the store is being replaced or the node is stopping."""
         self.refuse_unconfirmed(error)
         waiting, self._unapplied = self._unapplied, []
         for _, _, batch in waiting:

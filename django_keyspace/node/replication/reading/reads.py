@@ -1,10 +1,10 @@
 """Answers reads on a node of a bundled cluster, by consistency level.
 
 =========  ===========================================================================================================
-safe       the leader, after a majority has confirmed that it still leads; everything that was acknowledged is seen
-lease      the same without asking, as long as the promise of a majority lasts that elects nobody else
+safe       the leader, after a majority has confirmed that it still leads; sees every acknowledged write
+lease      like safe, but without a round trip while a majority has promised not to elect another leader
 session    any node that has applied what the session has seen
-dirty      any node, as old as its copy may be
+dirty      any node, however stale its copy is
 =========  ===========================================================================================================
 """
 
@@ -47,12 +47,12 @@ class NodeReads(LogReads):
         self._freshness = Freshness(clock)
 
     def _leased_view(self) -> StoreView | None:
-        """The view of a read by lease, if the lease holds now and the store has all that is committed."""
-        self._driver.pass_time()  # first: this process may have slept through the end of its lease
+        """Return the view for a lease read, if the lease is valid and the store has applied all committed entries."""
+        self._driver.pass_time()  # first, since the lease may have expired while this process slept
         lease = self._driver.raft.lease
         if lease is None or lease.index > self._machine.applied_index:
             return None
-        if lease.log_time_ms > self._floor_ms:  # otherwise the clock would change nothing
+        if lease.log_time_ms > self._floor_ms:  # Fast path: otherwise reading the clock would change nothing
             return self._confirmed_view(self._log_clock.now_ms(), lease.log_time_ms)
         return self._view(self._floor_ms, 0)
 
@@ -68,12 +68,12 @@ class NodeReads(LogReads):
         return self._freshness.age_ms(self._machine.applied_index)
 
     def heard_leader(self, leader_commit: int, log_time_ms: int) -> None:
-        """A leader has said that it leads, and how much may have been acknowledged by then."""
+        """Update the log clock and the store's staleness from the leader's heartbeat."""
         self._freshness.heard(leader_commit, log_time_ms)
         self._log_clock.hear_leader(log_time_ms)
 
     def ask(self) -> None:
-        """Have a majority confirm that this node leads, once for all reads that have come together."""
+        """Ask a majority to confirm that this node leads, with one request for all queued reads."""
         if not self._gathering:
             return
         raft = self._driver.raft
@@ -87,7 +87,7 @@ class NodeReads(LogReads):
                 self._refuse(batch, self._driver.public(error))
 
     def take(self, ready: consensus.Ready) -> None:
-        """Take what the core says about reads."""
+        """Process the confirmed and refused reads of a `Ready`."""
         for read in ready.reads:
             self._waiting.confirmed(read.read_id, read.index)
         for read_id in ready.refused_reads:
@@ -102,11 +102,11 @@ class NodeReads(LogReads):
         self._give(batch, view)
 
     def _confirmed_view(self, came_ms: int, majority_ms: int) -> StoreView:
-        """The store for reads that came at a log time and see everything that was acknowledged before.
+        """Return the view for reads that arrived at `came_ms`, and must see all writes acknowledged before then.
 
-        By which time? What one safe read saw expire must not come back, under the next leader either, which begins from the
-        latest time that a majority has heard of. So a safe read takes the time when it came, which its own round has told a
-        majority; a lease read, which has no round, the latest time that some round has.
+        A key that one safe read saw expire must not reappear, even under the next leader. That leader starts from the
+        latest log time that a majority has heard. So a safe read uses its arrival time, which its own round has sent to
+        a majority. A lease read has no round, so it uses the latest time that any round has confirmed.
         """
         self._floor_ms = max(self._floor_ms, min(came_ms, majority_ms))
         return self._view(self._floor_ms, 0)

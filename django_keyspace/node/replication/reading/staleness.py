@@ -1,4 +1,4 @@
-"""Computes how old a follower's copy is, from the leader's heartbeats and the entries applied here."""
+"""Computes how stale a follower's copy is, from the leader's heartbeats and the locally applied entries."""
 
 from __future__ import annotations
 
@@ -9,12 +9,11 @@ from django_keyspace.node.io.clock import NodeClock
 
 NOTES_MAX: Final = 64
 CREEP: Final = 6
-"""The log clock may lose one part in so many against a monotonic clock elsewhere: it runs at nine tenths of one at least, and no
-two clocks run alike."""
+"""The log clock may lose one part in this many against another node's monotonic clock, through slewing and drift."""
 
 
 class _Note(NamedTuple):
-    """Nothing behind `commit` was acknowledged at that moment of this node's monotonic clock, if a leader had it right."""
+    """According to a leader, no entry after `commit` was acknowledged at this moment of the local monotonic clock."""
 
     commit: int
     moment_ms: int
@@ -23,13 +22,14 @@ class _Note(NamedTuple):
 class Freshness:
     """Tracks how stale a follower's store may be.
 
-    That a leader was heard says nothing about a copy that is far behind it: what counts is the last moment at which a leader had
-    committed no more than is applied here. And a heartbeat that was on its way for long, or waited here while the process was
-    stopped, tells of an earlier moment. How much earlier shows in the log time that it carries: it is further behind this node's
-    monotonic clock than that of others was.
+    Hearing from a leader says nothing about a copy that lags far behind. What counts is the last moment at which the
+    leader had committed no more than this node has applied.
+
+    A heartbeat that was delayed, in the network or while this process was paused, describes an earlier moment. Its log
+    time shows how much earlier: it lags further behind the local monotonic clock than that of other heartbeats.
 
     Arguments:
-        clock: when something was heard.
+        clock: the node's clock, which timestamps heartbeats.
     """
 
     def __init__(self, clock: NodeClock) -> None:
@@ -40,7 +40,7 @@ class Freshness:
         self._heard_ms = 0
 
     def heard(self, leader_commit: int, log_ms: int) -> None:
-        """A leader has said how much may have been acknowledged, at that log time."""
+        """Record a heartbeat: the last index that may have been acknowledged, and the leader's log time."""
         now_ms = self._clock.monotonic_ms()
         behind_ms = now_ms - log_ms
         if self._least_behind_ms is None:
@@ -50,13 +50,13 @@ class Freshness:
         self._heard_ms = now_ms
         notes = self._notes
         while notes and notes[-1].commit >= leader_commit:
-            notes.pop()  # the new one is as easily reached, and says more
+            notes.pop()  # the new note supersedes it: a later moment, and no higher index
         notes.append(_Note(leader_commit, now_ms - (behind_ms - self._least_behind_ms)))
-        if len(notes) > NOTES_MAX:  # a copy that is far behind looks a little older for it
+        if len(notes) > NOTES_MAX:  # thin out the notes; a lagging copy then looks a little staler
             self._notes = deque(list(notes)[1::2])
 
     def age_ms(self, applied_index: int) -> int | None:
-        """Return how old a copy is, at most, that has applied so much; None if that is unknown."""
+        """Return an upper bound on the staleness of a copy at `applied_index`, or None if it is unknown."""
         notes = self._notes
         while notes and notes[0].commit <= applied_index:
             moment_ms = notes.popleft().moment_ms
