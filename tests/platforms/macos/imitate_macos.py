@@ -113,9 +113,22 @@ def limit_open_files():
         os.environ["IMITATES_MACOS"] = "1"
 
 
+def report_memory_in_bytes():
+    import resource
+
+    measure = resource.getrusage
+
+    def getrusage(who):
+        user_s, system_s, peak_kb, *rest = measure(who)
+        return resource.struct_rusage((user_s, system_s, peak_kb * 1024, *rest))
+
+    resource.getrusage = getrusage
+
+
 def change_platform():
     sysconfig.get_config_vars()  # found by the platform's name
-    sys.modules["_scproxy"] = types.SimpleNamespace(_get_proxy_settings=dict, _get_proxies=dict)  # urllib imports it
+    proxies = sys.modules["_scproxy"] = types.ModuleType("_scproxy")  # urllib imports it
+    proxies._get_proxy_settings = proxies._get_proxies = dict
     sys.platform = "darwin"  # multiprocessing then spawns instead of forking
     mmap.PAGESIZE = mmap.ALLOCATIONGRANULARITY = PAGE_BYTES
 
@@ -127,4 +140,5 @@ def install():
     replace_programs()
     restrict_addresses()
     limit_open_files()
+    report_memory_in_bytes()
     change_platform()
