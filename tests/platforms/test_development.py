@@ -89,7 +89,8 @@ def test_the_development_node_stops_with_ctrl_c_and_keeps_its_data(site: Site) -
             assert KeyspaceCache(location, {}).incr("starts", default=0) == starts
             assert node.press_ctrl_c() == 0
         assert "synced and closed" in node.output
-        assert not re.search("Traceback|WARNING|ERROR", node.output)
+        # On macOS, the path of a temporary folder is too long for a Unix socket.
+    assert not re.search("Traceback|WARNING(?!.*No Unix socket)|ERROR", node.output)
 
 
 def test_a_redirected_dump_is_utf_8(site: Site) -> None:
