@@ -1,4 +1,8 @@
-"""Finds modules by the paths that they had in earlier releases, for programs and pickles that name these."""
+"""Finds modules by the paths that they had in earlier releases, for programs and pickles that name these.
+
+The table is frozen: its paths keep importing, but their modules need not keep internal classes and functions. When a module
+moves, update the entries that lead to it. Add an entry only for a path that the manual gave to programs, or that pickles name.
+"""
 
 from __future__ import annotations
 
@@ -112,7 +116,6 @@ MODULES: Final = {
     "kv.planner": "kv.queries.planner",
     "kv.queryset_reads": "kv.queryset",
     "kv.queryset_writes": "kv.queryset",
-    "kv.steps": "kv.twins",
     "kv.storage": "kv.persistence.storage",
     "kyoto.tycoon_bulk": "kyoto.tycoon",
     "kyoto.tyrant_misc": "store.kyoto.misc",

@@ -1,4 +1,4 @@
-"""Modules are found by the paths that they had in 0.1.0."""
+"""Modules are found by the paths that they had in earlier releases."""
 
 from __future__ import annotations
 
