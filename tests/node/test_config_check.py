@@ -11,7 +11,7 @@ from django.core.management.base import CommandError
 from django_keyspace import __version__
 from django_keyspace.build_form import BUILD_FORM
 from django_keyspace.node.__main__ import main
-from django_keyspace.operations import arguments
+from django_keyspace.operations import fast_check
 
 
 def test_valid_configuration(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -30,7 +30,7 @@ def test_version_shows_whether_the_build_is_compiled(capsys: pytest.CaptureFixtu
     with pytest.raises(SystemExit):
         main(["--version"])
     assert capsys.readouterr().out == f"django-keyspace {__version__} ({BUILD_FORM})\n"
-    assert (BUILD_FORM == "compiled") is not arguments.__file__.endswith(".py")
+    assert (BUILD_FORM == "compiled") is not fast_check.__file__.endswith(".py")
 
 
 @pytest.mark.parametrize(
