@@ -15,9 +15,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import groupby
 from operator import itemgetter
-from sys import getrefcount
 from traceback import clear_frames
 from typing import TYPE_CHECKING, Any, Final
+from weakref import ref
 
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import (
@@ -507,13 +507,9 @@ def _abort_child(context: WriteContext, outer: Any, error: BaseException) -> Non
     Dropping the last reference to a transaction aborts it at once.
     """
     clear_frames(error.__traceback__)
-    child, context.txn = context.txn, outer
-    if getrefcount(child) > _REFERENCES_OF_A_LOCAL:
+    reference, context.txn = ref(context.txn), outer
+    if (child := reference()) is not None:
         child.abort()
-
-
-_REFERENCES_OF_A_LOCAL: Final = 2
-"""The result of ``getrefcount`` for an object that one variable refers to."""
 
 
 WRITES: Final[dict[str, Callable[..., Any]]] = {

@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from decimal import Decimal
 from typing import Any
+from unittest import mock
 
 import pytest
 from django.core.exceptions import ValidationError
@@ -172,3 +173,13 @@ def test_a_sender_may_be_a_label(define: Define) -> None:
 def test_collations_are_reported(define: Define) -> None:
     field = define(name=f.TextField(db_collation="nocase"))._meta.get_field("name")
     assert [(message.id, message.obj) for message in checks.check_collations()] == [("keyspace.W113", field)]
+
+
+async def test_asave_calls_a_save_that_is_patched_after_the_class_was_created(define: Define) -> None:
+    thing = define()()
+    with mock.patch.object(type(thing), "save") as save:
+        await thing.asave(force_insert=True)
+    save.assert_called_once_with(force_insert=True)
+    assert thing.pk is None
+    await thing.asave()
+    assert thing.pk is not None

@@ -39,7 +39,10 @@ FUNCTIONS: Final[dict[str, Callable[[Scope, Sequence[bytes]], Any]]] = {
 def read(txn: Any, store: Environment, now_ms: int, database: int, name: str, words: Sequence[bytes], seed: int) -> Any:
     """Run a command that only reads."""
     scope = Scope(txn, store, now_ms, database, seed)
-    result = _run(scope, name, words)
+    try:
+        result = _run(scope, name, words)
+    finally:
+        scope.close()
     first = scope.opened.get(words[0])
     if first is not None and first.length:
         store.usage.hits += 1
@@ -57,10 +60,13 @@ def write(
             pages.free(context, database, words[1])
         return int(is_lost)
     scope = Scope(context.txn, context.store, context.log_time_ms, database, seed)
-    result = _run(scope, name, words)
-    for collection in scope.opened.values():
-        if collection.is_changed:
-            collection.save(context, flags, expire)
+    try:
+        result = _run(scope, name, words)
+        for collection in scope.opened.values():
+            if collection.is_changed:
+                collection.save(context, flags, expire)
+    finally:
+        scope.close()
     return result
 
 
@@ -74,10 +80,13 @@ def reply_bytes(txn: Any, store: Environment, call: Call) -> int:
     _, database, name, words, seed = call[:5]
     if name not in _RETURN_MEMBERS and call[0] == "collection_write":
         return 0
+    scope = Scope(txn, store, 0, database, seed)
     try:
-        return replies.size_of(_run(Scope(txn, store, 0, database, seed), name, words))
+        return replies.size_of(_run(scope, name, words))
     except LocalError:
         return 0
+    finally:
+        scope.close()
 
 
 def _run(scope: Scope, name: str, words: Sequence[bytes]) -> Any:

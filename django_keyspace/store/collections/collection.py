@@ -105,6 +105,13 @@ class Scope:
         self.opened: dict[bytes, Collection] = {}
         self._seed = seed
 
+    def close(self) -> None:
+        """Release the transaction, so that it can be aborted without waiting: see ``apply._abort_child``.
+
+        A scope and its collections refer to each other, so they stay until the garbage collector runs.
+        """
+        self.txn = None
+
     def open(self, key: bytes, tag: int) -> Collection:
         """Return the collection under a key, which is empty if the key is missing. Raises :class:`WrongType`."""
         collection = self.opened.get(key)
