@@ -155,8 +155,8 @@ def test_bad_patterns_are_refused(do: Do, pattern: str) -> None:
 
 @covers("match_regex")
 @pytest.mark.parametrize("pattern", ["(a+)+$", "(a|aa)+$", "(.*)*b", "(a*)*(a*)*c", "^(([a-z])+.)+[A-Z]([a-z])+$"])
-def test_patterns_that_kill_backtracking_engines_are_quick_here(do: Do, pattern: str) -> None:
-    fill(do, *["a" * length for length in range(1000, 1020)])
+def test_patterns_that_kill_backtracking_engines_are_quick_here(do: Do, place: Place, pattern: str) -> None:
+    fill(do, *["a" * length for length in range(place.key_bytes_max - 24, place.key_bytes_max - 4)])
     assert len(regex(do, pattern)) in (0, 20)
 
 

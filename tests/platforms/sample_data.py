@@ -38,7 +38,7 @@ def verify(location: str) -> None:
             assert runner.run(cache.aget_many(VALUES)) == VALUES
     assert 3000 < cache.ttl("expiring") <= 3600
     assert cache.hgetall("hash") == {"field": "value"}
-    assert cache.add("written afterwards", 1) and cache.delete("written afterwards")
+    assert cache.add("afterwards", 1) and cache.delete("afterwards")
     assert KeyspaceCache(location, {"OPTIONS": {"database": 3}}).get("kept") == 3
 
 
