@@ -14,6 +14,7 @@ from django.db import models as f
 from django.db.models.functions import Now
 
 from django_keyspace import kv
+from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.kv import checks
 from django_keyspace.kv.persistence import field_changes, key_migration
@@ -164,6 +165,7 @@ def test_an_index_that_an_earlier_release_left_incomplete(number: int) -> None:
     assert model.objects.get(x=number - 1).pk == number
 
 
+@pytest.mark.skipif(IS_WINDOWS, reason="a store on Windows has shorter keys")
 def test_a_full_store_of_an_earlier_release(settings: Any) -> None:
     settings.CACHES = {"default": settings.CACHES["default"] | {"OPTIONS": {"max_bytes": 2**19}}}
     old = store(f.SlugField(), "a")

@@ -19,6 +19,7 @@ from django.core.management.base import CommandError
 from django.db import models as f
 
 from django_keyspace import kv
+from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.kv import registry
 from django_keyspace.management.transfer import model_loading
 from tests.kv.drift import drift
@@ -339,6 +340,7 @@ def test_blocks_store_over_what_is_there(written: Any) -> None:
     assert drift(Person._storage().runtime.engine, Person) == []
 
 
+@pytest.mark.skipif(IS_WINDOWS, reason="symbolic links need a privilege")
 def test_a_dump_keeps_what_the_name_stands_for(tmp_path: Path) -> None:
     Note(id=1).save()
     (tmp_path / "target").write_text("old")

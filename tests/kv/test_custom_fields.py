@@ -83,6 +83,7 @@ def test_none_is_not_hashed_but_may_be_replaced() -> None:
     assert items.values_list("x", "y").get(x=None, y=None) == (None, "-")
 
 
+@pytest.mark.skipif(not hasattr(signal, "SIGUSR1"), reason="needs a signal")
 def test_a_signal_handler_interrupts_a_hook_that_gets_none() -> None:
     class TimeLimit(Exception):
         pass

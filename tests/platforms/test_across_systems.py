@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.node_process import free_ports
 from django_keyspace.testing import RunningCluster, running_cluster, running_node
 from tests.contract.engines import ELSEWHERE, VALUE_BYTES_MAX
@@ -21,7 +22,7 @@ WINDOWS_PYTHON = os.environ.get("KEYSPACE_WINDOWS_PYTHON", "")
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.node,
-    pytest.mark.skipif(not WINDOWS_PYTHON, reason=".ci/wine runs these"),
+    pytest.mark.skipif(IS_WINDOWS or not WINDOWS_PYTHON, reason=".ci/wine runs these on Linux"),
 ]
 
 

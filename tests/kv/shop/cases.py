@@ -1,6 +1,7 @@
 import io
 import json
 import tempfile
+from pathlib import Path
 from unittest import mock
 
 from django import forms
@@ -107,10 +108,11 @@ class Tools(TestCase):
         self.assertEqual(len(json.loads(output.getvalue())), 1)
         with self.assertRaisesMessage(CommandError, "keyspace_dump_models shop.Item"):
             call_command("dumpdata", "shop.Item")
-        with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
-            print(serializers.serialize("json", Item.objects.all()), file=file, flush=True)
+        with tempfile.TemporaryDirectory() as folder:
+            file = Path(folder, "items.json")
+            file.write_text(serializers.serialize("json", Item.objects.all()), encoding="utf-8")
             with self.assertRaisesMessage(kv.NotSupported, "keyspace_load_models"):
-                call_command("loaddata", file.name)
+                call_command("loaddata", str(file))
 
     def test_queries_of_the_orm(self):
         names = Item.objects.values("name")
