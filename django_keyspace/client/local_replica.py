@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from time import monotonic, time_ns
 from typing import Any, Final
 
-from django_keyspace._platform import register_at_fork
+from django_keyspace._platform import process_space, register_at_fork
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.client.remote import RemoteEngine, ask_node
@@ -29,7 +29,7 @@ from django_keyspace.protocol.addresses import SOCKET_FILE, Endpoint
 from django_keyspace.protocol.security import Security
 from django_keyspace.store import StoreOptions, clock, forget_store, open_store
 from django_keyspace.store.files.closed_descriptors import map_file
-from django_keyspace.store.files.folder import boot_id, process_space
+from django_keyspace.store.files.folder import boot_id
 from django_keyspace.store.files.staleness_record import (
     ENDED,
     FRESHNESS_FILE,

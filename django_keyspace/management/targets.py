@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from django.core.management.base import CommandError
 
+from django_keyspace._platform import free_disk_bytes
 from django_keyspace._platform.features import HAS_UNIX_SOCKETS
 from django_keyspace.aliases import entry_config, keyspace_aliases
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
@@ -30,7 +31,6 @@ from django_keyspace.operations import DATABASES_DEFAULT
 from django_keyspace.protocol.addresses import SOCKET_FILE, is_remote, parse_location
 from django_keyspace.store import Store, StoreOptions, forget_store, open_store
 from django_keyspace.store.environment import Environment, state_of_data
-from django_keyspace.store.errors import free_disk_bytes
 from django_keyspace.store.files.folder import STATE_FILE, Folder
 
 TIMEOUT_MS: Final = 10_000

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from django_keyspace import __version__
+from django_keyspace._platform import free_disk_bytes
 from django_keyspace.exceptions import KeyspaceError, NotSupported
 from django_keyspace.node.commit_log import ReplicatedLog
 from django_keyspace.node.config import NodeConfig
@@ -23,7 +24,6 @@ from django_keyspace.node.state.staleness_publisher import StalenessPublisher
 from django_keyspace.node.write_queue import Done
 from django_keyspace.operations import CONTROLS, WRITES, Call
 from django_keyspace.protocol.frames import PROTOCOL_VERSION
-from django_keyspace.store.errors import free_disk_bytes
 
 Handler = Callable[[Call, Callable[[Any], None]], None]
 """Runs a validated call, and passes its result or error to a callback on the loop's thread."""

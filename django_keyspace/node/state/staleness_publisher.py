@@ -24,7 +24,7 @@ from django_keyspace.node.io.interfaces import Handle, Scheduler
 from django_keyspace.protocol.addresses import SOCKET_FILE
 from django_keyspace.store import clock
 from django_keyspace.store.files.file_ownership import create_file
-from django_keyspace.store.files.folder import DATA_FILE, READERS_FILE, boot_id, process_space
+from django_keyspace.store.files.folder import DATA_FILE, READERS_FILE, boot_id
 from django_keyspace.store.files.staleness_record import (
     ENDED,
     FRESHNESS_FILE,
@@ -184,7 +184,7 @@ class StalenessPublisher:
             "boot_ms": self._boot_ms(),
             "life": self._file.life,
             "process": os.getpid(),
-            "process_space": process_space(),
+            "process_space": _platform.process_space(),
             **self._facts(),
         }
 

@@ -9,6 +9,7 @@ from time import time_ns
 from typing import Any, Final
 
 from django_keyspace import __version__
+from django_keyspace._platform import free_disk_bytes
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node.replication.served_member import ServedMember
 from django_keyspace.node.server.backup_copies import Copies
@@ -18,7 +19,6 @@ from django_keyspace.node.server.monitoring.reports import Reports
 from django_keyspace.node.server.server import Server
 from django_keyspace.node.tls import ServerTls
 from django_keyspace.store import Store
-from django_keyspace.store.errors import free_disk_bytes
 
 _LAG_INTERVAL_S: Final = 0.5
 
