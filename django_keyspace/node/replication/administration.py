@@ -24,12 +24,14 @@ Told = Callable[[KeyspaceError | None], None]
 
 def administer(runtime: RaftDriver, call: Call, told: Told) -> None:
     """See :meth:`LogDriver.administer`."""
-    if call[0] == "change_member":
-        _change(runtime, call[1], call[2], told)
-    elif call[0] == "move_member":
-        _move(runtime, call[1], call[2], told)
-    else:
-        _transfer(runtime, call[1], told)
+    match call:
+        case "change_member", change, member:
+            _change(runtime, change, member, told)
+        case "move_member", member, address:
+            _move(runtime, member, address, told)
+        case _:
+            _, member = call
+            _transfer(runtime, member, told)
 
 
 def _change(runtime: RaftDriver, kind: str, member: str, told: Told) -> None:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from django_keyspace.exceptions import StorageError, ValueTooLarge
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.node.write_queue import Done
-from django_keyspace.operations import BLOCKS, WRITES, Call, is_retry, presence_of, unwrap_once
+from django_keyspace.operations import BLOCKS, WRITES, Call, is_retry, unwrap_once
 from django_keyspace.operations.collections import OPERATIONS as COLLECTION_OPERATIONS
 from django_keyspace.store import collections
 from django_keyspace.store.environment import Environment
@@ -98,27 +98,28 @@ class Estimate:
             self._add_write(call, partial(self._size, txn, store, call[1]))
 
     def _add_write(self, call: Call, size: Callable[[bytes], int]) -> None:
-        name, database, written = call[0], call[1], self.written
-        if name == "set":
-            kept_bytes = 0 if presence_of(call) == "always" else size(call[2])
-            written[database, call[2]] = max(HEADER_BYTES + len(call[3][2]), kept_bytes)
-        elif name == "set_many":
-            written.update({(database, key): HEADER_BYTES + len(value[2]) for key, value in call[2]})
-        elif name == "cas":
-            old_bytes = size(call[2][1])
-            self.reply_bytes += old_bytes
-            written[database, call[2][1]] = max(HEADER_BYTES + len(call[3][2]) if call[3] else 0, old_bytes)
-        elif name in ("delete", "remove"):
-            self.reply_bytes += size(call[2]) if name == "remove" else 0
-            written[database, call[2]] = 0
-        elif name == "rename":
-            if moved_bytes := size(call[2]):
-                written[database, call[2]] = 0
-                self._copy((database, call[3]), moved_bytes)
-        elif name == "append":
-            self._copy((database, call[2]), (size(call[2]) or HEADER_BYTES) + len(call[3][2]))
-        elif name in ("touch", "set_expiry", "remove_expiry"):
-            self._copy((database, call[2]), size(call[2]))
+        written = self.written
+        match call:
+            case "set", database, key, (_, _, payload), _, presence:
+                kept_bytes = 0 if presence == "always" else size(key)
+                written[database, key] = max(HEADER_BYTES + len(payload), kept_bytes)
+            case "set_many", database, pairs, _:
+                written.update({(database, key): HEADER_BYTES + len(payload) for key, (_, _, payload) in pairs})
+            case "cas", database, (_, key, *_), value, _:
+                old_bytes = size(key)
+                self.reply_bytes += old_bytes
+                written[database, key] = max(HEADER_BYTES + len(value[-1]) if value else 0, old_bytes)
+            case ("delete" | "remove") as name, database, key:
+                self.reply_bytes += size(key) if name == "remove" else 0
+                written[database, key] = 0
+            case "rename", database, key, new_key:
+                if moved_bytes := size(key):
+                    written[database, key] = 0
+                    self._copy((database, new_key), moved_bytes)
+            case "append", database, key, (_, _, payload), _:
+                self._copy((database, key), (size(key) or HEADER_BYTES) + len(payload))
+            case (("touch" | "set_expiry" | "remove_expiry"), database, key, *_):
+                self._copy((database, key), size(key))
 
     def _copy(self, address: Address, size_bytes: int) -> None:
         # LMDB overwrites a record in place if this transaction wrote it, and it needs no more pages.

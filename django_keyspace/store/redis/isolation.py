@@ -12,7 +12,7 @@ from hashlib import sha1
 from typing import Any
 
 from django_keyspace.exceptions import InvalidArgument
-from django_keyspace.operations import KEEP, WRITES, Call, presence_of
+from django_keyspace.operations import KEEP, WRITES, Call
 from django_keyspace.store.record import unchanged
 from django_keyspace.store.redis.commands import find_command
 from django_keyspace.store.redis.errors import VALUE_ERRORS, error_reply
@@ -77,21 +77,29 @@ class RedisDatabase(OriginalsDatabase):
 
     def _execute(self, call: Call) -> Any:
         self.check_interrupt()
-        name = call[0]
-        if name == "batch":
-            return [("ok", self._execute(inner)) for inner in call[1]]
-        if name == "atomic":
-            holds = all(self._holds(*condition) for condition in call[1])
-            return holds, [self._execute(inner) for inner in call[2]] if holds else 0
-        database = self._database(call[1])
+        match call:
+            case "batch", calls:
+                return [("ok", self._execute(inner)) for inner in calls]
+            case "atomic", conditions, calls:
+                holds = all(self._holds(*condition) for condition in conditions)
+                return holds, [self._execute(inner) for inner in calls] if holds else 0
+        name, number, *arguments = call
+        database = self._database(number)
         if name == "clear":
-            self._view.clear(self._environment.databases[call[1]])
+            self._view.clear(self._environment.databases[number])
             self.calls.append(call)
             return None
         if name not in WRITES:
-            return database._read(name, *call[2:])
-        is_blind = name == "set_many" or (presence_of(call) == "always" and call[4] != KEEP)
-        return database._write(name, *call[2:], is_blind=is_blind)
+            return database._read(name, *arguments)
+        return database._write(name, *arguments, is_blind=_is_blind(call))
+
+
+def _is_blind(call: Call) -> bool:
+    """Return whether a write does not depend on what its keys hold."""
+    match call:
+        case "set", _, _, _, expire, "always":
+            return bool(expire != KEEP)
+    return bool(call[0] == "set_many")
 
 
 RedisDatabase.methods = {**OriginalsDatabase.methods, **methods_of(RedisDatabase)}
