@@ -1,8 +1,8 @@
 """Makes room in a full store before operations are applied, by eviction, or refuses them.
 
-The real fill of a store (the pages that hold data) costs a look at every database, so it is taken only after a process has
-written some bytes: a 64th of the limit, and less when the store is nearly full. Over the limit, records are evicted, little at a
-time so that no write waits long. If none may be evicted, growing operations are refused, and those that delete still pass.
+Measuring a store's *fill* (the size of the pages that hold data) reads every database. So a process measures only after
+writing a 64th of the limit, or less when the store is nearly full. Over the limit, records are evicted in small rounds,
+so that no write waits long. If nothing can be evicted, operations that add data are refused, but deletes still work.
 """
 
 from __future__ import annotations
@@ -30,37 +30,37 @@ if TYPE_CHECKING:
 _HOLD_CALLS: Final = ("batch", "atomic")
 _VALUE, _PAYLOAD = itemgetter(1), itemgetter(2)
 PLAN_HOLDS_MS: Final = 5_000
-"""An eviction that a leader has planned and that did not come back from the log for so long is forgotten."""
+"""A leader forgets a planned eviction that has not been applied within this time."""
 _ROUNDS_MAX: Final = 256
 _ROUND_RECORDS_MAX: Final = 150
-"""Of an eviction within a write: one to two milliseconds' work."""
+"""The most records that one eviction round in a write deletes: one to two milliseconds' work."""
 _EVICTION_BYTES: Final = 2**23
-"""Two evictions of that kind, one after the other, may write so many bytes of pages, by which the file of a large store grows."""
+"""Two consecutive rounds may write this many bytes of pages. The file of a large store grows by as much."""
 _SPREAD: Final = 16
-"""Among free pages for so many values of one size, some lie side by side for one."""
+"""Free pages for this many values of one size are likely to include a contiguous run for one value."""
 _ROUNDS_AHEAD_MAX: Final = 64
-"""Transactions, at most, that make room for a large write."""
+"""The most transactions that may make room for one large write."""
 _RECORD_BYTES_LEAST: Final = 64
 _BESIDES_BYTES: Final = 256
-"""About what one of many new records takes besides its payload: header, key, deadline, and room that stays free in its page."""
+"""The approximate overhead of each record in a bulk write: header, key, deadline, and unused space in its page."""
 _STEP_BYTES: Final = 2**17
-"""Near the limit, the fill is looked at after so many bytes, and evicted is down to so many below the limit."""
+"""Near the limit, the fill is measured after this many bytes, and eviction goes this far below the limit."""
 
 
 COMMIT_FIRST: Final = NoSpace("Room is being made. Nothing was written yet.")
-"""Says that what was evicted has to be committed, and :meth:`Admission.admit` to be called again, before a large write."""
+"""Tells the caller to commit the evictions, and to call :meth:`Admission.admit` again, before a large write."""
 
 
 class Admission:
-    """The soft limit of one store, as one process keeps it.
+    """Enforces the soft limit of one store in one process.
 
     Arguments:
         path: the store's folder, for messages.
-        options: with ``max_bytes``, the limit.
+        options: the store's options; ``max_bytes`` is the limit.
         counters: counts what was evicted and refused.
 
     Attributes:
-        room_bytes: how much this process may write before it looks at the fill again. Each commit lowers it.
+        room_bytes: how much this process may write before it measures the fill again. Each commit lowers it.
     """
 
     def __init__(self, path: str, options: StoreOptions, counters: Counters) -> None:
@@ -78,7 +78,7 @@ class Admission:
         self._counters = counters
 
     def limit_to(self, limit_bytes: int) -> None:
-        """Keep the store below what the disk has room for, and look at the fill with the next write.
+        """Set the limit to what the disk has room for, and measure the fill on the next write.
 
         Arguments:
             limit_bytes: the new limit; ``max_bytes`` is never exceeded.
@@ -109,11 +109,11 @@ class Admission:
             None, or the error for each growing operation: there is no room, and nothing may be evicted. Or :data:`COMMIT_FIRST`.
         """
         context.evictor = self._evictor
-        limit, incoming = self._limit, 0  # another thread may lower the limit meanwhile: that is for the next write
+        limit, incoming = self._limit, 0  # another thread may lower the limit meanwhile; that applies to the next write
         for call in calls:
             incoming += len(call[3][2]) if call[0] == "set" else incoming_bytes(call)
         if incoming < self.room_bytes:
-            return None  # nearly every write ends here; needs_plan() asks the same
+            return None  # nearly every write returns here; needs_plan() has the same check
         incoming = max(incoming, context.store.page_bytes)
         used = self._measure_fill(context, incoming)
         if limit >> 6 <= incoming < limit:
@@ -125,16 +125,16 @@ class Admission:
         if not self._is_full or not any(map(grows, calls)):
             return None
         has_more = False
-        if incoming < limit:  # what can never fit must not push anything out
+        if incoming < limit:  # do not evict for a write that can never fit
             used, has_more = self._evict(context, used, incoming, limit)
         return self._judge(context, used, incoming, limit, has_more)
 
     def settle_culls(self, context: WriteContext, calls: Sequence[Call]) -> Sequence[Call]:
-        """Decide what is culled before writes, for the leader of a log: an ``evict`` takes the place of each ``cull``.
+        """Replace each ``cull`` with an ``evict`` of specific keys. A leader calls this before it logs the operations.
 
         Arguments:
             context: a transaction that sees the store before the operations.
-            calls: the operations. Those that :func:`culls` is not true for stay as they are.
+            calls: the operations. Those for which :func:`culls` is false are not changed.
         """
         ahead = Ahead()
         return [self._settled(context, call, ahead) for call in calls]
@@ -153,24 +153,24 @@ class Admission:
         return (*call[:-1], [self._settled(context, each, ahead) for each in inner])
 
     def needs_plan(self, calls: Sequence[Call]) -> bool:
-        """Return whether :meth:`plan` has to look at the store. Nearly always it need not."""
+        """Return whether :meth:`plan` has to read the store, which is rare."""
         return sum(map(incoming_bytes, calls)) >= self.room_bytes
 
     def plan(
         self, context: WriteContext, calls: Sequence[Call], generator: Random, refuse_bytes: int
     ) -> tuple[list[Address], NoSpace | None]:
-        """Return what :meth:`admit` would do, by a transaction that only reads: for the leader of a log, who has it logged.
+        """Return what :meth:`admit` would do, using only a read transaction. The leader logs the result.
 
-        How much an eviction frees is estimated from the records' sizes. What was planned counts as done for
-        :data:`PLAN_HOLDS_MS` by the log clock, since it takes its time until the log has brought it here, if it ever does.
+        How much an eviction frees is estimated from the records' sizes. A planned eviction counts as done for
+        :data:`PLAN_HOLDS_MS` by the log clock, because its entry takes time to be applied, and may be lost.
 
         Arguments:
             context: a transaction that sees what was applied so far, at the log time of the operations.
             calls: the operations.
-            generator: draws the samples.
+            generator: the random generator for eviction samples.
             refuse_bytes: the fill above which operations are refused; not below the limit.
         Returns:
-            The addresses for an ``evict`` before the operations, and as :meth:`admit`.
+            The addresses to ``evict`` before the operations, and the result of :meth:`admit`.
         """
         incoming = max(sum(map(incoming_bytes, calls)), context.store.page_bytes)
         used = self._measure_fill(context, incoming)
@@ -179,7 +179,7 @@ class Admission:
         now_ms = context.log_time_ms
         if not self._planned_ms <= now_ms < self._planned_ms + PLAN_HOLDS_MS:
             self._planned = {}
-        # Those that have gone, or gone and come again, are in the fill already.
+        # The fill already reflects records that were deleted or rewritten since.
         self._planned = {
             address: size for address, size in self._planned.items() if self._is_on_its_way(context, address)
         }
@@ -193,15 +193,15 @@ class Admission:
         return list(chosen), self._judge(context, used - sum(chosen.values()), incoming, refuse_bytes, has_more)
 
     def _is_on_its_way(self, context: WriteContext, address: Address) -> bool:
-        """Return whether what was planned to be evicted is still the record that it was."""
+        """Return whether a record that was planned for eviction is still there, unchanged."""
         stored = context.txn.get(address[1], None, context.databases[address[0]])
         return stored is not None and unpack_header(stored)[3] <= self._planned_revision
 
     def _measure_fill(self, context: WriteContext, incoming: int) -> int:
-        """The fill of the store in bytes; notes whether it leaves too little room."""
+        """Return the store's fill in bytes, and note whether it leaves too little room."""
         used = context.store.used_bytes(context.txn, has_written=context.changed)
         self._watch_file(context.store.file_bytes)
-        # Others write, too: by a quarter of the room that is left, this process looks again.
+        # Other processes write too, so measure again after a quarter of the remaining room.
         self._step_bytes = min(max((self._goal - used) >> 2, _STEP_BYTES), self._limit >> 6)
         self._note_fill(used + incoming)
         context.store.usage.begin(used, context.log_time_ms)
@@ -212,10 +212,10 @@ class Admission:
         self.room_bytes = 0 if self._is_full else self._step_bytes
 
     def _watch_file(self, file_bytes: int) -> None:
-        """Keep less data while the file grows beyond the limit.
+        """Lower the target fill while the file grows beyond the limit.
 
-        A large value needs pages that lie side by side. Where sizes differ, free pages are scattered, and LMDB lengthens the file
-        instead. With more of them free, some do lie side by side.
+        A large value needs contiguous pages. With mixed sizes, free pages are scattered, so LMDB extends the file
+        instead. More free pages make a contiguous run more likely.
         """
         grown, self._file_bytes = file_bytes - (self._file_bytes or file_bytes), file_bytes
         spare = self._limit - self._goal
@@ -227,8 +227,8 @@ class Admission:
     def _disk_refuses(self, used: int, incoming: int) -> NoSpace | None:
         """Return the error for a large write that could fill a small disk, None if there is room.
 
-        It needs pages that lie side by side. Where the file has not many free ones, it gets them at its end. The last part of the
-        disk has to stay free for deletes and for smaller writes: the file never gives it back.
+        The write needs contiguous pages. If the file has few free ones, LMDB extends it. The rest of the disk must stay
+        free for deletes and smaller writes, because the file never shrinks.
         """
         if self._limit == self._max_bytes or used + min(_SPREAD * incoming, used) < self._file_bytes:
             return None
@@ -242,7 +242,7 @@ class Admission:
         )
 
     def _judge(self, context: WriteContext, used: int, incoming: int, limit: int, has_more: bool) -> NoSpace | None:
-        """The answer to growing operations, after what was evicted; if there is more of that, the next write goes on with it."""
+        """Admit or refuse growing operations after an eviction. If there is more to evict, the next write continues."""
         self._note_fill(used + incoming)
         if used + incoming <= limit + (limit >> 5 if has_more else 0):
             return None
@@ -263,7 +263,7 @@ class Admission:
     def _choose(
         self, context: WriteContext, used: int, incoming: int, generator: Random
     ) -> tuple[dict[Address, int], bool]:
-        """Choose what to evict, in rounds as :meth:`_evict` does them; and whether there is more."""
+        """Choose what to evict, in the same rounds as :meth:`_evict`. Also return whether there is more to evict."""
         tolerance = self._limit >> 5
         target = self._goal - min(tolerance, _STEP_BYTES)
         chosen: dict[Address, int] = {}
@@ -279,12 +279,14 @@ class Admission:
         return chosen, True
 
     def _evict_ahead(self, context: WriteContext, calls: Sequence[Call], used: int, incoming: int) -> bool:
-        """Make room for a large write in transactions before it. Return False if there is enough, or nothing to evict.
+        """Evict in separate transactions before a large write.
 
-        LMDB uses no page again in the transaction that frees it, nor in the next. So a large write needs other pages for all that
-        it adds and changes, and the file would grow by them.
+        Return False if there is enough room, or nothing to evict.
+
+        LMDB cannot reuse a page in the transaction that frees it, or in the next. So a large write needs other pages
+        for all that it adds and changes, and the file would grow by them.
         """
-        # A record lies in one page, and its deadline in another that it shares with many.
+        # Each record touches one page, and its deadline entry another page that it shares with many.
         changed = sum(map(written_keys, calls)) * context.store.page_bytes * 3 // 2
         target = max(
             _fill_before(self._limit + self._limit // 7 - incoming * 3 // 2, changed), (self._limit - incoming) // 4
@@ -297,17 +299,18 @@ class Admission:
                 context.touched += len(chosen)
                 self._rounds_ahead += 1
                 return True
-        # One commit more, and the pages that the last write has freed may be used, too.
+        # After one more commit, the pages that the last write has freed can be reused too.
         self._has_aged, self._rounds_ahead = not self._has_aged, 0
         return self._has_aged
 
     def _evict(self, context: WriteContext, used: int, incoming: int, limit: int) -> tuple[int, bool]:
-        """Evict in short rounds until the store is at most a little too full. The next writes go on with it.
+        """Evict in short rounds until the store is at most slightly over its limit. Later writes evict the rest.
 
         Returns:
-            The fill after it, and whether there is more to evict.
+            The fill afterwards, and whether there is more to evict.
         """
-        # Each round writes pages, too: where the goal was lowered, many in one transaction would lengthen the file further.
+        # Each round writes pages too. If the goal was lowered, many rounds in one transaction would extend the file
+        # further.
         target, enough = self._goal - min(limit >> 5, _STEP_BYTES), limit + (limit >> 5)
         records_max, self._round_records = self._round_records, min(self._round_records + 1, _ROUND_RECORDS_MAX)
         for _ in range(_ROUNDS_MAX):
@@ -316,7 +319,7 @@ class Admission:
                 return used, False
             self._counters.evicted += int(apply(context, ("evict", list(chosen))))
             context.touched += len(chosen)
-            used -= sum(chosen.values())  # about; the next look is exact
+            used -= sum(chosen.values())  # an estimate; the next measurement is exact
             if used + incoming > enough:
                 used = context.store.used_bytes(context.txn)
             if used + incoming <= enough:
@@ -325,17 +328,17 @@ class Admission:
 
 
 def _fill_before(room: int, changed: int) -> int:
-    """How full a store may be before a write that changes so many pages at random, if their copies have to fit into a room."""
+    """Return the highest fill at which the copies of ``changed`` randomly chosen pages still fit into ``room``."""
     low, high = 0, max(room, 1)
     while high - low > _STEP_BYTES:
         middle = (low + high) // 2
-        copies = middle * (1 - exp(-changed / middle))  # some records lie in the same page
+        copies = middle * (1 - exp(-changed / middle))  # some records share a page
         low, high = (low, middle) if middle + copies > room else (middle, high)
     return low
 
 
 def culls(call: Call) -> bool:
-    """Return whether an operation is a write that culls, or has one inside of it."""
+    """Return whether an operation is, or contains, a write that culls."""
     name = call[0]
     if name == "once":
         return culls(unwrap_once(call))
@@ -354,7 +357,7 @@ def grows(call: Call) -> bool:
 
 
 def incoming_bytes(call: Call) -> int:
-    """About how many bytes an operation will add."""
+    """Estimate the bytes that an operation will add."""
     name = call[0]
     if name in ("set", "append", "cas"):
         return 0 if call[3] is None else len(call[3][2])

@@ -1,12 +1,13 @@
 """Chooses the records to evict when a store is full. ``capacity.py`` decides when, and evicts them, before ``apply``.
 
-Expired records go first. The others fall into three tiers: idle, newly written, and recently read. A hand walks through the
-records in key order and takes the idle ones of the lowest worth: rarely used, not for a long time, and large. The threshold
-comes from a sample of the whole store. A higher tier loses records only after a search in many places has found too few of a
-lower one. So a recently read record stays while unread ones are plentiful, whatever the sizes and the key order. Records that
-are not evictable and leases (:attr:`Flag.LEASE`) are never taken.
+Expired records go first. The others fall into three tiers: idle, newly written, and recently read. A clock hand walks
+through the records in key order and takes the idle ones of the lowest worth: those that are large and were used rarely
+and long ago. The threshold comes from a sample of the whole store. A higher tier loses records only after a search in
+many places has found too few of a lower one. So a recently read record stays while unread ones are plentiful, whatever
+the sizes and the key order. Records that are not evictable and leases (:attr:`Flag.LEASE`) are never taken.
 
-The choice is handed to the ``evict`` operation as a list of keys. ``MAX_ENTRIES`` is kept here, too: :meth:`Evictor.cull`.
+The choice is handed to the ``evict`` operation as a list of keys. ``MAX_ENTRIES`` is enforced here too: see
+:meth:`Evictor.cull`.
 """
 
 from __future__ import annotations
@@ -38,9 +39,9 @@ _RECENT_TICKS: Final = HALF_LIFE
 ROUND_ADDRESSES_MAX: Final = 250
 _EXPIRED_MAX: Final = 250
 _BARREN_MAX: Final = 128
-"""A stretch ends after this many consecutive records that stay. The hand then jumps."""
+"""A stretch ends after this many consecutive records that are not chosen. The hand then jumps."""
 _STRETCH_ROWS_MAX: Final = 1536
-"""A longer stretch ends the round: sparse victims rewrite many pages, by which the file would grow."""
+"""A longer stretch ends the round: sparse victims rewrite many pages, which would make the file grow."""
 _STRETCHES: Final = {_IDLE: 6, _NEW: 6, _READ: 36}
 """How many more stretches a round searches before it settles for the records of a tier that it has passed."""
 _SHORT_STRETCHES: Final = {_IDLE: 3, _NEW: 0, _READ: 0}
@@ -49,9 +50,9 @@ _SHORT_ROUNDS: Final = 32
 _PLACES_KEPT: Final = 16
 _WORTHS_KEPT: Final = 512
 _REFRESH_ROUNDS: Final = 8
-"""After so many rounds, what is known of the whole store is looked at anew."""
+"""The statistics of the whole store are refreshed after this many rounds."""
 _SCALE: Final = 256
-"""Makes whole numbers of logarithms."""
+"""Scales logarithms to integers."""
 _READ_BONUS: Final = 2 * _SCALE
 """A read mark makes a record worth four times as much."""
 _FEW: Final = 8
@@ -62,7 +63,7 @@ _STAYS = int(Flag.LEASE)
 _PAGED = int(Flag.PAGED)
 _MOVABLE = _GOES | _STAYS
 HOST_RANDOM: Final = cast(random.Random, random)
-"""The module's own generator, for those who need not be repeatable."""
+"""The ``random`` module's generator, for callers that need no reproducible results."""
 
 
 class Ahead:
@@ -91,7 +92,7 @@ class Ahead:
 
 
 class Evictor:
-    """Chooses the records to evict from one store, and remembers where its hand stands."""
+    """Chooses the records to evict from one store, and remembers the position of its clock hand."""
 
     def __init__(self) -> None:
         self._database = 0
@@ -116,11 +117,11 @@ class Evictor:
         Arguments:
             context: the write transaction; it is only read.
             bytes_to_free: how much to free; the list is bounded, so one round may choose less.
-            generator: draws the samples.
-            besides: chosen before, and still there: not chosen again.
+            generator: the random generator for samples.
+            besides: records that were chosen earlier and are not deleted yet; they are skipped.
             records_max: how many records at most.
         Returns:
-            Addresses ``(database, key)``, with the bytes of pages that each takes, about; empty if there is nothing to evict.
+            Addresses ``(database, key)``, with the approximate page space of each; empty if there is nothing to evict.
         """
         chosen: dict[Address, int] = {}
         freed = 0
@@ -144,14 +145,14 @@ class Evictor:
         frequency: int,
         ahead: Ahead | None = None,
     ) -> list[Address]:
-        """Choose what a write of keys deletes first, so that a database has at most so many evictable records.
+        """Choose the records to delete before a write, so that a database keeps at most ``records_max`` evictable ones.
 
-        They are counted without a look at them. Only if they are too many, all are looked at.
+        Counting the records does not read them. They are all read only if there are too many.
 
         Arguments:
             context: the transaction; it is only read.
             database, keys, records_max, frequency: as for the operation ``cull``.
-            ahead: what earlier writes will have changed that the transaction does not see yet.
+            ahead: the effects of earlier writes that the transaction does not see yet.
         """
         added, gone = (ahead.added.setdefault(database, {}), ahead.gone) if ahead is not None else ({}, set())
         txn, handle = context.txn, context.databases[database]
@@ -173,7 +174,7 @@ class Evictor:
         return chosen
 
     def _ranked(self, context: WriteContext, database: int) -> list[bytes]:
-        """Keys of all evictable records of a database: expired ones first, then by what they are worth."""
+        """Return the keys of a database's evictable records: expired ones first, then by ascending worth."""
         self._read_revisions(context, context.txn.stat(context.databases[database])["entries"])
         rows = []
         weigh = self._weigher(context, database)
@@ -219,10 +220,10 @@ class Evictor:
     def _stretch(
         self, context: WriteContext, passed: dict[Address, Worth]
     ) -> Generator[tuple[Address, int], None, bool]:
-        """Move the hand on, yield the records below the threshold, and note all in ``passed``.
+        """Advance the hand, yield the records below the threshold, and note all visited records in ``passed``.
 
         Returns:
-            True if the stretch has become barren, False if it is too long or the database ends.
+            True if the stretch stopped finding victims; False if it is too long or the database ends.
         """
         if self._database not in self._numbers:
             self._database, self._key = self._numbers[0], b""
@@ -293,7 +294,7 @@ class Evictor:
                 rarity -= _READ_BONUS
                 if score >= -_RECENT_TICKS:
                     tier = _READ
-            if key.startswith(TAG_PREFIX):  # it should last as long as its value: not shorter, and not much longer
+            if key.startswith(TAG_PREFIX):  # a tag record should last as long as its value, and not much longer
                 weight = value_bytes_of(record)
                 span = int(_SCALE * log2(footprint(weight))) if weight > large else _SPANS[weight]
                 return tier, -rarity - span, revision - latest, size_bytes
@@ -319,7 +320,7 @@ _SPANS: Final = tuple(int(_SCALE * log2(size_bytes or 1)) for size_bytes in rang
 
 
 def _quantile(worths: Collection[Worth]) -> Worth:
-    """Return the threshold for a sample of idle records: above the least valuable half of its bytes.
+    """Return the threshold for a sample of idle records: the least valuable half of the bytes falls below it.
 
     A quarter is enough if a few large records make it up. Choosing more strictly among small ones would rewrite more pages.
     """
@@ -330,13 +331,13 @@ def _quantile(worths: Collection[Worth]) -> Worth:
 
 
 def has_evictable(context: WriteContext, database: int) -> bool:
-    """Return whether a database has more records than those that must stay, leases left aside."""
+    """Return whether a database has any evictable records. Leases get no special treatment here."""
     entries: int = context.txn.stat(context.store.databases[database])["entries"]
     return entries > context.store.kept_records(context.txn, database)
 
 
 def _expired(context: WriteContext, generator: random.Random) -> Iterator[tuple[Address, int]]:
-    """Evictable records whose deadline is over, and which no sweep has deleted yet."""
+    """Yield the evictable records that have expired but were not swept yet."""
     due = due_entries(context, bucket_of(max(context.log_time_ms, 1)))
     for _, bucket, database, key in islice(due, _EXPIRED_MAX):
         record = context.txn.get(key, None, context.store.databases[database])
@@ -349,7 +350,7 @@ def _expired(context: WriteContext, generator: random.Random) -> Iterator[tuple[
 
 
 def _scan(context: WriteContext, generator: random.Random) -> Iterator[tuple[Address, int]]:
-    """Evictable records in order, from databases that have some: slow, and sure to find them among many others."""
+    """Yield evictable records in key order. Slow, but finds them even among many non-evictable records."""
     for number, handle in context.store.databases.items():
         if has_evictable(context, number):
             for key, record in context.txn.cursor(db=handle):
@@ -359,10 +360,10 @@ def _scan(context: WriteContext, generator: random.Random) -> Iterator[tuple[Add
 
 
 def _seek_at_random(cursor: Any, generator: random.Random) -> bool:
-    """Stand somewhere, so that keys which begin alike and lie close together have their chance, too.
+    """Move the cursor to a random key, in a way that also reaches keys inside clusters with a common prefix.
 
-    A key drawn between the first and the last one mostly lands at the beginning of some large group of similar keys. So the
-    draw is repeated some times within what lies before or behind it, each as likely.
+    A random key between the first and the last one mostly lands at the start of a large group of similar keys. So the
+    draw is repeated a few times, within the range before or after it, with equal probability.
     """
     if not cursor.first():
         return False
@@ -382,7 +383,7 @@ def _seek_at_random(cursor: Any, generator: random.Random) -> bool:
 
 
 def _key_between(low: bytes, high: bytes, generator: random.Random) -> bytes:
-    """A key between two keys: their common beginning, and eight bytes between what follows."""
+    """Return a random key between two keys: their common prefix, followed by eight bytes between their remainders."""
     common = 0
     while common < len(low) and common < len(high) and low[common] == high[common]:
         common += 1

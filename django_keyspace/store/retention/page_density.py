@@ -1,4 +1,4 @@
-"""Fill the pages of a store again after an eviction."""
+"""Refills the pages of a store after an eviction."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ if TYPE_CHECKING:
     from django_keyspace.store.write_transaction import WriteContext
 
 _NEIGHBOURS_MAX: Final = 16
-"""Evicted records with more than so many others between them are no neighbours."""
+"""Evicted records with more than this many others between them do not count as neighbours."""
 
 
 def close_ranks(context: WriteContext, database: int, keys: Sequence[bytes]) -> None:
-    """Put the records again that lay between evicted ones. LMDB merges pages only when they are nearly empty; records that are
-    put in order fill theirs. The content stays as it is.
+    """Rewrite the records between evicted ones, to pack them into fewer pages.
+
+    LMDB merges pages only when they are nearly empty, but records that are written in order fill their pages. The
+    content does not change.
     """
     txn, handle, large = context.txn, context.databases[database], context.store.page_bytes >> 1
     rows: list[tuple[bytes, bytes]] = []
@@ -30,7 +32,7 @@ def close_ranks(context: WriteContext, database: int, keys: Sequence[bytes]) -> 
                 place += 1
             if place > last or len(between) == _NEIGHBOURS_MAX:
                 break
-            if len(row[1]) < large:  # others have pages of their own
+            if len(row[1]) < large:  # larger records have pages of their own
                 between.append(row)
     delete = txn.delete
     for key, _ in rows:
