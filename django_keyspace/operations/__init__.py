@@ -581,12 +581,12 @@ def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = 
         raise InvalidArgument("Argument 'answer' can be set only by the node itself. Nothing was changed.")
 
 
-def _check_once(call: Call) -> None:
+def _check_once(call: Sequence[Any]) -> None:
     if call[0] not in CHANGES or call[0] == "once":
         raise InvalidArgument(f"Operation {call[0]} cannot be sent in a session, because it is safe to repeat.")
 
 
-def _check_at(call: Call) -> None:
+def _check_at(call: Sequence[Any]) -> None:
     for name in [inner[0] for inner in call[1]] if call[0] == "batch" else [call[0]]:
         if name in CHANGES or name in _ALONE or name in CONTROLS:
             raise InvalidArgument(
