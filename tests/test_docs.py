@@ -32,6 +32,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django.test import modify_settings, override_settings
 
 from django_keyspace import exceptions, operations
+from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.collections.methods import CollectionMethods
 from django_keyspace.backend.fallbacks import MISS_ANSWERS
@@ -398,6 +399,7 @@ def test_options_of_the_store_are_marked() -> None:
         assert cells[1] == expected[is_taken, is_taken_by_a_folder], name
 
 
+@pytest.mark.skipif(IS_WINDOWS, reason="Unix sockets are not available on Windows")
 def test_locations_of_the_page_are_legal() -> None:
     rows = table_rows(read("docs/settings.md"), "Form")
     assert len(rows) >= 3
@@ -475,7 +477,9 @@ def test_nodes_take_the_flags_of_the_container_example(tmp_path: Path) -> None:
     assert (config.port, config.data, config.secret) == (7080, "/data", secret.read_bytes())
 
 
-@pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl makes the certificates of the page")
+@pytest.mark.skipif(
+    not (shutil.which("sh") and shutil.which("openssl")), reason="openssl makes the certificates of the page"
+)
 @pytest.mark.exhaustive
 def test_nodes_and_clients_take_the_certificates_of_the_page(tmp_path: Path) -> None:
     (commands,) = (block.text for block in blocks(read("docs/node.md")) if "openssl req" in block.text)
@@ -554,7 +558,7 @@ def test_the_index_leads_to_every_page() -> None:
         start = design if page.parent == design.parent and page != design else index
         if page == index:
             start = ROOT / "README.md"
-        name = str(page.relative_to(start.parent))
+        name = page.relative_to(start.parent).as_posix()
         rows = [line for line in start.read_text(encoding="utf-8").splitlines() if line.startswith("| [")]
         assert any(f"({name})" in row for row in rows), f"{start.relative_to(ROOT)} has no row for {name}"
 
@@ -566,7 +570,7 @@ INTERNALS = sorted((ROOT / "docs" / "internals").glob("*.md"))
 
 def test_the_map_has_every_folder() -> None:
     package = ROOT / "django_keyspace"
-    folders = {f"{path.parent.relative_to(package)}/" for path in package.rglob("__init__.py")} - {
+    folders = {f"{path.parent.relative_to(package).as_posix()}/" for path in package.rglob("__init__.py")} - {
         "./",
         "backend/models/",
     }

@@ -9,6 +9,7 @@ The pytest plugin loads this module in every project. So it imports Django and t
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import os
 import shutil
@@ -94,6 +95,7 @@ class Sandbox:
 
     def redirect(self, config: Config) -> Config:
         """Return a configuration with a temporary store in place of the site's. Other locations are kept."""
+        _close_stores_after_overrides()
         site = self.read_settings()
         alias = next((site[address] for address in addresses(config.location) if address in site), None)
         if alias is not None and _database_in(config.location) in site:
@@ -112,6 +114,26 @@ class Sandbox:
         name = zlib.crc32(repr((alias, replace(store, lock_wait_ms=0))).encode())
         self._made.add(location := str(self.root / f"{name:08x}"))
         return replace(config, location=location, is_remote=False, store=store, secret=None)
+
+
+@functools.cache
+def _close_stores_after_overrides() -> None:
+    """Let a test delete a folder that it has named in ``override_settings``. Windows does not delete open files."""
+    from django_keyspace._platform import REPLACES_OPEN_FILES
+
+    if not REPLACES_OPEN_FILES:
+        from django.core.signals import setting_changed
+
+        setting_changed.connect(_close_other_stores)
+
+
+def _close_other_stores(*, setting: str, enter: bool = False, **kwargs: object) -> None:
+    from django_keyspace.store import registry
+
+    if setting == "CACHES" and not enter and sandboxes:
+        for path, store in list(registry._stores.items()):
+            if not any(sandbox.owns(path) for sandbox in sandboxes):
+                store.shutdown()  # its next use opens it again
 
 
 def site_settings() -> Any:

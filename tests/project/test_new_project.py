@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from django_keyspace._platform.features import HAS_LOCAL_READS
 from django_keyspace.testing import running_node
 from django_keyspace.testing.cluster import ask_node
 from tests.certificates import Certificates
@@ -163,7 +164,7 @@ def test_a_node_with_a_secret_tls_and_a_replica_is_left_alone(tmp_path: Path, se
     certificates = Certificates(tmp_path)
     with running_node(secret=SECRET, **certificates.node_options()) as node:
         site = Site(tmp_path / "site", has_model=True)
-        options = {"TLS": {"ca": certificates.ca}, "replica": str(node.data)}
+        options = {"TLS": {"ca": certificates.ca}, "replica": HAS_LOCAL_READS and str(node.data)}
         if secret_from == "options":
             options["SECRET"] = SECRET
         elif secret_from == "variable":
