@@ -500,6 +500,7 @@ def test_files_of_a_store_are_documented(store_folder: Path) -> None:
     assert names and names <= {codes(cells[0])[0] for cells in table_rows(read("docs/files.md"), "File")}
 
 
+@pytest.mark.skipif(IS_WINDOWS, reason="LMDB's tool cannot open a store that is in use")
 def test_a_copy_as_the_page_makes_it_opens_as_after_another_boot(store_folder: Path, tmp_path: Path) -> None:
     """docs/files.md, "While it runs": lmdb's tool and the state file."""
     copy = tmp_path / "copy"

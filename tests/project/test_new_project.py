@@ -159,12 +159,13 @@ def test_a_setting_gives_tests_the_configured_stores(tmp_path: Path) -> None:
 
 
 @exhaustive
+@pytest.mark.skipif(not HAS_LOCAL_READS, reason="local reads are not available on Windows")
 @pytest.mark.parametrize("secret_from", ["options", "variable", "file"])
 def test_a_node_with_a_secret_tls_and_a_replica_is_left_alone(tmp_path: Path, secret_from: str) -> None:
     certificates = Certificates(tmp_path)
     with running_node(secret=SECRET, **certificates.node_options()) as node:
         site = Site(tmp_path / "site", has_model=True)
-        options = {"TLS": {"ca": certificates.ca}, "replica": HAS_LOCAL_READS and str(node.data)}
+        options = {"TLS": {"ca": certificates.ca}, "replica": str(node.data)}
         if secret_from == "options":
             options["SECRET"] = SECRET
         elif secret_from == "variable":
