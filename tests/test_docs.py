@@ -206,6 +206,10 @@ def test_every_method_is_documented_with_its_arguments() -> None:
     for cells in method_rows():
         name, arguments = re.fullmatch(r"(\w+)\((.*)\)", codes(cells[0])[0]).groups()  # type: ignore[union-attr]
         documented[name] = arguments
+    other_names = read("docs/cache.md").partition("## Other names\n")[2].partition("\n## ")[0]
+    for name, original in re.findall(r"`(\w+)` is `(\w+)`", other_names):
+        assert (methods[name], methods[f"a{name}"]) == (methods[original], methods[f"a{original}"]), name
+        documented[name] = documented[original]
     has_twin = {name for name in methods if f"a{name}" in methods}
     assert set(documented) == set(methods) - {f"a{name}" for name in has_twin} - BASE_METHODS
     for name, arguments in documented.items():
