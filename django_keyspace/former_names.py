@@ -296,9 +296,10 @@ _ROOT: Final = f"{__package__}."
 
 
 class FormerNames:
-    """Stands last on ``sys.meta_path``, so that it is only asked for what is not there.
+    """The last finder on ``sys.meta_path``, so it is only asked for modules that do not exist.
 
-    It has the methods of a finder and a loader without their base classes, whose import takes a tenth of this package's.
+    It has the methods of a finder and a loader without their base classes, which would add a tenth to this package's
+    import time.
     """
 
     def find_spec(

@@ -31,7 +31,7 @@ class AliasState:
 
     Attributes:
         config: the alias's checked settings.
-        engine: carries operations out.
+        engine: runs the operations.
         codec: encodes and decodes values.
         counters: hits and misses of this process.
         outages: counts the errors that became misses.
@@ -40,10 +40,10 @@ class AliasState:
         invalidations: with ``on_error="miss"``, the same object. It then also remembers the keys of failed writes.
         last_status: status of the last call, per thread and task.
         last_read: where the last read with a level was answered, per thread and task.
-        safe_engine: the same with safe reads, whatever the option ``consistency`` says.
-        replica: the node of this host beside which it reads: see the option of this name.
+        safe_engine: the engine with safe reads, whatever the option ``consistency`` says.
+        replica: the node on this host whose store the alias reads: see the option of this name.
         revalidate_from_s: when to try conditional reads again, after an older node has refused one.
-        scripts: Lua that ``load_script`` was given, by name.
+        scripts: the Lua sources from ``load_script``, by name.
     """
 
     def __init__(self, config: Config) -> None:
@@ -123,11 +123,12 @@ def get_runtime(location: Any, options: Mapping[str, Any]) -> AliasState:
 
 def runtime_for(config: Config) -> AliasState:
     """Return the shared state of the aliases with a configuration."""
-    # No lock: a signal handler may come here in mid-call. Stores and connections are shared below, whoever makes a runtime.
+    # No lock: a signal handler may reenter this function. A duplicate state is harmless, since stores and connections
+    # are shared anyway.
     return _runtimes.get(config) or _runtimes.setdefault(config, AliasState(config))
 
 
 def forget_runtimes() -> None:
-    """Forget every alias; the next backend object makes its runtime anew. For tests and for changed settings."""
+    """Forget every alias, so that the next backend object creates new state. For tests and for changed settings."""
     _by_identity.clear()
     _runtimes.clear()

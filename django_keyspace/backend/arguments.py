@@ -32,7 +32,7 @@ def checked_float(name: str, number: object) -> float:
 
 
 def parse_glob(pattern: str) -> tuple[str, Callable[[str], bool]]:
-    """Return the literal beginning of a glob pattern, and a test for whole keys."""
+    """Return the literal prefix of a glob pattern, and a test for whole keys."""
     if not isinstance(pattern, str):
         raise InvalidArgument(f"The pattern must be a str such as 'news:*', not {shown(pattern, 80)}.")
     warn_of_redis_syntax(pattern)

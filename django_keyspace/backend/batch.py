@@ -1,8 +1,8 @@
 """Groups of operations: ``with cache.batch() as b`` and ``with cache.atomic() as a``, or ``async with``.
 
-A batch offers the cache's own methods. Calling one does not carry it out: it runs the method's steps up to their operation
-and returns a :class:`Reply`, which gets its result when the block ends and everything is sent together. Methods that need
-several operations one after the other (listings, for example) are refused.
+A batch offers the cache's own methods. Calling one does not send anything: it runs the method's steps up to their
+operation and returns a :class:`Reply`, which gets its result when the block ends and everything is sent together.
+Methods that need several operations one after the other (listings, for example) are refused.
 """
 
 from __future__ import annotations
@@ -98,7 +98,8 @@ class Batch:
             raise AttributeError(f"A batch has no method {name!r}. It has: {', '.join(sorted(METHODS))}.")
         steps = self._steps.get(name)
         if steps is None:
-            # ``pop`` has the steps of ``remove``, and a subclass's plain override those of the method that it overrides.
+            # ``pop`` uses the steps of ``remove``, and a subclass's plain override uses those of the method that it
+            # overrides.
             methods = (vars(cls)[name] for cls in type(self._cache).__mro__ if name in vars(cls))
             candidates = (getattr(self._cache, f"_{method.__name__}", None) for method in methods)
             steps = self._steps[name] = next(candidate for candidate in candidates if isgeneratorfunction(candidate))
@@ -131,7 +132,7 @@ class Batch:
                             "prune is always atomic in a batch. Leave out atomic=False, or call it on the cache."
                         )
                     call = ("prune", database, prefix)
-                case "at", _, _, _, read:  # a batch as a whole is as fresh as its strictest part
+                case "at", _, _, _, read:  # the whole batch uses the strictest level of its parts
                     call, reply._has_level = read, True
             self._calls.append(call)
             self._sent.append(reply)
@@ -167,7 +168,7 @@ class Batch:
 
 
 class Atomic(Batch):
-    """Operations that are done all or not at all, and only if every condition holds.
+    """Operations that are applied all or not at all, and only if every condition holds.
 
     An operation that raises undoes the others, and so does a condition that does not hold: ``ConditionFailed``.
     """

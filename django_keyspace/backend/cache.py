@@ -1,7 +1,8 @@
 """``KeyspaceCache``: Django's cache API, sync and async, over an embedded store or a node.
 
-Methods are written once, as steps (``operations/steps.py``). ``get``, ``set`` and ``incr`` also have fast paths, because a page
-calls them often enough that the generator would show. Other names for a method are in the table at the end of the class.
+Methods are written once, as steps (``operations/steps.py``). ``get``, ``set`` and ``incr`` also have fast paths,
+because a page calls them often enough for the generator's overhead to matter. Other names for a method are in the table
+at the end of the class.
 """
 
 from __future__ import annotations
@@ -112,7 +113,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             self.__class__ = RefusedCache
             return
         self._attach(state)
-        # BaseCache's default of 300 entries is not ours: only what the settings say counts.
+        # Ignore BaseCache's default of 300 entries: only an explicit setting applies.
         self._culls = state.config.max_entries is not None or "MAX_ENTRIES" in params or "max_entries" in params
         self._sets_slowly = self._culls or self._limits_timeouts
 
@@ -251,7 +252,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         return self._value((yield from ops.get(self._database, full)), default, full)
 
     def _conditional_get(self, full: bytes, held: bytes) -> Call | None:
-        """Return the read that a node answers with ``UNCHANGED`` if the held record is still right, or None."""
+        """Return the read that a node answers with ``UNCHANGED`` if the held record is still current, or None."""
         if monotonic() < self._alias_state.revalidate_from_s:
             return None
         if type(held) is not Current:
@@ -261,7 +262,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         return ("get", self._database, full, CHECK_TAGS + held[:FINGERPRINT_BYTES]) if is_safe else None
 
     def _plain_get(self, full: bytes) -> Call:
-        """Return the read to send after a node of an earlier release has refused a fingerprint, and send none for a while."""
+        """Return a plain read after an older node has refused a fingerprint, and pause conditional reads."""
         self._alias_state.revalidate_from_s = monotonic() + _OLD_NODE_RETRY_S
         return "get", self._database, full
 
@@ -314,8 +315,8 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
         Arguments:
             timeout: seconds, a timedelta, or None for no expiry.
-            nx: only if there is none under the key.
-            xx: only if there is one.
+            nx: store only if the key is missing.
+            xx: store only if the key exists.
             tags: what the value depends on: see :meth:`invalidate_tags`.
         Returns:
             True if it was stored.
@@ -477,7 +478,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         except KeyspaceError as error:
             call = ("incr", self._database, full, delta, default, expire, flags)
             try:
-                # The planner finds out whether the record is an unreadable one.
+                # The planner checks whether the record is unreadable.
                 answer: int = self._execute(call) if isinstance(error, NotANumber) else self._failed(call, error)
                 return answer
             except MissingKey as missing:
@@ -503,7 +504,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         """Delete the database's evictable records: those that caches have written, of all prefixes and versions.
 
         Arguments:
-            everything: also those that are not evictable.
+            everything: also delete the records that are not evictable.
         Returns:
             The number of records deleted.
         """
@@ -816,7 +817,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     def _rows(
         self, prefix: str, start_key: str, count: int, skip: bool, forward: bool, with_values: bool, version: Any
     ) -> Steps[list[Any]]:
-        """The stored keys of a listing, or its ``(key, record)``."""
+        """Return the stored keys of a listing, or its ``(key, record)`` pairs."""
         checked_integer("count", count, 0, then=". Use 0 for no limit.")
         full, start = self._prefix_key(prefix, version), self._start_key(start_key, version)
         scan = RangeScan(
@@ -844,8 +845,8 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         Arguments:
             start_key: a whole key to start at, inclusive; it need not exist.
             count: the most keys to return; 0 for all.
-            skip: leave out the first one: with ``start_key`` the last key of a page, this is the next page.
-            forward: False lists downwards, from the end of the prefix or from ``start_key``.
+            skip: leave out the first key. With the last key of a page as ``start_key``, this returns the next page.
+            forward: False lists in descending order, from the end of the prefix or from ``start_key``.
         """
         keys = yield from self._rows(prefix, start_key, count, skip, forward, False, version)
         return list(map(self._key_reverser(version), keys))
@@ -893,10 +894,12 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     count, acount = twins(_count)
 
     def iter_keys(self, pattern: str = "*", version: Any = None, *, itersize: int | None = None) -> Iterator[str]:
-        """Yield the keys that match a glob pattern, in byte order, page by page; ``news:*`` looks at ``news:`` keys only.
+        """Yield the keys that match a glob pattern, in byte order, page by page.
 
-        Keys that come or go meanwhile may or may not be seen. No transaction is held while the caller works. ``itersize`` has no
-        effect: pages have a fixed size.
+        ``news:*`` reads only keys with the prefix ``news:``.
+
+        Keys that are added or deleted meanwhile may or may not be seen. No transaction is held while the caller works.
+        ``itersize`` has no effect: pages have a fixed size.
         """
         prefix, matches = parse_glob(pattern)
         scan, reverse = RangeScan(self._database, self._prefix_key(prefix, version)), self._key_reverser(version)
@@ -957,12 +960,13 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         """Return the keys in which a regular expression matches, in byte order.
 
         Arguments:
-            pattern: RE2's syntax, which matches in linear time; case counts. It may be found anywhere in a key: ``^`` and ``$``
-                stand for its ends. If the pattern begins with ``^`` and a literal, only keys that begin so are looked at.
+            pattern: in RE2's syntax, which matches in linear time. It is case-sensitive and may match anywhere in a
+                key; ``^`` and ``$`` anchor it. If it begins with ``^`` and a literal, only keys with that prefix are
+                read.
             max_keys: the most keys to return; None for all.
         Raises:
-            InvalidArgument: the pattern is not legal, or would grow too large.
-            NotSupported: the extra ``search`` is not installed where the store is.
+            InvalidArgument: the pattern is invalid, or compiles to too many instructions.
+            NotSupported: the extra ``search`` is not installed on the store's host.
         """
         prefix = self._prefix_key("", version)
         keys = yield from searches.match_regex(
@@ -978,10 +982,10 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         """Return the keys within an edit distance of ``origin``, the nearest first, then in byte order.
 
         Arguments:
-            distance: how many insertions, deletions and substitutions of a character there may be; None: one.
+            distance: how many insertions, deletions and substitutions of a character there may be; None means 1.
             max_keys: the most keys to return; None for all.
         Raises:
-            NotSupported: the extra ``search`` is not installed where the store is.
+            NotSupported: the extra ``search`` is not installed on the store's host.
         """
         prefix, word = self._prefix_key("", version), search_word("origin", origin)
         edits = _DISTANCE_DEFAULT
@@ -1007,7 +1011,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
                 except KeyspaceError as error:
                     call = steps.throw(error)
                     continue
-                if age_ms is None:  # an outage was turned into a miss, and noted as such; or this is a part of a batch
+                if age_ms is None:  # an outage was already recorded as a miss, or this call is part of a batch
                     state.last_read.set(None)
                 else:
                     state.last_read.set((node, index, age_ms))
@@ -1100,7 +1104,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         *,
         time_ms: int | None = None,
     ) -> Steps[Any]:
-        """Run a Lua function beside the data; what it writes through ``db`` is stored all or not at all.
+        """Run a Lua function on the store's host. Its writes through ``db`` are stored all or not at all.
 
         Arguments:
             function: its name, in the scripts that are loaded or in the library.
@@ -1126,7 +1130,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         """Make the functions of a Lua source known to :meth:`script`, for this alias in this process.
 
         Arguments:
-            source: Lua code. It runs once, without effect on the data, to find errors.
+            source: Lua code. It is run once to check for errors, without changing any data.
             name: its name in error messages. A source of the same name is replaced.
         Returns:
             The names of the functions that it defines.
@@ -1135,7 +1139,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         """
         if not isinstance(source, str) or not isinstance(name, str):
             raise InvalidArgument("A script's source and name must be str. Nothing was changed.")
-        # By itself first: its own functions are wanted, not those of the others.
+        # Load it alone first, to list only its own functions.
         names = script_result((yield self._script_call("", None, [(name, source)], None, None)))
         self._alias_state.scripts = {**self._alias_state.scripts, name: source}
         return list(names)
@@ -1174,7 +1178,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
         Arguments:
             name: the name that all users of the lock share.
-            timeout: seconds until the lease ends by itself.
+            timeout: seconds until the lease expires.
             wait: seconds to wait for the lock.
             version: as for keys.
             blocking: False does not wait.
@@ -1216,7 +1220,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
                 computation keeps the result from being stored.
             stale_timeout: seconds to keep a value beyond ``timeout``. Meanwhile one caller computes the new value and the
                 others get the old one. All callers of a key must pass the same number. Implies ``lock``.
-            tags: what the value depends on, besides the tags that turn up while it is computed.
+            tags: what the value depends on, besides the tags that are collected while it is computed.
         Raises:
             Whatever ``default`` raises; the next caller tries again.
         """
@@ -1273,7 +1277,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         return await self._areread(key, default, version)
 
     def _get_uncounted(self, key: Any, default: Any, version: Any) -> Steps[Any]:
-        """The second read of ``get_or_set``, which has counted as a miss already."""
+        """The second read of ``get_or_set``. It is not counted, since the first one has counted as a miss."""
         full = self._key(key, version)
         with contextlib.suppress(Unreadable, *OUTAGES):
             (record,) = yield from latest_records(self._database, [full])
@@ -1386,7 +1390,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     remove_bulk, aremove_bulk = twins(_remove_bulk)
 
     def _report(self) -> Steps[dict[str, Any]]:
-        """Return the figures of ``status`` and of the platform as one flat dict, with a ``db_N`` for each database."""
+        """Return ``status`` and platform statistics as one flat dict, with a ``db_N`` for each database."""
         status = yield from self._status()
         flat: dict[str, Any] = {
             "version": django_keyspace.__version__,
@@ -1443,7 +1447,7 @@ for _name, _replaced in REPLACED.items():
 
 
 class RefusedCache(KeyspaceCache):
-    """A cache with wrong settings, made while Django runs its system checks. Every call raises the error."""
+    """A cache with invalid settings, created while Django runs its system checks. Every call raises the error."""
 
     def __getattr__(self, name: str) -> Any:
         raise self._refusal

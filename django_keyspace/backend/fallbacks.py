@@ -1,8 +1,8 @@
-"""``on_error="miss"``: the answers of operations while the store cannot be reached.
+"""``on_error="miss"``: the fallback results of operations while the store cannot be reached.
 
-A read is a miss, a write reports that it was not done. Never does a caller win something because the store is down:
-``add``, ``cas`` and their like answer no, and ``atomic``, ``script`` and ``status`` always raise. The table is by operation,
-so every method of the cache, sync or async, degrades by the same rule.
+A read is a miss, and a write reports that it was not done. A caller never wins anything because the store is down:
+``add``, ``cas`` and similar operations return False, and ``atomic``, ``script`` and ``status`` always raise. The table
+is keyed by operation, so every cache method, sync or async, degrades by the same rule.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ MISS_ANSWERS: Final[dict[str, Callable[[tuple[Any, ...], KeyspaceError], Any]]] 
     "invalidate": _answer(False),
     "batch": lambda arguments, error: [(error.code, str(error))] * len(arguments[0]),
 }
-"""The answer of each operation while the store is out of reach. An operation that is not here raises."""
+"""The fallback result of each operation while the store is unreachable. Operations that are not listed raise."""
 
 
 class OutageLog:

@@ -20,7 +20,7 @@ _WARN_CHARACTERS_MAX: Final = 250
 _EMPTY: Final = "The key is empty. Nothing was changed. Give it at least one character."
 _SET_REVERSE: Final = "Set the option reverse_key_function to a function that turns a stored key into the original key."
 _PROBE: Final = "A key: 1/\N{LATIN SMALL LETTER E WITH ACUTE}"
-"""A key that a function changes if it shortens, cleans, lower-cases or hashes keys."""
+"""A sample key that reveals whether a key function shortens, cleans, lowercases or hashes keys."""
 
 
 class KeyMethods(BaseCache):
@@ -34,7 +34,7 @@ class KeyMethods(BaseCache):
         """Return the stored key.
 
         Raises:
-            InvalidKey: it is empty, or of a type that has no sensible text.
+            InvalidKey: it is empty, or of a type that has no meaningful string form.
             KeyTooLong: it is beyond the store's limit.
         """
         if type(key) is not str and isinstance(key, _REFUSED_KEYS):
@@ -45,7 +45,7 @@ class KeyMethods(BaseCache):
             full = f"{self.key_prefix}:{version}:{key}"
         else:
             full = self.key_func(key, self.key_prefix, version)
-        # Django warns about keys that memcached would refuse. Ordinary keys are told apart at C speed.
+        # Django warns about keys that memcached would refuse. Ordinary keys are recognized at C speed.
         if len(full) > _WARN_CHARACTERS_MAX or " " in full or not full.isprintable():
             self.validate_key(full)
         elif full and key != "" and full.isascii():
@@ -95,7 +95,7 @@ class KeyMethods(BaseCache):
         if not keys or 0 in lengths or max(lengths) + len(head) > _WARN_CHARACTERS_MAX or " " in head:
             return None
         full = head + text
-        # Spaces part the keys: one more is within a key, and such a key gets a warning.
+        # The keys are joined by spaces, so an extra space is inside a key, and such a key gets a warning.
         if not (full.isascii() and full.isprintable()) or text.count(" ") != len(keys) - 1:
             return None
         return full.encode("ascii").split(b" ")

@@ -1,4 +1,4 @@
-"""Carries out a delete long after it has failed, and spares the non-evictable records that were written since.
+"""Retries a delete long after it has failed, and spares the non-evictable records that were written since.
 
 Such a record is deleted only if its revision is one that the store had reached at the failure. A folder's revision is read at
 that moment. A node looks it up afterwards (``store/revision_history.py``).
@@ -53,7 +53,7 @@ class LateDeletes:
         return []
 
     def delete_range(self, call: Call, failure: Failure) -> Steps[None]:
-        """Carry out a ``delete_range``."""
+        """Retry a ``delete_range``."""
         _, database, prefix, matches, atomic = call
         if not (yield from self._needs_care()):
             yield from delete_range(database, prefix, matches, atomic)
@@ -69,7 +69,7 @@ class LateDeletes:
         if self._asked_ms is None or boot_ms() - self._asked_ms > _STATUS_AGE_MS_MAX:
             status = yield from ops.status()
             self._asked_ms = boot_ms()
-            # The time that the answer took, and rounding, can only move a failure further into the past.
+            # The reply's latency and rounding can only move a failure further into the past.
             self._log_clock_offset_ms = status["log_time_ms"] - self._asked_ms - 2
             self._has_kept_records = status["kept_records_by_database"][self._database] > 0
         return self._has_kept_records or not self._config.evictable

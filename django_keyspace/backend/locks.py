@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 Seconds = float | timedelta
 
 LOCK_STEM: Final = "lock:"
-"""A lock's key is its name after this, with the alias's prefix and the version."""
+"""A lock's key is this stem followed by its name, with the alias's prefix and the version."""
 TOKEN_COUNTER: Final = (MODELS_BASE, b"tfencing tokens")
 """Database and key of a counter that a copy or restore leaves, so that tokens continue above those of the previous store."""
 WAIT_S_DEFAULT: Final = 10.0
@@ -76,7 +76,7 @@ class Lease(Waiting):
             if isinstance(error, UnknownOutcome):
                 self._drop_later(owner)
             raise
-        except BaseException:  # cancelled or interrupted while the operation was under way: it may have been done
+        except BaseException:  # cancelled or interrupted in flight, so the operation may have been applied
             yield from self._drop_quietly(owner)
             raise
         if not done:
@@ -90,7 +90,7 @@ class Lease(Waiting):
         return dropped
 
     def _drop_quietly(self, owner: bytes) -> Steps[None]:
-        """Release the lock while another error is raised. If the store is out of reach, a thread keeps trying."""
+        """Release the lock while another error propagates. If the store is unreachable, a thread keeps trying."""
         try:
             yield from self._drop(owner)
         except KeyspaceError as error:

@@ -254,12 +254,12 @@ def _subclass_text(receiver: object, owner: str) -> str:
 
 
 def argument_text(value: Any, name: str) -> str:
-    """Return a text for an argument that is the same in every process.
+    """Return a string for an argument that is the same in every process.
 
     Arguments:
-        name: of the function, for the error.
+        name: the function's name, for the error message.
     Raises:
-        InvalidArgument: the argument has no such text.
+        InvalidArgument: the argument has no stable string form.
     """
     kind = type(value)
     if kind in _PLAIN or (kind in _ZONED and type(value.tzinfo) in _ZONES):

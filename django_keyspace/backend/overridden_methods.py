@@ -68,7 +68,7 @@ def _visible(method: Callable[..., Any], twin: Callable[..., Any], name: str) ->
     @functools.wraps(twin)
     async def visible(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         found = getattr(self, name)
-        # A subclass that overrides both methods, or a tool that wraps both, has seen the call already.
+        # A subclass that overrides both methods, or a tool that wraps both, has already seen the call.
         if type(found) is MethodType or getattr(type(self), name) is not method or f"a{name}" in vars(self):
             return await twin(self, *args, **kwargs)
         if name == "get" and self._reads_inline:

@@ -40,7 +40,7 @@ DELETES_MAX: Final = 100_000
 """How many keys, prefixes and patterns a process remembers for each alias."""
 RETRY_S: Final = 0.5
 _PATIENCE_S: Final = 0.25
-"""Calls with affected keys wait for the deletes until these have taken this long. Then the store counts as unreachable."""
+"""Calls that use affected keys wait until the deletes have run this long. Then the store counts as unreachable."""
 _FOREGROUND_OPERATIONS_MAX: Final = 24
 """A call leaves a longer backlog to the thread."""
 _RELEASE_ATTEMPTS: Final = 10
@@ -86,13 +86,13 @@ class InvalidatingEngine(EffectRunner):
         self._log = RateLimitedLog(logger)
 
     def read(self, name: str, *arguments: Any) -> Any:
-        """Do a read. Raises KeyspaceError."""
+        """Run a read. Raises KeyspaceError."""
         if self._keys or self._ranges or self._tags:
             return self.execute(name, *arguments)
         return self.engine.read(name, *arguments)
 
     def execute(self, name: str, *arguments: Any) -> Any:
-        """Do an operation. Raises KeyspaceError."""
+        """Run an operation. Raises KeyspaceError."""
         if self._keys or self._ranges or self._tags:
             self._run(self._catch_up((name, *arguments)))
         began_ms = boot_ms()
@@ -188,7 +188,7 @@ class InvalidatingEngine(EffectRunner):
             yield from self._flush(0, is_limited=True)
 
     def _affects(self, call: Call) -> bool:
-        """Return whether a pending delete may concern a record that a call uses."""
+        """Return whether a pending delete may affect a record that a call uses."""
         if call[0] in ("status", "members"):
             return False
         keys = named_keys(call)
@@ -211,7 +211,7 @@ class InvalidatingEngine(EffectRunner):
                     return (yield from self._limited(self._send_deletes()) if is_limited else self._send_deletes())
                 finally:
                     self._claims.pop(self._pid, None)
-            if holder is None:  # its call was interrupted
+            if holder is None:  # the holder's call was interrupted
                 self._claims.pop(self._pid, None)
             elif monotonic() > holder.patient_until_s or (pause_s := next(pauses, None)) is None:
                 return None
@@ -240,7 +240,7 @@ class InvalidatingEngine(EffectRunner):
             pending: dict[Any, Failure]
             with contextlib.suppress(LocalError):  # a retry would be refused again
                 if self._tags:
-                    # Without the log, no computation that is under way stores its result.
+                    # Without the log, no running computation stores its result.
                     pending, done = self._tags, _first(self._tags, size)
                     yield from ops.delete_many(self._config.database, [LOG_KEY, *done])
                 elif self._clear in self._ranges:
@@ -301,8 +301,8 @@ def _entries(pending: dict[Any, Failure], targets: list[Any]) -> dict[Any, Failu
 def _outdated_by(call: Call, evictable: bool) -> Iterator[bytes | Call]:
     """Yield the keys that a failed call leaves outdated, and its deletes of whole ranges.
 
-    A non-evictable record may be the only copy, so it goes only if the call deletes its key unconditionally. A failed ``touch``
-    or ``incr`` outdates nothing: deleting the key would free a lock or reset a rate limit.
+    A non-evictable record may be the only copy, so it is deleted only if the call deletes its key unconditionally. A
+    failed ``touch`` or ``incr`` invalidates nothing: deleting the key would free a lock or reset a rate limit.
     """
     match call:
         case ("batch" | "atomic") as name, *_, calls:
@@ -327,7 +327,7 @@ def _outdated_by(call: Call, evictable: bool) -> Iterator[bytes | Call]:
 
 
 def _deletes(call: Call) -> bool:
-    """Return whether a call deletes its keys, if only by a timeout of 0."""
+    """Return whether a call deletes its keys, including through a timeout of 0."""
     match call:
         case ("set", _, _, _, expire, _, *_) | ("set_many", _, _, expire, *_) | ("touch", _, _, expire):
             return bool(expire == 0)

@@ -50,7 +50,7 @@ _condition_of: Final[Callable[[Call], Sequence[Any]]] = itemgetter(2)
 
 
 def latest_records(database: int, keys: list[bytes], level: str = "safe") -> Steps[list[bytes | None]]:
-    """Read records that decide about a write: safely, whatever the alias's ``consistency`` is, and outside the hit ratio."""
+    """Read the records that a write depends on. The read is always safe, and does not count in the hit ratio."""
     if not keys:
         return []
     call = ("at", level, 0, None, ("get_many", database, [*keys, UNCOUNTED_KEY]))
@@ -62,7 +62,7 @@ class Planner:
     """Plans the calls of one cache.
 
     Arguments:
-        codec, database: those of the alias.
+        codec, database: the alias's codec and database.
         entry_limit: ``(MAX_ENTRIES, CULL_FREQUENCY)``, or None for no limit.
         level: the alias's ``consistency``.
     """
@@ -74,7 +74,7 @@ class Planner:
         self._entry_limit = entry_limit
 
     def steps(self, call: Call) -> Steps[Any]:
-        """Return the steps that carry out a call and return its answer."""
+        """Return the steps that run a call and return its result."""
         name, last_argument = call[0], call[-1]
         if type(last_argument) is Dependencies:
             return self._tagged_write(call)
@@ -148,7 +148,7 @@ class Planner:
         return (yield from self._write(call))
 
     def _write_or_discard(self, call: Call) -> Steps[Any]:
-        """Do a write that an unreadable record would make fail. Only a failure costs a read."""
+        """Run a write that an unreadable record would make fail. Only a failure costs a read."""
         try:
             answer = yield from self._write(call)
         except (NotANumber, WrongType):
@@ -163,7 +163,7 @@ class Planner:
         return None if record is not None and self._codec.counts_as_missing(record) else (yield call)
 
     def _cas(self, call: Call) -> Steps[tuple[bool, bytes | None]]:
-        """Compare in the store if it can. Otherwise compare here, and swap if the record is still the same."""
+        """Compare in the store if possible. Otherwise compare here, and swap if the record is unchanged."""
         _, database, condition, value, expire = call
         kind, key = condition[:2]
         swapped = False
@@ -227,7 +227,7 @@ class Planner:
         return (yield from checked(self._database, block, (yield block), self._level))
 
     def _content(self, value: Value) -> tuple[int, bytes] | None:
-        """Return what a native value is compared by, also if it has tags."""
+        """Return the form in which a native value is compared, even if it has tags."""
         tag, flags, payload = value
         record = pack_header(tag, flags, 0, 0, 0, 0) + payload if tag == PLACEHOLDER else None
         return self._codec.content(_value_of(inner_record(record)) if record and is_tagged(record) else value)

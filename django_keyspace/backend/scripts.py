@@ -1,7 +1,7 @@
 """Reads the Lua files that ``settings.KEYSPACE["SCRIPTS"]`` names.
 
-A cache sends its scripts along with each call, so that they mean the same on a folder and on a node, and a node that took over
-needs to know nothing. A node may have scripts of its own as well, for clients that have none.
+A cache sends its scripts along with each call, so they behave the same on a folder and on a node, and a new leader
+needs no setup. A node may have scripts of its own as well, for clients that have none.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def configured_sources() -> tuple[Source, ...]:
     Raises:
         ConfigurationError: one cannot be read.
     """
-    if not settings.configured:  # one of the ancestors' clients, used without Django
+    if not settings.configured:  # a Keyspace or Kyoto Tycoon client, used without Django
         return ()
     paths = getattr(settings, "KEYSPACE", {}).get("SCRIPTS", ())
     if isinstance(paths, str | os.PathLike):

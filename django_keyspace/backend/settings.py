@@ -1,4 +1,4 @@
-"""How the cache backend meets Django's settings and checks."""
+"""Integrates the cache backend with Django's settings and system checks."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def native_options(entry: Mapping[str, Any]) -> dict[str, Any]:
 def runs_checks() -> bool:
     """Return whether the caller is one of Django's system checks.
 
-    Some checks make an object of every cache. Wrong settings must not end them with a traceback: our own check reports the
-    settings as ``keyspace.E001``.
+    Some checks instantiate every cache. Invalid settings must not abort them with a traceback: this package's own check
+    reports them as ``keyspace.E001``.
     """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
@@ -45,13 +45,13 @@ def runs_checks() -> bool:
 def list_addresses(location: str) -> None:
     """Write a cluster's URL as a list of addresses in ``settings.CACHES``.
 
-    Monitoring tools such as Sentry parse a ``LOCATION`` that is text as a URL, and no URL has several hosts. They skip lists.
+    Monitoring tools such as Sentry parse a string ``LOCATION`` as a URL, and no URL has several hosts. They skip lists.
     """
     if not is_remote(location):
         return
     entries: list[dict[str, Any]] = [entry for entry in settings.CACHES.values() if entry.get("LOCATION") == location]
     if entries:
-        parse_location(location)  # raises the error that is expected here
+        parse_location(location)  # raises the usual error for an invalid location
         scheme, mark, rest = tidy_url(location).partition("://")
         hosts, slash, database = rest.partition("/")
         first, *others = hosts.split(",")

@@ -1,7 +1,7 @@
 """Single flight: one caller computes a missing value, and the others wait or get the stale one.
 
-The caller that gets the key's lease computes. The others poll until they find the value, or a free lease because its holder
-failed or died. If two holders in a row store nothing, the waiters stop queueing and compute side by side.
+The caller that gets the key's lease computes. The others poll until they find the value, or a free lease because its
+holder failed or died. If two holders in a row store nothing, the waiters stop queueing and compute concurrently.
 
 The result is stored only if the key still has the record that it had before the computation. A missing key gets a placeholder
 for this purpose, which counts as missing like any unreadable record. So a write or delete by any client cancels the result.
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from django_keyspace.backend.interface import CacheCore
 
 FLIGHT_STEM: Final = "flight:"
-"""The lease of a key is under the key after this, or under its digest if it is long or hard to read."""
+"""A key's lease is stored under this stem followed by the key, or by its digest if the key is long or unprintable."""
 _LEASES_WAITED_MAX: Final = 2
 """A caller waits for this many lease times, then computes the value itself."""
 _HOLDERS_WAITED_MAX: Final = 2
@@ -139,7 +139,10 @@ class Flight(Lease):
         return value if self._computation.has_required_tags() else _MISSING
 
     def _await_turn(self, owner: bytes, value: Any) -> Steps[tuple[bool, Any]]:
-        """Wait for the lease or a value, until patience runs out. Returns whether the lease is ours, and the value."""
+        """Wait for the lease or a value, up to the wait limit.
+
+        Returns whether this caller has the lease, and the value.
+        """
         cache, pauses, holders = self._cache, pauses_s(self._patience_s), set[bytes]()
         while not (yield from self._claim(owner)):
             while True:
@@ -217,12 +220,12 @@ class Flight(Lease):
 
     def _abandon(self, owner: bytes, placeholder: Sequence[object] | None) -> Steps[None]:
         if placeholder is not None:
-            with contextlib.suppress(KeyspaceError):  # then it expires
+            with contextlib.suppress(KeyspaceError):  # on failure, the lease simply expires
                 yield from ops.cas(self._cache._database, placeholder, None, None)
         yield from self._drop_quietly(owner)
 
     def _swallow(self, error: KeyspaceError) -> None:
-        """With ``on_error="miss"``, values are made and not stored while the store is out of reach; otherwise raise."""
+        """Ignore an outage with ``on_error="miss"``, so that the value is computed but not stored. Otherwise raise."""
         config = self._cache._alias_state.config
         if config.on_error == "raise":
             raise error

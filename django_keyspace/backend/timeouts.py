@@ -25,7 +25,7 @@ _YEAR_10000_S: Final = 253_402_300_800
 
 
 def make_expire(timeout: Timeout) -> Expire:
-    """The ``expire`` argument for a timeout, to the millisecond; fractions of one are rounded up.
+    """Return the ``expire`` argument for a timeout, rounded up to whole milliseconds.
 
     Raises:
         InvalidArgument: it is not a finite number.
@@ -82,11 +82,11 @@ def expire_of_backend_timeout(get_backend_timeout: Callable[[Any], Any], timeout
     if isinstance(timeout, timedelta):
         timeout = timeout.total_seconds()
     elif timeout is not DEFAULT_TIMEOUT:
-        make_expire(timeout)  # refuses what is no timeout, with its own words
+        make_expire(timeout)  # raises its own error for an invalid timeout
     told = get_backend_timeout(timeout)
     if isinstance(told, int | float) and not isinstance(told, bool):
         now_s = time.time_ns() / 1e9
-        if told > now_s / 2:  # no length of time is that long
+        if told > now_s / 2:  # too large for a duration, so it is a timestamp
             # Store a duration: the store measures durations on a steady clock.
             told = max(round(told - now_s, 3), 0)
     return make_expire(told)
@@ -113,5 +113,5 @@ def make_deadline(moment: datetime | float) -> Expire:
         raise InvalidArgument(
             f"The deadline must be a datetime or seconds since the epoch, not {shown(moment, 80)}. Nothing was changed."
         )
-    # Log time does not follow a wall clock that was set. The duration until the deadline depends on neither.
+    # The log clock does not follow a change of the wall clock, so send a duration, which depends on neither.
     return max(math.ceil(seconds * 1000) - time.time_ns() // 1_000_000, 0)

@@ -7,7 +7,8 @@
 
     touch, atouch = twins(_touch)
 
-The sync method carries the operations out in the calling thread, the async one on the running loop. See ``operations/steps.py``.
+The sync method runs the operations in the calling thread, the async one on the running loop. See
+``operations/steps.py``.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ Self_ = TypeVar("Self_", bound="Steppable")
 def twins(
     steps: Callable[Concatenate[Self_, P], Steps[R]], name: str = ""
 ) -> tuple[Callable[Concatenate[Self_, P], R], Callable[Concatenate[Self_, P], Coroutine[Any, Any, R]]]:
-    """The sync and the async method of some steps.
+    """Return the sync and the async method for a steps method.
 
     Arguments:
         steps: a method that is a generator of operations; its name begins with an underscore.
-        name: of the sync method, if its steps in a batch are others: those are named ``_name``.
+        name: the sync method's name, if a batch uses different steps, which are named ``_name``.
     Returns:
         ``(method, amethod)`` with the names, arguments and docstring of ``steps``.
     """
@@ -49,8 +50,8 @@ def twins(
         except CannotSerialize as error:
             if not needs_thread(error):
                 raise
-        # The value asks the database while it is pickled (a lazy queryset), which a loop's thread must not do. Values are
-        # encoded before the first operation, so nothing was done yet: run that part again, in a thread.
+        # Pickling the value queried the database (a lazy queryset), which is not allowed on an event loop's thread.
+        # Values are encoded before the first operation, so nothing was sent yet: run that part again in a thread.
         again = steps(self, *args, **kwargs)
         return await self._arun_from(await sync_to_async(next)(again), again)
 

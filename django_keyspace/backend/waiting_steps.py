@@ -80,7 +80,7 @@ def seconds(name: str, length: Any, least_s: float) -> float:
     """Validate a duration and return it in seconds.
 
     Arguments:
-        name: of the argument, for the error.
+        name: the argument's name, for the error message.
         length: int, float or timedelta.
         least_s: anything shorter is refused.
     Raises:

@@ -1,1 +1,1 @@
-"""From a process to a store or to nodes: connection pools, retries, consistency, local replicas. No Django."""
+"""Connects a process to a store or to nodes: connection pools, retries, consistency, local replicas. No Django."""

@@ -1,6 +1,6 @@
 """The connections of event loops to one node: one per running loop, shared by all of its tasks.
 
-Requests that are made in one turn of the loop leave in one system call, answers are matched by id. The connection
+Requests made in one iteration of the loop are sent in one system call, and replies are matched by id. The connection
 belongs to its loop: it is closed when the loop shuts down its asynchronous generators (as ``asyncio.run`` and asgiref
 do), and at the latest when another loop needs a connection.
 """
@@ -45,9 +45,9 @@ class LoopConnections:
     Arguments:
         endpoint: the node.
         timeout_ms: how long a first attempt may take.
-        security: what to show to nodes, and to want of them.
-        sessions: those of the engine.
-        make_link: begins what is said on a connection.
+        security: the credentials to present to nodes, and to require of them.
+        sessions: the engine's sessions.
+        make_link: creates the protocol state of a new connection.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class LoopConnections:
     def _forget(self) -> None:
         self._connections: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, LoopConnection]
         self._connections = weakref.WeakKeyDictionary()
-        self._recent: LoopConnection | None = None  # of the loop that has asked last: no look-up for it
+        self._recent: LoopConnection | None = None  # the connection of the loop that called last, which saves a lookup
         self._connecting: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Task[LoopConnection]]
         self._connecting = weakref.WeakKeyDictionary()
 
@@ -79,7 +79,7 @@ class LoopConnections:
         Arguments:
             ask: what to send, and how long that may take.
         Returns:
-            What the node answered, or why there is no answer.
+            The node's reply, or the failure.
         Raises:
             LocalError: the arguments cannot be sent.
         """
@@ -102,7 +102,7 @@ class LoopConnections:
         return await connection.call(name, arguments, until_s + ahead_s)
 
     async def _connection(self, loop: asyncio.AbstractEventLoop, deadline_at_s: float) -> LoopConnection:
-        """The loop's connection. If there is none, one task makes it and all others wait for that."""
+        """Return the loop's connection. If there is none, one task opens it and the others wait."""
         connection = self._connections.get(loop)
         if connection is not None and connection.usable:
             return connection
@@ -117,7 +117,7 @@ class LoopConnections:
         return self._connections.get(loop, made)
 
     def _begin(self, loop: asyncio.AbstractEventLoop) -> asyncio.Task[LoopConnection]:
-        """The task that makes the loop's next connection."""
+        """Return the task that opens the loop's next connection."""
         task = self._connecting.get(loop)
         if task is None:
             self._discard_dead_loops()
@@ -155,7 +155,7 @@ class LoopConnections:
         return connection
 
     def _discard_dead_loops(self) -> None:
-        """Close what belonged to loops that were closed without shutting down their asynchronous generators."""
+        """Close the connections of loops that were closed without shutting down their asynchronous generators."""
         for loop, connection in list(self._connections.items()):
             if loop.is_closed():
                 connection.discard()
@@ -163,7 +163,10 @@ class LoopConnections:
                 self._recent = None
 
     def close(self) -> int:
-        """Close the running loop's connection, and those of loops that run no more. Whether there was one, as 1 or 0."""
+        """Close the connections of the running loop and of stopped loops.
+
+        Returns 1 if the running loop had one, otherwise 0.
+        """
         self._discard_dead_loops()
         with contextlib.suppress(RuntimeError):
             self._recent = None
@@ -174,8 +177,7 @@ class LoopConnections:
         return 0
 
     def after_fork(self) -> None:
-        """In a forked child: close this process's copies of the parent's sockets, without a word to the parent's
-        loops."""
+        """Close a forked child's copies of the parent's sockets, without touching the parent's loops."""
         inherited = list(self._connections.values())
         self._forget()
         for connection in inherited:

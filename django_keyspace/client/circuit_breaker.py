@@ -1,9 +1,8 @@
 """A circuit breaker: after several failed calls in a row, the next ones fail at once.
 
-Sans-IO, as ``retry_limits.py``: its callers tell it the time. It is closed while calls succeed. When :data:`FAILURES_MAX`
-calls in a row have ended without an answer, it is open for about a second: calls fail at once. Then one call is let through to
-look; if that one gets an answer the breaker is closed, and otherwise it stays open for twice as long, up to
-:data:`OPEN_S_MOST`.
+Sans-IO: callers pass in the time. The breaker is closed while calls succeed. After :data:`FAILURES_MAX` consecutive
+calls without a reply, it opens for about a second, and calls fail at once. Then it lets one call through as a probe. If
+the probe gets a reply, the breaker closes; otherwise it stays open twice as long, up to :data:`OPEN_S_MOST`.
 """
 
 from __future__ import annotations
@@ -27,16 +26,16 @@ OPEN_S_MOST: Final = 8.0
 
 
 class Breaker:
-    """The breaker of one engine in one process. Threads may share it: at worst, a call more is let through.
+    """The breaker of one engine in one process. Threads may share it: at worst, one extra call is let through.
 
     Arguments:
-        jitter: gives a random number from 0 to 1, so that processes do not all look at the same moment.
-        failures_max: how many calls in a row open it.
-        open_s_least: for how long it opens first.
-        open_s_most: for how long at most.
+        jitter: returns a random number from 0 to 1, so that processes do not all probe at the same moment.
+        failures_max: how many consecutive failures open the breaker.
+        open_s_least: how long it stays open the first time.
+        open_s_most: the longest time that it stays open.
 
     Attributes:
-        failures: calls in a row that got no answer; 0 while all is well.
+        failures: the number of consecutive calls without a reply.
     """
 
     __slots__ = (
@@ -86,7 +85,7 @@ class Breaker:
             return True
         if now_s < self._open_until_s:
             return False
-        # This call looks; others go on failing at once until it is back, or until this time is over again.
+        # This call is the probe. Others keep failing at once until it returns, or until this interval passes again.
         self._is_probing = True
         self._open_until_s = now_s + self._open_s
         return True
@@ -96,7 +95,7 @@ class Breaker:
         self._open_until_s = 0.0
 
     def failed(self, error: KeyspaceError, now_s: float) -> None:
-        """Note how a call ended. Only the lack of an answer counts: a node that refuses is there."""
+        """Record a failed call. Only a missing reply counts, since a node that refuses a call is reachable."""
         if not isinstance(error, TransportError | UnknownOutcome) or isinstance(error, Overloaded | ProtocolError):
             self.succeeded()
             return
@@ -105,7 +104,7 @@ class Breaker:
         if self._is_probing:
             self._open_s = min(self._open_s * 2, self._open_s_most)
         elif self.failures < self._failures_max or now_s < self._open_until_s:
-            return  # not yet open, or one of the calls that were under way when it opened
+            return  # not open yet, or the call was already in flight when the breaker opened
         self._is_probing = False
         self._open_until_s = now_s + self._open_s * (0.75 + self._jitter() / 2)
 

@@ -1,4 +1,4 @@
-"""Carries out the steps of a cluster call, for threads and for event loops."""
+"""Runs the steps of a cluster call, for threads and for event loops."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ class _Driver(Generic[C]):
     """The connections to each node of a cluster, made when they are needed.
 
     Arguments:
-        cluster: what is known of it.
+        cluster: the cluster's known topology.
         make: makes the connections to a node.
-        sessions: those of the engine.
-        timeout_ms: how long a call may take in all.
-        leader_timeout_ms: how long of it may pass without a leader.
+        sessions: the engine's sessions.
+        timeout_ms: the total time that a call may take.
+        leader_timeout_ms: how much of that time a call may spend without a leader.
     """
 
     def __init__(
@@ -70,11 +70,11 @@ class _Driver(Generic[C]):
         )
 
     def close(self) -> int:
-        """Close connections that are not in use, and answer their number."""
+        """Close the idle connections, and return their number."""
         return sum(node.close() for node in list(self._nodes.values()))
 
     def after_fork(self) -> None:
-        """In a forked child: let go of the parent's connections."""
+        """Drop the parent's connections in a forked child."""
         self._cluster.forget()
         nodes, self._nodes = list(self._nodes.values()), {}
         for node in nodes:
@@ -82,10 +82,10 @@ class _Driver(Generic[C]):
 
 
 class BlockingCluster(_Driver[BlockingPool]):
-    """Calls of threads."""
+    """Runs blocking calls on a cluster."""
 
     def execute(self, name: str, arguments: Sequence[Any], *, prefers_leader: bool = False) -> Any:
-        """Do an operation. Raises KeyspaceError. See :class:`Route` for the arguments."""
+        """Run an operation. Raises KeyspaceError. See :class:`Route` for the arguments."""
         request = Request(self._sessions, name, arguments)
         route = self._route(request, prefers_leader)
         try:
@@ -103,10 +103,10 @@ class BlockingCluster(_Driver[BlockingPool]):
 
 
 class LoopCluster(_Driver[LoopConnections]):
-    """Calls of coroutines."""
+    """Runs async calls on a cluster."""
 
     async def execute(self, name: str, arguments: Sequence[Any], *, prefers_leader: bool = False) -> Any:
-        """Do an operation. Raises KeyspaceError. See :class:`Route` for the arguments."""
+        """Run an operation. Raises KeyspaceError. See :class:`Route` for the arguments."""
         request = Request(self._sessions, name, arguments)
         route = self._route(request, prefers_leader)
         try:

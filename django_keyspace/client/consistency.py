@@ -1,8 +1,9 @@
 """Consistency levels of reads, and what a session has seen.
 
-A ``safe`` read sees every write that was answered before it began. A ``lease`` read does so as long as clocks run at about the
-same speed. A ``session`` read sees at least what this session has written and read. A ``dirty`` read sees what the node that
-answers happens to have. An embedded store and a single node have one state, and every read of theirs is a safe one.
+A ``safe`` read sees every write that was answered before it began. A ``lease`` read does so as long as clocks run at
+about the same speed. A ``session`` read sees at least what this session has written and read. A ``dirty`` read sees
+what the node that answers happens to have. An embedded store and a single node have only one state, so all their reads
+are safe.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ from django_keyspace.operations import CHANGES, OPERATIONS
 
 _PLAIN: Final = frozenset({"at", "members", "status", "revisions_at", "changes"})
 _READS: Final = frozenset(OPERATIONS) - CHANGES - _PLAIN
-"""Operations that have a level."""
+"""Operations that take a consistency level."""
 
 CLUSTERS_MAX: Final = 16
-"""A session remembers what it has seen of so many clusters."""
+"""A session tracks its index for at most this many clusters."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +32,7 @@ class LastRead:
 
     Attributes:
         node: name of the node that answered; empty for a store in this process.
-        index: how much of the log the answer takes into account: the revision of the latest write that it can show.
+        index: the log index that the answer reflects, which is the revision of the latest write that it can show.
         age_ms: 0 if nothing newer was acknowledged when the read began; otherwise, how long ago, at most, the copy that
             answered was current.
     """
@@ -42,14 +43,14 @@ class LastRead:
 
 
 ReadNote = tuple[str, int, int]
-"""The fields of a :class:`LastRead`, which is made of them when somebody asks."""
+"""The fields of a :class:`LastRead`, which is built from them on demand."""
 
 
 class Seen:
     """The highest log index that a session has seen of each cluster. Threads and tasks may share it.
 
-    There is no lock, since a signal handler or the garbage collector may make a call at any line here. Each index is the only
-    item of a heap: ``heappushpop`` keeps the higher one of two in one step.
+    There is no lock, since a signal handler or the garbage collector may make a call at any line here. Each index is
+    the only item of a heap: ``heappushpop`` atomically keeps the higher of two values.
     """
 
     __slots__ = ("_indexes",)
@@ -58,7 +59,7 @@ class Seen:
         self._indexes = {cluster: [index] for cluster, index in (indexes or {}).items()}
 
     def note(self, cluster: str, index: int) -> None:
-        """The session has written, or has read, what stands at this index."""
+        """Record that the session has written or read at this index."""
         highest = self._indexes.get(cluster)
         if highest is None:
             for oldest in list(self._indexes)[: 1 - CLUSTERS_MAX]:
@@ -83,7 +84,7 @@ _current: ContextVar[Seen | None] = ContextVar("django_keyspace_session", defaul
 
 
 def note_seen(cluster: str, index: int) -> None:
-    """A write or a read of this context has an index."""
+    """Record the log index of a write or read in this context."""
     process.note(cluster, index)
     current = _current.get()
     if current is not None:
@@ -97,7 +98,7 @@ def seen_index(cluster: str) -> int:
 
 
 def current_session() -> Seen | None:
-    """The session of this context; None: the process is it."""
+    """Return the session of this context, or None if the whole process acts as the session."""
     return _current.get()
 
 
@@ -108,7 +109,7 @@ def session(indexes: Mapping[str, int] | None = None) -> Iterator[Seen]:
     Arguments:
         indexes: what the session has seen before, by cluster.
     Returns:
-        What it has seen, as it grows.
+        The session's indexes, which keep being updated.
     """
     seen = Seen(indexes)
     token = _current.set(seen)
@@ -119,13 +120,13 @@ def session(indexes: Mapping[str, int] | None = None) -> Iterator[Seen]:
 
 
 class LeveledEngine:
-    """An engine whose reads have another level than ``safe``.
+    """An engine whose reads use a level other than ``safe``.
 
     Arguments:
-        engine: carries everything out.
-        level: a word of ``operations.LEVELS``.
-        max_staleness_ms: for session and dirty reads: how old an answer may be; None: of any age.
-        note: takes the :data:`ReadNote` of each read.
+        engine: the engine that runs the operations.
+        level: one of ``operations.LEVELS``.
+        max_staleness_ms: the maximum age of an answer to a session or dirty read; None for no limit.
+        note: receives the :data:`ReadNote` of each read.
     """
 
     reads_inline = False
@@ -142,7 +143,7 @@ class LeveledEngine:
         self.close = engine.close
 
     def execute(self, name: str, *arguments: Any) -> Any:
-        """Do an operation: a read at this engine's level, anything else as it is."""
+        """Run an operation. Reads use this engine's level, and other operations pass through."""
         if name not in _READS:
             return self.engine.execute(name, *arguments)
         call = (name, *arguments)

@@ -1,13 +1,13 @@
-"""The client's side of exactly once: numbers each write within a session.
+"""The client's side of exactly-once writes: numbers each write within a session.
 
-Sans-IO, as ``retry_limits.py``. A write takes a sequence number before it is sent and gives it back when its caller has
-stopped to wait for it; the lowest number that is out travels with every write, so that the node can forget what lies below. Any
-number of threads and event loops share the sessions of an engine. When a thousand writes are out, or one has been out for as
-long as a thousand others took, the next ones use another session.
+Sans-IO. A write takes a sequence number before it is sent, and releases it when its caller stops waiting. Every write
+carries the lowest outstanding number, so that the node can forget earlier results. All threads and event loops share an
+engine's sessions. A new session starts when a thousand writes are outstanding, or one write has outlasted a thousand
+others.
 
-There is no lock: a signal handler or the garbage collector may begin a write while another one of the same thread stands at
-any line here, and an exception may end a write at any line. Each change is one call into C, which neither can divide, and a
-sequence belongs to its request by a weak reference, so that it ends with the request at the latest.
+There is no lock, because a signal handler or the garbage collector may start a write at any line of another one, and an
+exception may end a write at any line. Each change is a single call into C, which neither can interrupt. A sequence
+refers to its request weakly, so it is released at the latest when the request is freed.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ from django_keyspace.exceptions import (
 from django_keyspace.operations import CHANGES, SESSION_WINDOW
 
 _ASK_AGAIN: Final = (Overloaded, SessionExpired, NotLeader, NoLeader, LeadershipLost, TooStale)
-"""Refusals that do not end a call: the same node later, or another one, may do it."""
+"""Refusals that do not end a call, because a retry on this or another node may succeed."""
 _NUMBERED: Final = CHANGES - {"once"}
 FRESH_S: Final = 600.0
-"""A session that is refused although it is younger than this was born by a clock that the node's has left behind."""
+"""If a node refuses a session younger than this, the client's estimate of the log clock must be behind."""
 
 
 IDLE_S_MAX: Final = 1_800.0
@@ -55,8 +55,8 @@ class ClientSession:
         birth_ms: the node's log clock now.
 
     Attributes:
-        id: what the node knows it by.
-        out: sequences whose writes are under way, the lowest one first, by their places.
+        id: the id by which the node knows the session.
+        out: the sequences of the writes in flight, lowest first, keyed by a reference to their request.
         used_s: when a sequence was last taken, on this process's clock.
     """
 
@@ -64,12 +64,12 @@ class ClientSession:
 
     def __init__(self, birth_ms: int) -> None:
         self.id = birth_ms.to_bytes(8, "big") + secrets.token_bytes(16)
-        # Looking up a new place draws the next sequence and enters it, in one step: the order is that of the sequences.
+        # Looking up a new key atomically takes the next sequence and inserts it, so the dict stays in sequence order.
         self.out: defaultdict[RequestRef, int] = defaultdict(count(1).__next__)
         self.began_s = self.used_s = monotonic()
 
     def lowest(self) -> int | None:
-        """The lowest sequence that is out; None if there is none."""
+        """Return the lowest outstanding sequence, or None if there is none."""
         out = self.out
         while out:
             try:
@@ -78,7 +78,7 @@ class ClientSession:
                 continue
             if place() is not None:
                 return sequence
-            out.pop(place, None)  # its request was interrupted before it could give the sequence back
+            out.pop(place, None)  # its request was interrupted before it could release the sequence
         return None
 
 
@@ -93,18 +93,18 @@ class Sessions:
         self.forget()
 
     def forget(self) -> None:
-        """Begin anew: in a forked child, the parent goes on with its own."""
+        """Drop all sessions. A forked child must not use its parent's."""
         self._pid = process_id()
         self._clock: tuple[int, float] | None = None
         self._current: ClientSession | None = None
 
     @property
     def _log_ms(self) -> int | None:
-        """The log clock that a node has told last; None before that, and of a node that keeps no sessions."""
+        """Return the log clock that a node last reported; None if unknown, or if the node keeps no sessions."""
         return None if self._clock is None else self._clock[0]
 
     def met(self, log_ms: int | None) -> None:
-        """Note the log clock that a node has told in its hello, None if it keeps no sessions."""
+        """Record the log clock from a node's hello; None if the node keeps no sessions."""
         if self._pid != process_id():
             self.forget()
         if log_ms is None:
@@ -116,9 +116,10 @@ class Sessions:
         """Take the next sequence.
 
         Arguments:
-            place: what it is taken for; None: something that lasts until :meth:`give_back`.
+            place: a reference to the request that takes it; None holds it until :meth:`give_back`.
         Returns:
-            A session, a sequence in it, and the lowest that is out. None before a node was met that keeps sessions.
+            The session, the sequence, and the lowest outstanding one. None until a node that keeps sessions has been
+            reached.
         """
         if self._pid != process_id():
             self.forget()
@@ -132,7 +133,7 @@ class Sessions:
                 session = self._current = ClientSession(clock[0] + int((now_s - clock[1]) * 1000))
             session.used_s = now_s
             sequence = session.out[place]
-            lowest = sequence if len(session.out) == 1 else session.lowest()  # nearly always, nothing else is out
+            lowest = sequence if len(session.out) == 1 else session.lowest()  # usually no other write is outstanding
             if lowest is not None and sequence - lowest < SESSION_WINDOW:
                 return session, sequence, lowest
             session.out.pop(place, None)
@@ -140,16 +141,16 @@ class Sessions:
                 self._current = None
 
     def give_back(self, session: ClientSession, sequence: int) -> None:
-        """Give a sequence number back once its call has ended."""
+        """Release a sequence number once its call has ended."""
         for place, taken in session.out.copy().items():
             if taken == sequence:
                 session.out.pop(place, None)
 
     def ended(self, session: ClientSession) -> bool:
-        """Note that a node refused a session: the next write begins another one.
+        """Note that a node refused a session: the next write starts a new one.
 
         Returns:
-            Whether that takes a new hello: what this process knows of the node's clock is wrong.
+            Whether a new hello is needed, because this process's estimate of the node's clock is wrong.
         """
         if self._current is session:
             self._current = None
@@ -160,10 +161,10 @@ class Sessions:
 
 
 class Request:
-    """One call, over all of its attempts.
+    """One call, across all of its attempts.
 
     Arguments:
-        sessions: those of the engine.
+        sessions: the engine's sessions.
         name: the operation.
         arguments: its arguments.
 
@@ -190,10 +191,10 @@ class Request:
         return self._session is not None
 
     def parts(self) -> tuple[str, Sequence[Any]]:
-        """Name and arguments to send. A write takes its sequence here, when there is a session to be had."""
+        """Return the name and arguments to send. A write takes its sequence here, if a session is available."""
         session = self._session
         if session is None:
-            # A first copy without a session cannot be told from a second one with it.
+            # A retry must not get a session if the first attempt had none: the node could not match the two.
             taken = self._sessions.take(ref(self)) if self.name in _NUMBERED and not self.again else None
             if taken is None:
                 return self.name, self.arguments
@@ -202,12 +203,12 @@ class Request:
         return "once", (session.id, self._sequence, self._lowest, self.again, (self.name, *self.arguments), None)
 
     def refused(self, status: str, result: Any) -> Failure:
-        """A node's refusal, if that does not end the call. Raises it otherwise."""
+        """Return a node's refusal if the call can be retried; otherwise raise it."""
         error = error_of_answer(status, result)
         if isinstance(error, _ASK_AGAIN):
             return Failure(error, sent=isinstance(error, LeadershipLost), reached=True)
         if self.again and not isinstance(error, LocalError | UnknownOutcome):
-            # The node could not do this copy, and has not said what became of the one before.
+            # The node refused this attempt without saying whether the earlier one was applied.
             raise UnknownOutcome(
                 f"The write {self.name!r} was sent, its answer was lost, and the node could not repeat it: {error} It may "
                 "or may not have been applied. Check its effect before you repeat it."
@@ -215,10 +216,10 @@ class Request:
         raise error
 
     def prepare(self, failure: Failure) -> bool:
-        """Before the next attempt: note what the last one leaves behind.
+        """Prepare the next attempt, given the last one's failure.
 
         Returns:
-            Whether the next one needs a new connection, whose hello tells the node's clock.
+            Whether the next attempt needs a new connection, whose hello reports the node's clock.
         """
         self.again = self.again or failure.sent
         session = self._session
@@ -229,13 +230,13 @@ class Request:
         return self._sessions.ended(session)
 
     def end(self) -> None:
-        """End the call, and give its sequence number back."""
+        """End the call, and release its sequence number."""
         if self._session is not None:
             self._session.out.pop(ref(self), None)
 
 
 def error_of_answer(status: str, result: Any) -> KeyspaceError:
-    """The error in a node's answer; of a node that does not lead, with the address of the one that does."""
+    """Return the error in a node's reply. If the node is not the leader, the error has the leader's address."""
     if status == NotLeader.code and type(result) is tuple and len(result) == 2:
         sentence, address = result
         return NotLeader(str(sentence), address=address if type(address) is str else None)

@@ -1,4 +1,4 @@
-"""Carries out operations on a store in this process."""
+"""Runs operations on a store in this process."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ class Engine(Protocol):
 
     @property
     def read(self) -> Callable[..., Any]:
-        """As :meth:`execute`, for operations that only read: the shortest way to them."""
+        """Like :meth:`execute`, but a faster path for read operations."""
 
     @property
     def write(self) -> Callable[..., Any]:
-        """As :meth:`execute`, for operations that write."""
+        """Like :meth:`execute`, for write operations."""
 
     def execute(self, name: str, *arguments: Any) -> Any:
-        """Do an operation and wait for its result. Raises :class:`KeyspaceError` only."""
+        """Run an operation and wait for its result. Raises :class:`KeyspaceError` only."""
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
         """Async version of :meth:`execute`."""
 
     def close(self) -> object:
-        """Give up what the process holds for this engine; the next operation gets it again."""
+        """Release the engine's resources. The next operation acquires them again."""
 
 
 _IN_A_THREAD = frozenset({"list", "count", "get_many", "match_regex", "match_similar", "batch"})
@@ -52,14 +52,14 @@ _Pending = list[tuple[Call, "asyncio.Future[Any]"]]
 
 
 def open_for_records(folder: str, options: Mapping[str, Any]) -> Store:
-    """The process's store of a folder, for a client whose records are not evictable.
+    """Return the process's store for a folder, for a client whose records are not evictable.
 
     Arguments:
         folder: its path.
-        options: fields of :class:`StoreOptions`. If there are none, the store is taken as the process has it open, and is
-            otherwise opened with ``durability="commit"``: there is nowhere that its records could come from again.
+        options: fields of :class:`StoreOptions`. Without any, a store that is already open is used as it is. Otherwise
+            it is opened with ``durability="commit"``, because its records cannot be recomputed.
     Raises:
-        ConfigurationError: an option is not legal, or the process has opened the store with others.
+        ConfigurationError: an option is invalid, or the process has opened the store with other options.
     """
     unknown = options.keys() - ({row.name for row in fields(StoreOptions)} - {"lock_wait_ms"})
     if unknown:
@@ -80,7 +80,7 @@ class EmbeddedEngine:
 
     Arguments:
         store: the process's store of the folder.
-        timeout_ms: how long a write may wait for the writer lock; as the store's options say if None.
+        timeout_ms: how long a write may wait for the writer lock; None uses the store's option.
     """
 
     reads_inline = True
@@ -96,7 +96,7 @@ class EmbeddedEngine:
         self._pending: WeakKeyDictionary[asyncio.AbstractEventLoop, _Pending] = WeakKeyDictionary()
 
     def execute(self, name: str, *arguments: Any) -> Any:
-        """Do an operation in the calling thread."""
+        """Run an operation in the calling thread."""
         if name in WRITES:
             if name == "clear" and not arguments[1]:
                 return clear_evictable(self.store, arguments[0], self._wait_s)
@@ -110,7 +110,10 @@ class EmbeddedEngine:
         return result
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
-        """Do an operation for a coroutine: short reads at once, longer ones in a thread, writes in the next group commit."""
+        """Run an operation for a coroutine.
+
+        Short reads run inline, longer ones in a thread, and writes in the next group commit.
+        """
         if name == "clear" and not arguments[1]:
             return await asyncio.to_thread(self.execute, name, *arguments)
         if name in WRITES:
@@ -140,11 +143,11 @@ class EmbeddedEngine:
         return result
 
     def _flush(self, loop: asyncio.AbstractEventLoop, pending: _Pending) -> None:
-        """Hand everything that came together in this turn of the loop to the writer thread."""
+        """Hand the writes that were queued in this iteration of the loop to the writer thread."""
         group, pending[:] = list(pending), []
 
         def done(results: list[Any]) -> None:
-            with contextlib.suppress(RuntimeError):  # the loop was closed: nobody waits any more
+            with contextlib.suppress(RuntimeError):  # the loop was closed, so no task is waiting
                 loop.call_soon_threadsafe(_resolve, group, results)
 
         try:

@@ -1,4 +1,4 @@
-"""Makes the errors of calls to nodes, which say what happened and what to do about it."""
+"""Builds the errors of calls to nodes, which say what happened and what to do about it."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ from django_keyspace.protocol.security import is_loopback, tls_failed
 
 
 class ClusterMet(KeyspaceError):
-    """The node at the only address of a location is one of a cluster's: calls go by another way. No caller sees it."""
+    """The only address of a location turned out to be a cluster member, so calls switch to cluster mode.
+
+    Internal only.
+    """
 
 
 def unknown_outcome(name: str, where: object, error: object) -> UnknownOutcome:
-    """Return the error of a write that was sent, and of which no node says what became of it."""
+    """Return the error for a write that was sent, but whose outcome no node has reported."""
     return UnknownOutcome(
         f"The write {name!r} was sent to {where}, and its answer was lost: {error} "
         "It may or may not have been applied. Check its effect before you repeat it."
@@ -74,7 +77,7 @@ def socket_error(
     """Translate an error of a socket.
 
     Arguments:
-        error: what the socket raised; an address that is no name of a host gives a UnicodeError.
+        error: what the socket raised; an invalid host name gives a UnicodeError.
         endpoint: the node.
         timeout_ms: how long the call may take.
         is_connected: whether there was a connection.

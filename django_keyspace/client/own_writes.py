@@ -1,4 +1,4 @@
-"""When this process last wrote each key, so that reads at the level ``request`` see the writes of all its aliases.
+"""Tracks this process's last write of each key, so that ``request`` reads see the writes of all its aliases.
 
 Keys share a fixed number of slots. A collision costs a round trip, and never gives an old value.
 """
@@ -12,7 +12,7 @@ from django_keyspace.operations import MODELS_BASE, Call, named_keys
 from django_keyspace.store.clock import boot_ns
 
 Latest = list[int]
-"""The latest of several moments, as the only item of a heap: ``heappushpop`` keeps the higher of two without a lock."""
+"""The latest of several timestamps, as the only item of a heap, which ``heappushpop`` updates without a lock."""
 
 SLOTS: Final = 4096
 by_slot: Final[list[Latest]] = []
@@ -23,12 +23,12 @@ any_slot: Final[Latest] = [0]
 
 
 def watch() -> None:
-    """Start to note writes."""
+    """Start recording writes."""
     by_slot.extend([[0] for _ in range(SLOTS - len(by_slot))])
 
 
 def note_now(latest: Latest) -> None:
-    """Move a moment forward to now."""
+    """Advance a timestamp to the current time."""
     heappushpop(latest, boot_ns())
 
 

@@ -1,4 +1,4 @@
-"""Carries out operations on nodes: :class:`RemoteEngine`, one per location and process.
+"""Runs operations on nodes: :class:`RemoteEngine`, one per location and process.
 
 ``single_node_calls.py`` and ``cluster_calls.py`` send the calls, over the connections of ``sync_pool.py`` and ``async_pool.py``.
 ``retries.py`` decides what follows a failure.
@@ -37,16 +37,16 @@ _Ways = tuple[Cluster, BlockingCluster, LoopCluster]
 
 
 class RemoteEngine(Steppable):
-    """Does operations on a node. Opens nothing before the first one; safe to use from any thread, task and forked
-    child.
+    """Runs operations on nodes. Connects on first use, and is safe to use from any thread, task and forked child.
 
     Arguments:
         endpoints: the addresses of the node, or of all nodes of one cluster.
-        timeout_ms: the time that one call may take in all, retries included.
-        leader_timeout_ms: how long of it a call may look for a node; None: a few tries, however long they take.
-        security: what to show to nodes, and to want of them.
+        timeout_ms: the total time that one call may take, including retries.
+        leader_timeout_ms: how much of that time a call may spend reaching a node; None means a few attempts of any
+            length.
+        security: the credentials to present to nodes, and to require of them.
     Raises:
-        ConfigurationError: there is no endpoint, or a time is not legal.
+        ConfigurationError: there is no endpoint, or a timeout is invalid.
     """
 
     reads_inline = False
@@ -82,13 +82,13 @@ class RemoteEngine(Steppable):
         self.read = self.write = self.execute
 
     def _meet_single(self, endpoint: Endpoint, node: NodeHello) -> None:
-        """A node has said hello at the only address."""
+        """Handle the hello of the node at the only address."""
         require_single(endpoint, node)
         self._hello = node
 
     def _become_cluster(self) -> None:
-        """Let calls go by the way of a cluster from now on: there are several addresses, or the only node said so."""
-        # Calls that find it out at the same time, or within each other, get the same one.
+        """Switch to cluster mode, because there are several addresses or the only node is a cluster member."""
+        # Concurrent or reentrant calls all get the same objects.
         ways = self._ways.get("cluster") or self._ways.setdefault("cluster", self._make_ways())
         self._cluster, self._blocking, self._loops = ways
 
@@ -118,17 +118,17 @@ class RemoteEngine(Steppable):
         )
 
     def execute(self, name: str, *arguments: Any) -> Any:
-        """Do an operation and wait for its result.
+        """Run an operation and wait for its result.
 
         Arguments:
-            name: a word of ``operations.OPERATIONS``.
+            name: a key of ``operations.OPERATIONS``.
             *arguments: its arguments.
         Returns:
-            What the store answers, with the same types.
+            The result, with the same types as from an embedded store.
         Raises:
-            UnknownOutcome: a write was sent and its answer did not come.
-            TransportError: the node could not be asked; nothing was changed.
-            KeyspaceError: the node's own answer.
+            UnknownOutcome: a write was sent, but no reply arrived.
+            TransportError: the node could not be reached; nothing was changed.
+            KeyspaceError: the error that the node returned.
         """
         try:
             return self._blocking.execute(name, arguments)
@@ -146,7 +146,7 @@ class RemoteEngine(Steppable):
         return self.execute(*call)
 
     def read_near_leader(self, name: str, *arguments: Any) -> Any:
-        """Do a dirty read: the leader's if one is known, otherwise any node's. Raises :class:`KeyspaceError`."""
+        """Run a dirty read on the leader if it is known, otherwise on any node. Raises :class:`KeyspaceError`."""
         call = ("dirty", 0, None, (name, *arguments))
         if not isinstance(self._blocking, BlockingCluster):
             try:
@@ -186,30 +186,30 @@ class RemoteEngine(Steppable):
             self._cluster.allow_probe()
 
     def close(self) -> int:
-        """Close connections that are not in use, and answer their number. The next call opens new ones."""
+        """Close the idle connections, and return their number. The next call opens new ones."""
         return self._blocking.close() + self._loops.close()
 
     def after_fork(self) -> None:
-        """In a forked child: let go of the parent's connections."""
+        """Drop the parent's connections in a forked child."""
         self._sessions.forget()
         self._blocking.after_fork()
         self._loops.after_fork()
 
 
 def check_timeout_ms(name: str, timeout_ms: Any) -> None:
-    """Raise :class:`ConfigurationError` unless this is a time that a call may have."""
+    """Raise :class:`ConfigurationError` unless this is a valid timeout for a call."""
     checked_integer(f"The {name} in milliseconds", timeout_ms, 1, TIMEOUT_MS_MOST, error=ConfigurationError, then=".")
 
 
 def meet_node(endpoint: Endpoint, *, timeout_ms: int, security: Security | None = None) -> NodeHello:
-    """Connect to a node, let it say who it is, and let go of it.
+    """Connect to a node, read its hello, and disconnect.
 
     Arguments:
         endpoint: its address.
         timeout_ms: how long that may take.
-        security: what to show to it, and to want of it; None: the environment's secret, no TLS.
+        security: the credentials to present and to require; None means the environment's secret and no TLS.
     Raises:
-        KeyspaceError: there is no node, or it does not take connections.
+        KeyspaceError: the node is unreachable, or refuses connections.
     """
     security = security or make_security(uses_tls=False)
     connection = BlockingConnection(
@@ -225,21 +225,21 @@ def meet_node(endpoint: Endpoint, *, timeout_ms: int, security: Security | None 
 
 
 def ask_node(endpoint: Endpoint, security: Security, name: str, *arguments: Any, timeout_ms: int = 2_000) -> Any:
-    """Ask one node something, and no other.
+    """Send a request to one specific node, without failover.
 
     Arguments:
         endpoint: its address.
-        security: what to show to it, and to want of it.
+        security: the credentials to present to the node, and to require of it.
         name: a request of ``operations.CONTROLS``, or a read.
         *arguments: its arguments.
         timeout_ms: how long that may take, connecting included.
     Returns:
         Its answer.
     Raises:
-        KeyspaceError: it could not be asked, or its answer is this error.
+        KeyspaceError: the node could not be reached, or returned this error.
     """
     deadline_at_s = monotonic() + timeout_ms / 1000
-    # Whichever node answers is the one that was asked: of a cluster or alone.
+    # Accept any node at this address, whether it is a cluster member or a single node.
     link = Link(endpoint, secret=security.secret)
     connection = BlockingConnection(link, security=security, deadline_at_s=deadline_at_s, timeout_ms=timeout_ms)
     try:
@@ -263,18 +263,19 @@ def remote_engine(
     leader_timeout_ms: int | None = None,
     security: Security | None = None,
 ) -> RemoteEngine:
-    """The engine of this process for a location: aliases with the same addresses and timeout share its connections.
+    """Return this process's engine for a location. Aliases with the same addresses and timeout share its connections.
 
     Arguments:
-        location: ``keyspace://host:port/db`` or what else ``protocol.addresses.parse_location`` takes. The database is not looked
-            at.
-        timeout_ms: the time that one call may take in all.
-        leader_timeout_ms: how long of it a call may look for a node; None: a few tries.
-        security: what to show to nodes, and to want of them. None: the environment's secret, and TLS as the location says.
+        location: ``keyspace://host:port/db`` or anything else that ``protocol.addresses.parse_location`` accepts. The
+            database is ignored.
+        timeout_ms: the total time that one call may take.
+        leader_timeout_ms: how much of that time a call may spend reaching a node; None means a few attempts.
+        security: the credentials to present to nodes, and to require of them. None means the environment's secret, and
+            TLS if the location asks for it.
     Returns:
-        An engine; always the same one for the same addresses and time.
+        An engine; always the same one for the same addresses and timeout.
     Raises:
-        ConfigurationError: the location or the time is not legal.
+        ConfigurationError: the location or the timeout is invalid.
     """
     found = parse_location(location)
     if security is None:
@@ -282,7 +283,8 @@ def remote_engine(
     key = (found.endpoints, timeout_ms, leader_timeout_ms, security)
     engine = _engines.get(key)
     if engine is None:
-        # It opens nothing yet: of several that are made at the same time, all get the first one.
+        # A new engine opens nothing, so if several are created at once, all callers get the first and the rest are
+        # dropped.
         engine = RemoteEngine(key[0], timeout_ms=timeout_ms, leader_timeout_ms=leader_timeout_ms, security=security)
         engine = _engines.setdefault(key, engine)
     return engine

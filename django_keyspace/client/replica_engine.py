@@ -1,6 +1,7 @@
 """Engines that read from the store of a node on this host and send everything else to the node: the option ``replica``.
 
-Any node's store answers dirty and session reads. Safe and lease reads are answered there only if the node runs alone.
+Any node's store answers dirty and session reads. Safe and lease reads are answered locally only by a single node's
+store.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ SESSION: Final = "session"
 LOCAL_LEVELS: Final = ("dirty", SESSION)
 """The consistency levels that a local replica can serve."""
 _SEARCHES: Final = frozenset({"match_regex", "match_similar"})
-"""Reads with arguments of which a wrong one could do other harm than to find nothing."""
+"""Reads for which an invalid argument could do more harm than finding nothing."""
 _Answer = tuple[Any, int, int, str]
 _ELSEWHERE: Final = object()
 
@@ -32,8 +33,8 @@ class LocalReplicaEngine:
     """An engine that answers reads from the store of a node on this host where it can.
 
     Arguments:
-        engine: the way to the node or the cluster, for everything else.
-        replica: the node of this host.
+        engine: the engine for all other calls, over the network.
+        replica: the node on this host.
     """
 
     reads_inline = False
@@ -46,7 +47,7 @@ class LocalReplicaEngine:
         self._read_here = _safe_reader(engine, replica, _leave)
 
     def execute(self, name: str, *arguments: Any) -> Any:
-        """Do an operation. Raises :class:`KeyspaceError` only."""
+        """Run an operation. Raises :class:`KeyspaceError` only."""
         if name == "at":
             answer = self.answer(*arguments)
             if answer is not None:
@@ -75,7 +76,7 @@ class LocalReplicaEngine:
             try:
                 check_call((name, *arguments), copy.store.limits)
             except KeyspaceError:
-                return False  # the node says what is wrong with it
+                return False  # let the node report what is wrong with the call
         return name in READABLE_HERE
 
     def _answer_here(self, name: str, arguments: Sequence[Any]) -> Any:
@@ -85,7 +86,10 @@ class LocalReplicaEngine:
         return _ELSEWHERE if answer is None else answer
 
     def answer(self, level: str, min_index: int, max_staleness_ms: int | None, call: Call) -> _Answer | None:
-        """Do a read here, with the arguments of the operation ``at``. None: it has to go over the network."""
+        """Run a read locally, with the arguments of the operation ``at``.
+
+        Returns None if it must go over the network.
+        """
         replica = self.replica
         copy = replica.copy
         if call[0] not in READABLE_HERE or not _may_be_here(level, self.engine, replica):
@@ -114,10 +118,10 @@ class LocalReplicaEngine:
 
 
 class LocalReplicaLeveledEngine(LeveledEngine):
-    """An engine whose reads with a level take a short way to a local copy.
+    """A leveled engine with a fast path to a local copy.
 
     Arguments:
-        engine: carries everything out.
+        engine: the engine that runs the operations.
         level, max_staleness_ms, note: see :class:`LeveledEngine`.
     """
 
@@ -150,10 +154,10 @@ def _may_be_here(level: str, engine: RemoteEngine, replica: Replica) -> bool:
 
 
 def _safe_reader(engine: RemoteEngine, replica: Replica, elsewhere: Callable[..., Any]) -> Callable[..., Any]:
-    """``LocalCopy.read_now`` with all that is around it, written out as ``KeyspaceCache.get`` is: a page calls it often.
+    """Fast path for ``LocalCopy.read_now``, inlined like ``KeyspaceCache.get`` because a page calls it often.
 
     Arguments:
-        elsewhere: does the call where there is no copy for it.
+        elsewhere: runs the call if no local copy can.
     """
 
     def read(name: str, *arguments: Any) -> Any:
@@ -188,7 +192,7 @@ def _leveled_reader(
     """Fast path for ``LocalCopy.read``.
 
     Arguments:
-        elsewhere: does the call where there is no copy for it.
+        elsewhere: runs the call if no local copy can.
     """
     boot_ns, is_session, replica = clock.boot_ns, level == SESSION, engine.replica
 
@@ -232,7 +236,7 @@ def _leveled_reader(
 def leveled(
     engine: LocalReplicaEngine, level: str, max_staleness_ms: int | None, note: Callable[[ReadNote], Any]
 ) -> LeveledEngine:
-    """An engine whose reads have a level, and the short way to a local copy. Arguments as those of :class:`LeveledEngine`."""
+    """Return an engine whose reads have a level, and use a local copy if possible. See :class:`LeveledEngine`."""
     return LocalReplicaLeveledEngine(engine, level, max_staleness_ms, note)
 
 

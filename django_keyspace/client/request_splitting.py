@@ -1,8 +1,8 @@
 """Splits calls that are too large for one request to a node.
 
-A node takes a limited number of items and of bytes in one request, and sends as many bytes in one answer. Django's methods
-have no such limits. So a call that a node refuses for its size is divided here. Each part is atomic, has the whole time of a call
-and happens once; the call as a whole is not atomic any more. What fits into one request is never divided.
+A node limits the items and bytes of a request, and the bytes of a reply. Django's methods have no such limits, so a
+call that a node refuses as too large is split here. Each part is atomic, gets the full timeout and is applied once, but
+the call as a whole is no longer atomic. A call that fits into one request is never split.
 
 Sans-IO: the steps yield operations and receive their answers, as those of ``operations/steps.py`` do.
 """
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from django_keyspace.operations.steps import Steps
 
 PART_BYTES: Final = 8 * 1024 * 1024
-"""Size of a part. Smaller than what a node takes, so that its other clients do not wait for long."""
+"""Size of a part. It is below a node's limit, so that the node's other clients do not wait long."""
 TOO_LARGE: Final = InvalidArgument
 """The error of a node or a connection for a call that is too large. Invalid arguments raise it too."""
 
@@ -32,10 +32,10 @@ class _Division:
     """How to split a call, and how to merge the answers.
 
     Attributes:
-        items: what is divided.
-        make: the call for some of the items.
-        merge: the answer to the whole from those to the parts.
-        is_read: whether parts may be done again.
+        items: the items to split.
+        make: builds the call for some of the items.
+        merge: combines the results of the parts.
+        is_read: whether parts may safely be repeated.
     """
 
     items: Sequence[Any]
@@ -45,15 +45,16 @@ class _Division:
 
 
 def in_parts(call: Call, error: KeyspaceError, node: NodeHello | None) -> Steps[Any]:
-    """The steps of a call that was refused. Its result.
+    """Yield the steps that run a refused call in parts, and return its result.
 
     Arguments:
         call: the operation and its arguments.
         error: why it was refused.
-        node: what a node has said of its limits.
+        node: the limits that a node has reported.
     Raises:
-        KeyspaceError: the same error, if the call cannot be divided or has another fault; or that of a part.
-        UnknownOutcome: some parts of a write were done, and then there was no answer.
+        KeyspaceError: the original error, if the call cannot be split or is invalid for another reason; or a part's
+            error.
+        UnknownOutcome: some parts of a write were applied, and a later one got no reply.
     """
     division = _division_of(call)
     if division is None or node is None:
@@ -65,10 +66,10 @@ def in_parts(call: Call, error: KeyspaceError, node: NodeHello | None) -> Steps[
     if len(parts) == 1:
         if not division.is_read or not isinstance(error, ValueTooLarge) or len(division.items) == 1:
             raise error
-        middle = len(division.items) // 2  # it was the answer that was too large
+        middle = len(division.items) // 2  # the reply was too large, not the request
         parts = [division.items[:middle], division.items[middle:]]
     limits = Limits(databases=node.databases, value_bytes_max=node.value_bytes_max)
-    for part in parts:  # bad input changes nothing
+    for part in parts:  # check all parts first, so that bad input changes nothing
         check_call(division.make(part), limits)
     answers, done = [], 0
     for part in parts:
@@ -106,7 +107,7 @@ def _division_of(call: Call) -> _Division | None:
 
 
 def _leveled(level: Sequence[Any], inner: _Division) -> _Division:
-    """A read with a level. Its answer is as old as that of its oldest part."""
+    """Split a read with a level. The result has the age of its oldest part."""
 
     def merge(answers: list[Any]) -> Any:
         results, indexes, ages_ms, nodes = zip(*answers, strict=True)
@@ -123,7 +124,7 @@ def _batch_of_one(inner: _Division) -> _Division:
 
 
 def _culling_division(cull: Call, store: Call) -> _Division:
-    """Values that are stored in a cache with ``MAX_ENTRIES``: room is made before each part."""
+    """Split a write to a cache with ``MAX_ENTRIES``. Each part is preceded by a cull."""
 
     def make(part: Sequence[Any]) -> Call:
         keys = [pair[0] for pair in part]
@@ -137,7 +138,7 @@ def _joined(answers: Iterable[Iterable[Any]]) -> list[Any]:
 
 
 def _merge_batches(answers: list[Any], merges: list[Callable[[list[Any]], Any]]) -> Any:
-    """The answer of a batch whose calls were divided: that of the first part in which a call was refused, or all together."""
+    """Merge the results of a split batch. If a call was refused in some part, return the first such part's result."""
     for answer in answers:
         if any(word != OK for word, _ in answer):
             return answer
@@ -145,7 +146,7 @@ def _merge_batches(answers: list[Any], merges: list[Callable[[list[Any]], Any]])
 
 
 def _parts(items: Sequence[Any]) -> list[Sequence[Any]]:
-    """Divide items so that no part has too many of them, or too many bytes unless it is a single one."""
+    """Split items into parts within the limits on count and size. An oversized item gets a part of its own."""
     parts, begin, part_bytes = [], 0, 0
     for place, item in enumerate(items):
         item_bytes = _size(item)
@@ -157,7 +158,7 @@ def _parts(items: Sequence[Any]) -> list[Sequence[Any]]:
 
 
 def _size(item: Any) -> int:
-    """At least how many bytes an argument takes on the wire."""
+    """Return a lower bound for an argument's size on the wire."""
     if isinstance(item, bytes | str):
         return len(item) + 1
     return sum(map(_size, item)) + 1 if isinstance(item, list | tuple) else 1

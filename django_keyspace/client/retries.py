@@ -1,14 +1,15 @@
 """Retries failed calls: which node a call asks, when it asks again, and which error ends it. Sans-IO.
 
-The decisions are generators of intents (:class:`Ask`, :class:`Pause`) that a driver carries out. They are sent what came of
-each, and the time, and end with the call's result or raise its error. :class:`SingleNode` decides where a location has one node,
-:class:`Route` in a cluster. While all is well, a call is one attempt and needs no generator.
+The decisions are generators of intents (:class:`Ask`, :class:`Pause`) that a driver carries out. They receive each
+outcome with the current time, and return the call's result or raise its error. :class:`SingleNode` handles a location
+with one node, and :class:`Route` a cluster. A call that succeeds on its first attempt needs no generator.
 
-In a cluster, a call asks one node after the other in rounds: who is believed to lead first, whom a node names as the leader next,
-then all others; nobody twice in a round. Between rounds it waits, a little longer each time. So nodes that name each other, or
-somebody who is gone, cost a round and no more, and nobody is asked in a tight loop while there is no leader.
+In a cluster, a call tries the nodes in rounds: first the presumed leader, then any node named in a leader hint, then
+all others. No node is tried twice in a round, and the pause between rounds grows. So circular or outdated hints cost
+only one round, and a call never spins while there is no leader.
 
-A write that is sent again keeps its number (``store/deduplication.py``), by which the node finds out whether it was done before.
+A retried write keeps its sequence number (``store/deduplication.py``), so the node can tell whether it was already
+applied.
 """
 
 from __future__ import annotations
@@ -42,22 +43,27 @@ from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import OK
 
 HINTS_MAX: Final = 8
-"""A call follows so many hints at most. After that it asks all nodes in turn, until its time is over."""
+"""A call follows at most this many leader hints. After that it tries all nodes in turn until it times out."""
 ATTEMPT_S_LEAST: Final = 1.0
 ATTEMPT_S_MOST: Final = 2.0
-"""A node that has a call for so long without an answer may be frozen or cut off: others are asked. It gets twice as much the
-next time, because the call may simply take long."""
+"""A node that does not reply within this time may be frozen or partitioned, so other nodes are tried.
+
+The limit doubles for the next attempt, because the call may simply be slow.
+"""
 LARGE_BYTES_PER_S: Final = 5_000_000
-"""A large value gets more time for each attempt, too: sent to one node after the other, it would only keep all of them busy."""
+"""A large value gets more time per attempt.
+
+Otherwise it would be sent to one node after another, and keep them all busy.
+"""
 _ANYWHERE: Final = frozenset({"session", "dirty"})
 """Levels of reads that any node may answer."""
 _OTHER_WAYS: Final = frozenset({"members", "script"})
-"""Operations that are not done at the leader, or get more time there."""
+"""Operations that need not run on the leader, or get more time there."""
 _NO_LEADER_HERE: Final = (NotLeader, NoLeader)
 _ROUNDS_PER_PAUSE: Final = 5
 _SCRIPT_S: Final = 2.0
 _LAST_PAUSE_MS: Final = 20
-"""A write that may be done is asked for until less than this is left of its time."""
+"""A write that may have been applied is retried until less than this time is left."""
 
 
 class Ask(NamedTuple):
@@ -68,10 +74,10 @@ class Ask(NamedTuple):
         name: the operation.
         arguments: its arguments.
         until_s: when to give up, on the driver's clock.
-        connect_by_s: when a connection has to stand.
-        is_new: whether it takes a connection that is made for it.
-        request: the call, if its parts are to be asked for when the connection stands: only then a write to a node that was not
-            met before can have a session.
+        connect_by_s: the deadline for establishing a connection.
+        is_new: whether the attempt needs a new connection.
+        request: the call, if its parts must be built after connecting. Only then can the first write to a node have a
+            session.
     """
 
     endpoint: Endpoint
@@ -101,18 +107,18 @@ def attempt_s(timeout_ms: int) -> float:
 
 
 class Attempts(RetryLimits):
-    """Decides what follows each failed attempt of a call that only one node can do.
+    """Decides what follows each failed attempt of a call to a single node.
 
-    A call that had no effect is tried a few times, while there is time. A write that may be done is sent again until there is
-    an answer or the time is over.
+    A call that had no effect is retried a few times, while time remains. A write that may have been applied is retried
+    until it gets a reply or times out.
 
     Arguments:
         name: the operation.
         endpoint: the node.
-        deadline_at_s: when the call's time is over, on the driver's monotonic clock.
-        timeout_ms: how long that was in the beginning.
-        leader_timeout_ms: how long to look for a node that takes the call, without one all the while. None: a few tries,
-            however long they take.
+        deadline_at_s: the call's deadline, on the driver's monotonic clock.
+        timeout_ms: the call's total timeout.
+        leader_timeout_ms: how long to keep trying while no node accepts the call. None means a few attempts of any
+            length.
         jitter: gives a random number from 0 to 1.
     """
 
@@ -148,10 +154,10 @@ class Attempts(RetryLimits):
         Returns:
             Seconds to wait before the next attempt.
         Raises:
-            KeyspaceError: there is to be no other attempt; this is the call's error.
+            KeyspaceError: the call must not be retried, and fails with this error.
         """
         error = failure.error
-        # A node that was there and that lets a new connection wait as well is there, too.
+        # If a node went silent and a new connection times out too, treat it as busy or frozen, not as down.
         self._is_silent = failure.is_silent or (self._is_silent and isinstance(error, DeadlineExceeded))
         if isinstance(error, TransportError):
             error.reached = failure.reached or self._is_silent
@@ -166,14 +172,14 @@ class Attempts(RetryLimits):
             raise unknown_outcome(self.name, self.endpoint, last) from last
 
     def _wait_s(self, failure: Failure, now_s: float) -> float:
-        """Seconds until the next attempt; raises the error if there is to be none."""
+        """Return the seconds until the next attempt, or raise the call's error if there is none."""
         error = failure.error
         if not isinstance(error, DeadlineExceeded):
-            self._reason = error  # says more than that the last attempt had too little time
+            self._reason = error  # more informative than a timeout of the last attempt
         if not isinstance(error, TransportError) or isinstance(error, ProtocolError | TooStale):
             raise error
         if failure.reached:
-            self._alone_since_s = now_s  # there was a node until now
+            self._alone_since_s = now_s  # the node was reachable until now
         elif now_s >= self.connect_by_s < self.deadline_at_s:
             raise self._no_leader(error)
         if isinstance(error, DeadlineExceeded) or now_s >= self.deadline_at_s:
@@ -199,7 +205,7 @@ class Attempts(RetryLimits):
         return not patient and self._failed >= ATTEMPTS_MAX
 
     def _over(self, error: TransportError) -> DeadlineExceeded:
-        """The error of a call whose time is over, and that has changed nothing."""
+        """Return the error for a call that timed out without changing anything."""
         over = time_is_over(self.endpoint, self._timeout_ms, error)
         over.reached = error.reached
         return over
@@ -216,11 +222,12 @@ class SingleNode:
 
     Arguments:
         endpoint: the node.
-        timeout_ms: how long a call may take in all.
-        leader_timeout_ms: how long of it a call may look for the node; None: a few tries, however long they take.
+        timeout_ms: the total time that a call may take.
+        leader_timeout_ms: how much of that time a call may spend reaching the node; None means a few attempts of any
+            length.
 
     Attributes:
-        breaker: counts calls without an answer. It stops none that may look for the node for a time of its own.
+        breaker: counts calls without a reply. It does not stop calls that have a ``leader_timeout_ms``.
     """
 
     def __init__(self, endpoint: Endpoint, timeout_ms: int, leader_timeout_ms: int | None) -> None:
@@ -234,14 +241,15 @@ class SingleNode:
 
         Arguments:
             request: the call.
-            failure: what came of the first attempt; None: there was none.
+            failure: the outcome of the first attempt; None if no attempt was made.
             now_s: the driver's clock.
-            deadline_at_s: when the call's time is over.
+            deadline_at_s: the call's deadline.
         Raises:
-            KeyspaceError: what the node said, or why it could not be asked in time.
+            KeyspaceError: the node's error, or the reason why it could not be reached in time.
         """
         breaker = self.breaker if self._leader_timeout_ms is None else None
-        if breaker is not None and failure is None:  # otherwise the call was sent, and must say what became of it
+        # Otherwise the call was already sent, and its outcome must be determined.
+        if breaker is not None and failure is None:
             breaker.check(now_s)
         endpoint = self.endpoint
         attempts = Attempts(request.name, endpoint, deadline_at_s, self.timeout_ms, self._leader_timeout_ms)
@@ -269,19 +277,19 @@ class SingleNode:
 
 
 class Route(RetryLimits):
-    """Leads one call through a cluster: which node it asks next, and when it gives up.
+    """Routes one call through a cluster: decides which node it asks next, and when it gives up.
 
     Arguments:
-        cluster: what is known of the cluster.
+        cluster: the cluster's known topology.
         request: the call.
         begin_s: the driver's clock.
-        timeout_ms: how long the call may take in all.
-        leader_timeout_ms: how long of it may pass without a leader; None: all of it.
+        timeout_ms: the total time that the call may take.
+        leader_timeout_ms: how much of that time it may spend without a leader; None means all of it.
         prefers_leader: whether a read that any node may answer goes to the leader, if one is known.
         jitter: gives a random number from 0 to 1.
     """
 
-    # What nearly no call changes.
+    # Class-level defaults, since few calls change them.
     _rounds = _hints = 0
     _began = _is_plain = _is_new = _broke = _reached = False
     _last: KeyspaceError | None = None
@@ -305,17 +313,17 @@ class Route(RetryLimits):
         self._attempt_s = attempt_s(timeout_ms)
         if request.name == "set" and type(record := request.arguments[2]) is tuple and type(record[-1]) is bytes:
             self._attempt_s = max(self._attempt_s, min(len(record[-1]) / LARGE_BYTES_PER_S, timeout_ms / 2000))
-        # A client's position in the list of changes is the leader's.
+        # A client's position refers to the leader's list of changes.
         self._prefers_leader = prefers_leader or (request.name == "at" and request.arguments[3][0] == "changes")
         self._asked: set[Endpoint] = set()  # in this round
         self._told: dict[Endpoint, KeyspaceError] = {}
 
-    # ------------------------------------------------------------------------------------------- the way
+    # --- routing
 
     def first(self) -> Ask | None:
-        """Return the first attempt, which is enough for nearly every call; None if this one takes :meth:`steps`.
+        """Return the first attempt, which is enough for nearly every call; None if this one needs :meth:`steps`.
 
-        What came of it goes to :meth:`took`.
+        Pass its outcome to :meth:`took`.
         """
         request, cluster = self._request, self._cluster
         if cluster.learn_at_s <= self._now_s or request.name in _OTHER_WAYS:
@@ -327,10 +335,10 @@ class Route(RetryLimits):
         return self._attempt(endpoint, *request.parts(), self._attempt_s)
 
     def took(self, ask: Ask, outcome: Answer | Failure, now_s: float) -> list[Any]:
-        """Take what came of :meth:`first`. Raises what ends the call.
+        """Handle the outcome of :meth:`first`. Raises any error that ends the call.
 
         Returns:
-            A list of the call's result; an empty one if :meth:`steps` has to go on.
+            A list with the call's result, or an empty list if :meth:`steps` has to continue.
         """
         self._now_s = now_s
         if not self._take(ask.endpoint, ask.name, outcome):
@@ -349,12 +357,13 @@ class Route(RetryLimits):
         return (yield from self._at_leader() if self._normalize_request() else self._anywhere())
 
     def _normalize_request(self) -> bool:
-        """Put a read into the form that clusters answer. Doing it twice changes nothing.
+        """Convert a read to the form that clusters expect. Idempotent.
 
-        A plain one is asked as a safe one, whose answer says more; a session's asks for what the session has seen by now.
+        A plain read is sent as a safe read, whose reply includes the index. A session read asks for the session's
+        current index.
 
         Returns:
-            Whether only the leader can do this call.
+            Whether only the leader can serve this call.
         """
         request = self._request
         if request.name in CHANGES:
@@ -369,7 +378,10 @@ class Route(RetryLimits):
         return level not in _ANYWHERE
 
     def _learn(self) -> Steps:
-        """Ask who the members are. A cluster of which nothing is known yet must be met first; otherwise one try is enough."""
+        """Fetch the member list.
+
+        An unknown cluster must be reached first; for a known one, a single attempt is enough.
+        """
         cluster = self._cluster
         must = cluster.id is None
         while True:
@@ -397,7 +409,7 @@ class Route(RetryLimits):
             if endpoint is None:
                 yield from self._back_off()
                 continue
-            # What this process knows of the log clock was wrong: a new hello tells it, and asks for nothing.
+            # This process's estimate of the log clock was wrong. Get it from a new hello, with a harmless request.
             if self._is_new and not (yield from self._ask(endpoint, "members", (), self._attempt_s)):
                 continue
             if (yield from self._ask(endpoint, *request.parts(), self._attempt_s)):
@@ -419,7 +431,7 @@ class Route(RetryLimits):
                 if (yield from self._ask(endpoint, *request.parts(), self._attempt_s)):
                     return self._result(endpoint)
             elif stale is not None:
-                self._asked.clear()  # the leader, or whoever becomes it, is fresh
+                self._asked.clear()  # the current or next leader has fresh data
                 try:
                     return (yield from self._at_leader())
                 except NoLeader as error:
@@ -437,7 +449,10 @@ class Route(RetryLimits):
     # ------------------------------------------------------------------------------------------- one attempt
 
     def _ask(self, endpoint: Endpoint, name: str, arguments: Sequence[Any], attempt_s: float) -> Steps:
-        """Ask a node. Returns True if it did what was asked: the answer is in ``_answer``. Raises what ends the call."""
+        """Send a request to a node.
+
+        Returns True on success, with the reply in ``_answer``. Raises errors that end the call.
+        """
         if self._now_s >= self.deadline_at_s:
             raise self._over()
         outcome, self._now_s = yield self._attempt(endpoint, name, arguments, attempt_s)
@@ -447,12 +462,12 @@ class Route(RetryLimits):
     def _attempt(self, endpoint: Endpoint, name: str, arguments: Sequence[Any], attempt_s: float) -> Ask:
         """Return an attempt that begins now."""
         until_s = min(self._now_s + attempt_s, self.deadline_at_s)
-        # After a broken connection, the next one shows soon whether the node is still there.
+        # After a broken connection, use a short connect timeout to learn quickly whether the node is still up.
         connect_by_s = self._now_s + attempt_s / 2 if self._broke else until_s
         return Ask(endpoint, name, arguments, until_s, min(connect_by_s, until_s, self.connect_by_s), self._is_new)
 
     def _take(self, endpoint: Endpoint, name: str, outcome: Answer | Failure | None) -> bool:
-        """Take the outcome of an attempt. Returns and raises as :meth:`_ask`."""
+        """Handle the outcome of an attempt. Returns and raises like :meth:`_ask`."""
         if type(outcome) is tuple:
             self._cluster.answered(endpoint, self._now_s)
             if outcome[1] == OK:
@@ -467,7 +482,7 @@ class Route(RetryLimits):
         return False
 
     def _judge(self, endpoint: Endpoint, failure: Failure, name: str) -> None:
-        """Learn from an attempt that was not answered, or refused. Raises what ends the call."""
+        """Handle an attempt that failed or was refused. Raises any error that ends the call."""
         cluster, error, request = self._cluster, failure.error, self._request
         self._last = self._told[endpoint] = error
         self._asked.add(endpoint)
@@ -504,7 +519,7 @@ class Route(RetryLimits):
             cluster.failed(endpoint, NoConnection(str(error)), self._now_s)
 
     def _follow(self, endpoint: Endpoint, error: NotLeader) -> None:
-        """Ask the node next that another one believes to lead. It may be wrong, or name itself."""
+        """Follow a leader hint on the next attempt. The hint may be wrong, or name the node that gave it."""
         hint = self._cluster.hinted(error.address)
         if hint is None or hint == endpoint or hint in self._asked or self._hints >= HINTS_MAX:
             return
@@ -512,7 +527,7 @@ class Route(RetryLimits):
         self._cluster.leader = hint
 
     def _count(self, error: TransportError) -> None:
-        """Count a refusal of a node that is too busy: it is asked a few times. Raises what ends the call."""
+        """Count a refusal by an overloaded node, which is retried a few times. Raises any error that ends the call."""
         self._failed += 1
         if self._failed >= ATTEMPTS_MAX and not self.may_be_done:
             raise error
@@ -538,11 +553,11 @@ class Route(RetryLimits):
         return self._rounds > 0 and not self._reached
 
     def _back_off(self) -> Steps:
-        """Wait after a round without an answer, or raise what ends the call."""
+        """Back off after a round without a reply, or raise the error that ends the call."""
         self._rounds += 1
         last = self._last
         if not self._reached and not self.may_be_done:
-            for error in self._told.values():  # what will not get better
+            for error in self._told.values():  # raise errors that a retry cannot fix
                 if not isinstance(error, TransportError) or isinstance(error, ProtocolError):
                     raise error
         if self._now_s >= self.connect_by_s:
@@ -557,7 +572,7 @@ class Route(RetryLimits):
         _, self._now_s = yield Pause(pause_s)
 
     def _over(self) -> KeyspaceError:
-        """Return the error of a call whose time, or whose time without a leader, is over."""
+        """Return the error for a call that has timed out, or has spent too long without a leader."""
         error = self._timed_out()
         error.reached = self._reached
         if self.may_be_done:
@@ -596,7 +611,7 @@ class Route(RetryLimits):
         return NoConnection(f"No node answers at {nodes}. Nothing was changed. Check that the nodes are running.")
 
     def _unknown(self, last: KeyspaceError | None, cause: KeyspaceError | None = None) -> KeyspaceError:
-        """Return the error of a write that may be done: what happened last, and why the client stopped asking."""
+        """Return the error for a write that may have been applied, with the last failure and why retries ended."""
         error = unknown_outcome(self._request.name, self._cluster_text(), last)
         error.__cause__ = cause or last
         return error

@@ -25,27 +25,27 @@ from django_keyspace.protocol.link import Meet as Meet
 
 TIMEOUT_MS_DEFAULT: Final = 5_000
 ATTEMPTS_MAX: Final = 4
-"""How often a call is tried in all: enough for a dead pooled connection and a node that restarts quickly."""
+"""The most attempts of a call: enough for a dead pooled connection and a node that restarts quickly."""
 PAUSE_S_LEAST: Final = 0.01
-"""Pause before the second try of a node, or of all nodes, that are not there; doubles with each further one."""
+"""The pause before the first retry when no node is reachable. It doubles with each further retry."""
 PAUSE_S_MOST: Final = 0.2
 
 
 def require_single(endpoint: Endpoint, node: NodeHello) -> None:
-    """Raise :class:`ClusterMet` if a node is one of a cluster's."""
+    """Raise :class:`ClusterMet` if a node is a cluster member."""
     if node.cluster is not None:
         raise ClusterMet(f"Node {node.node} at {endpoint} belongs to cluster {node.cluster:.80}.")
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """An attempt that brought no answer.
+    """An attempt that got no reply.
 
     Attributes:
         error: what happened.
         sent: whether the node may have received the whole request.
-        reached: whether there was a connection to a node that had said hello.
-        is_silent: whether that connection was given up because nothing came on it any more: the node may be busy or frozen.
+        reached: whether a connection was established and the node had sent its hello.
+        is_silent: whether that connection was dropped because it went silent. The node may be busy or frozen.
     """
 
     error: KeyspaceError
@@ -55,21 +55,21 @@ class Failure:
 
 
 class RetryLimits:
-    """Limits the retries of one call, whether one node can do it or several.
+    """Limits the retries of one call, to a single node or to a cluster.
 
-    The limits are the call's time, the time that it may pass without a leader, and what its attempts leave behind: a write
-    that may have reached a node is sent again under its session and sequence, and without a session never.
+    A call is limited by its timeout, and by the time that it may spend without a leader. A write that may have reached
+    a node is retried only with its session and sequence, and never without a session.
 
     Arguments:
         begin_s: when the call began, on the driver's monotonic clock.
-        timeout_ms: how long it may take in all.
-        leader_timeout_ms: how long of it may pass without a node that takes the call; None: all of it.
+        timeout_ms: the total time that the call may take.
+        leader_timeout_ms: how much of that time may pass before a node accepts the call; None means all of it.
         jitter: gives a random number from 0 to 1.
 
     Attributes:
-        deadline_at_s: when the call's time is over.
-        may_be_done: whether an attempt may have reached a node that did not answer, so that only an answer can tell what
-            became of the write.
+        deadline_at_s: the call's deadline.
+        may_be_done: whether an attempt may have reached a node that did not reply, so that the write's outcome is
+            unknown.
     """
 
     may_be_done = False
@@ -92,7 +92,7 @@ class RetryLimits:
         return min(self.deadline_at_s, self._alone_since_s + self._leader_timeout_ms / 1000)
 
     def _note_sent(self, name: str, endpoint: Endpoint, failure: Failure, has_session: bool) -> None:
-        """Note whether a write may be done. Raises UnknownOutcome if it must not be sent again."""
+        """Record whether a write may have been applied. Raises UnknownOutcome if it must not be retried."""
         if failure.sent and name in CHANGES:
             self.may_be_done = True
             if not has_session:
@@ -104,14 +104,14 @@ class RetryLimits:
 
 
 def shape_result(name: str, arguments: Sequence[Any], result: Any) -> Any:
-    """Give a result the types that the store gives it: the wire makes every list a tuple.
+    """Restore the types that an embedded store would return, since the wire turns every list into a tuple.
 
     Arguments:
         name: the operation.
         arguments: its arguments.
         result: what came over the wire.
     Raises:
-        ProtocolError: it is not a result of that operation.
+        ProtocolError: the result does not fit the operation.
     """
     shape = SHAPES.get(name)
     if shape is None:
@@ -171,4 +171,4 @@ SHAPES: Final[dict[str, Callable[[Sequence[Any], Any], Any]]] = {
     "members": _shape_members,
     "atomic": _shape_atomic,
 }
-"""Operations whose results hold a list. All others need no second look."""
+"""Operations whose results contain a list. Other results need no conversion."""

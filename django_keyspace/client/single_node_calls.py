@@ -1,4 +1,4 @@
-"""Carries out the calls to a location with one node, for threads and for event loops.
+"""Runs the calls to a location with one node, for threads and for event loops.
 
 Each class extends a connection pool with the retries of :class:`SingleNode`. The first attempt is written out, because nearly
 every call needs no other. ``cluster_calls.py`` is the counterpart for clusters.
@@ -24,7 +24,7 @@ from django_keyspace.protocol.security import Security
 
 
 class BlockingSingleNode(BlockingPool):
-    """Calls of threads."""
+    """Runs blocking calls on a single node."""
 
     def __init__(
         self,
@@ -38,13 +38,13 @@ class BlockingSingleNode(BlockingPool):
         self._breaker = retries.breaker
 
     def execute(self, name: str, arguments: Sequence[Any]) -> Any:
-        """Do an operation and return its result. Raises KeyspaceError."""
+        """Run an operation and return its result. Raises KeyspaceError."""
         now_s = monotonic()
         deadline_at_s = now_s + self._timeout_s
         is_change = name in CHANGES
-        # While not all is well, calls go the longer way, which asks the breaker.
+        # After a failure, calls take the slow path, which checks the circuit breaker.
         connection = self._take(is_change, now_s) if not self._breaker.failures else None
-        # A read that is answered at the first attempt needs no object of its own.
+        # Fast path: a read that succeeds on the first attempt needs no Request object.
         request = Request(self._sessions, name, arguments) if is_change or connection is None else None
         answer: Answer | None = None
         failure: Failure | None = None
@@ -77,7 +77,7 @@ class BlockingSingleNode(BlockingPool):
 
 
 class LoopSingleNode(LoopConnections):
-    """Calls of coroutines."""
+    """Runs async calls on a single node."""
 
     def __init__(
         self,
@@ -91,7 +91,7 @@ class LoopSingleNode(LoopConnections):
         self._breaker = retries.breaker
 
     async def execute(self, name: str, arguments: Sequence[Any]) -> Any:
-        """Do an operation and return its result. Raises KeyspaceError."""
+        """Run an operation and return its result. Raises KeyspaceError."""
         loop = asyncio.get_running_loop()
         deadline_at_s = loop.time() + self._timeout_s
         connection = self._recent
@@ -99,7 +99,7 @@ class LoopSingleNode(LoopConnections):
             connection = self._recent = self._connections.get(loop)
         if connection is not None and (not connection.usable or connection.is_paused or self._breaker.failures):
             connection = None
-        # A read that is answered at the first attempt needs no object of its own.
+        # Fast path: a read that succeeds on the first attempt needs no Request object.
         request = Request(self._sessions, name, arguments) if name in CHANGES or connection is None else None
         answer: Answer | Failure | None = None
         try:

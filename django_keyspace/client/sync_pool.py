@@ -1,8 +1,8 @@
 """A pool of connections to one node, shared by the threads of a process.
 
-A call takes a connection out of the pool, sends, receives and puts it back: nobody else sees it meanwhile, so the pool
-needs no lock. A connection whose call did not end as it should is closed, never put back, so that a late answer can't
-be taken for another call's.
+A call takes a connection from the pool, sends, receives and puts it back. No other thread sees it meanwhile, so the
+pool needs no lock. A connection whose call failed is closed, not put back, so that a late reply cannot be mistaken for
+another call's.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from django_keyspace.protocol.security import Security
 IDLE_CONNECTIONS_MAX: Final = 64
 """More connections than this are closed after their call."""
 TRUSTED_IDLE_S: Final = 1.0
-"""A connection that has been idle for longer is looked at before a read uses it. Before a write, it always is."""
+"""A connection that has been idle for longer is checked before a read uses it. Before a write, it is always checked."""
 
 
 def carry_out(steps: Steps, ask: Callable[[Ask], Answer | Failure]) -> Any:
-    """Carry out the steps of ``retries.py``.
+    """Run the steps of ``retries.py``.
 
     Arguments:
-        steps: those of one call.
+        steps: the steps of one call.
         ask: makes an attempt.
     Returns:
         The call's result.
@@ -60,9 +60,9 @@ class BlockingPool:
     Arguments:
         endpoint: the node.
         timeout_ms: how long a first attempt may take.
-        security: what to show to nodes, and to want of them.
-        sessions: those of the engine.
-        make_link: begins what is said on a connection.
+        security: the credentials to present to nodes, and to require of them.
+        sessions: the engine's sessions.
+        make_link: creates the protocol state of a new connection.
     """
 
     def __init__(
@@ -83,10 +83,10 @@ class BlockingPool:
         self._sessions = sessions
 
     def _take(self, check_connection: bool, now_s: float) -> BlockingConnection | None:
-        """A connection that seems to be good, or None if there is none left.
+        """Return an idle connection that seems healthy, or None if there is none left.
 
         Arguments:
-            check_connection: whether to look at it even if it was used just now.
+            check_connection: whether to check the connection even if it was used just now.
             now_s: the monotonic clock.
         """
         idle = self._idle
@@ -102,15 +102,15 @@ class BlockingPool:
         return None
 
     def _give_up(self, connection: BlockingConnection, error: BaseException) -> Failure:
-        """Put away a connection whose call failed, and say what the failure means."""
+        """Dispose of a connection whose call failed, and return the failure."""
         self._put_away(connection)
         reraise_interrupt(error)
         if connection.is_silent:
-            self.close()  # what has forgotten one connection has forgotten the others, too
+            self.close()  # if the network has dropped one connection, it has dropped the others too
         return connection.failure(error)
 
     def _put_away(self, connection: BlockingConnection) -> None:
-        """Keep a connection whose call did not end as it should only if nothing was sent on it."""
+        """Return the connection of a failed call to the pool if nothing was sent on it; otherwise close it."""
         if connection.usable and not connection.is_hurried:
             self._idle.append(connection)
         else:
@@ -121,9 +121,10 @@ class BlockingPool:
 
         Arguments:
             ask: what to send, and how long that may take.
-            check_connection: whether to look at a connection even if it was used just now. Where one has failed, others may have.
+            check_connection: whether to check a connection even if it was used just now. If one has failed, others may
+                have too.
         Returns:
-            What the node answered, or why there is no answer.
+            The node's reply, or the failure.
         Raises:
             LocalError: the arguments cannot be sent.
         """
@@ -138,7 +139,7 @@ class BlockingPool:
         if request is not None:
             name, arguments = request.parts()
         try:
-            # The system's own limit of this pool's connections is the time of a first attempt.
+            # The socket timeout of this pool's connections is set for a first attempt.
             is_usual = abs(until_s - now_s - self._timeout_s) < self._timeout_s / 4
             exchange = connection.exchange if is_usual else connection.exchange_within
             answer: Answer = exchange(name, arguments, until_s)
@@ -170,7 +171,7 @@ class BlockingPool:
             self._idle.append(connection)
 
     def close(self) -> int:
-        """Close the idle connections, and answer their number. Those in use are closed or kept by their calls."""
+        """Close the idle connections, and return their number. Those in use are closed or kept by their calls."""
         closed = 0
         while self._idle:
             with contextlib.suppress(IndexError):

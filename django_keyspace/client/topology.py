@@ -1,9 +1,9 @@
 """A process's view of a cluster: its id, members, leader and unresponsive nodes. Sans-IO.
 
-All of it may be out of date or wrong; it only decides whom to ask first. What is true is what a node answers.
+Any of it may be outdated or wrong. It only decides which node to try first; the nodes' replies are authoritative.
 
-There is no lock, since a signal handler or the garbage collector may make a call at any line here: facts are put in place by one
-assignment each, and what is derived from them is derived again until they have stayed the same meanwhile.
+There is no lock, since a signal handler or the garbage collector may make a call at any line here. Each fact is set by
+a single assignment, and derived values are recomputed until the facts have stayed unchanged meanwhile.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from django_keyspace.protocol.frames import NodeHello
 logger = logging.getLogger("django_keyspace.backend")
 
 LEARN_INTERVAL_S: Final = 30.0
-"""How often a process asks who the members are."""
+"""How often a process refreshes the member list."""
 LEARN_AGAIN_S: Final = 2.0
-"""The same after an answer that did not come, or did not help."""
+"""The same interval after a refresh that failed or did not help."""
 ASIDE_S_LEAST: Final = 0.25
-"""For how long a node that did not answer is asked last; doubles with each further time."""
+"""How long a node that did not reply is tried last. It doubles with each further failure."""
 ASIDE_S_MOST: Final = 4.0
 FORGET_S: Final = 15.0
-"""When no node of the cluster has answered for so long, another cluster at the same addresses may take its place."""
+"""When no node of the cluster has answered for this long, another cluster at the same addresses may replace it."""
 _LOOPBACK: Final = frozenset({"127.0.0.1", "::1", "localhost"})
 
 
@@ -40,7 +40,7 @@ class Member:
 
     Attributes:
         name: its name.
-        endpoint: where it says that it listens; None if that cannot be understood.
+        endpoint: the address that it advertises; None if that cannot be parsed.
         is_voter: whether it may lead.
     """
 
@@ -57,8 +57,8 @@ class Cluster:
         jitter: gives a random number from 0 to 1.
 
     Attributes:
-        id: the cluster's id, None before a node was met.
-        leader: the node that is believed to lead, None if nobody is.
+        id: the cluster's id, None until a node has been reached.
+        leader: the presumed leader, or None.
         learn_at_s: when to ask for the members again, on the drivers' clock.
     """
 
@@ -73,22 +73,22 @@ class Cluster:
             breaker.allow_probe()
 
     def forget(self) -> None:
-        """Begin anew, as in a forked child."""
+        """Reset all state, as in a forked child."""
         self.id: str | None = None
         self._first: dict[str, str] = {}
         self.leader: Endpoint | None = None
         self.learn_at_s = float("-inf")
         self._members: tuple[Member, ...] = ()
-        self._names: dict[Endpoint, str] = {}  # who has said hello where
+        self._names: dict[Endpoint, str] = {}  # the name in the hello from each address
         self._breakers: dict[Endpoint, Breaker] = {}
         self._answered_s = float("-inf")
         self._turn = itertools.count(int(self._jitter() * 1000))
         self._order()
 
-    # ------------------------------------------------------------------------------------------- what nodes say
+    # --- reports from nodes
 
     def met(self, endpoint: Endpoint, node: NodeHello, now_s: float = 0.0) -> None:
-        """A node has said hello.
+        """Record a node's hello.
 
         Raises:
             ConfigurationError: it is a single node.
@@ -99,7 +99,7 @@ class Cluster:
                 f"Node {node.node} at {endpoint} is a single node, and the location lists several addresses. Two "
                 "single nodes would each hold a part of the data: list one address only."
             )
-        # Of threads that meet nodes of two clusters at once, one is the first.
+        # If threads reach nodes of two clusters at once, the first one wins.
         known = self.id = self._first.setdefault("id", node.cluster)
         if known != node.cluster:
             if now_s - self._answered_s < FORGET_S:
@@ -115,10 +115,10 @@ class Cluster:
         self._order()
 
     def learned(self, facts: Mapping[str, Any], now_s: float) -> None:
-        """A node has said who the members are.
+        """Record the member list that a node has returned.
 
         Raises:
-            ProtocolError: it said something else.
+            ProtocolError: the reply is not a member list.
         """
         try:
             members = tuple(_member(row) for row in facts["nodes"])
@@ -133,7 +133,7 @@ class Cluster:
             self.leader = found
 
     def not_learned(self, now_s: float) -> None:
-        """Note that no node has named the members, so that the question is repeated later, not with each call."""
+        """Record that no node has returned the member list, to retry later instead of with each call."""
         self.learn_at_s = now_s + LEARN_AGAIN_S * (0.5 + self._jitter())
 
     def hinted(self, address: str | None) -> Endpoint | None:
@@ -144,11 +144,11 @@ class Cluster:
         for member in self._members:
             if member.endpoint == found and found is not None:
                 return self._endpoint_of(member.name)
-        self.learn_at_s = float("-inf")  # a node that nobody has told us of
+        self.learn_at_s = float("-inf")  # an unknown node, so refresh the member list
         return found
 
     def deposed(self, endpoint: Endpoint) -> None:
-        """A node does not lead, or cannot be asked whether it does."""
+        """Record that a node is not the leader, or is unreachable."""
         if self.leader == endpoint:
             self.leader = None
 
@@ -160,7 +160,7 @@ class Cluster:
             breaker.succeeded()
 
     def failed(self, endpoint: Endpoint, error: KeyspaceError, now_s: float) -> None:
-        """A node did not answer."""
+        """Record that a node did not reply."""
         self.deposed(endpoint)
         breaker = self._breakers.get(endpoint)
         if breaker is None:
@@ -170,7 +170,7 @@ class Cluster:
             )
         breaker.failed(error, now_s)
 
-    # ------------------------------------------------------------------------------------------- whom to ask
+    # --- choosing a node
 
     @property
     def endpoints(self) -> tuple[Endpoint, ...]:
@@ -192,14 +192,14 @@ class Cluster:
         return met or next((member.name for member in self._members if member.endpoint == endpoint), None)
 
     def next_for_leader(self, asked: Collection[Endpoint], now_s: float, *, insists: bool = False) -> Endpoint | None:
-        """The node to ask for what only a leader does.
+        """Return the next node for a call that only the leader can serve.
 
         Arguments:
-            asked: those that have been asked in this round.
+            asked: the nodes already tried in this round.
             now_s: the clock.
-            insists: ask those as well that have not answered lately.
+            insists: also try nodes that have not replied lately.
         Returns:
-            None: all have been asked that are worth it.
+            None if all candidates have been tried.
         """
         leader = self.leader
         if leader is not None and leader not in asked:
@@ -214,7 +214,7 @@ class Cluster:
         return None
 
     def next_reader(self, asked: Collection[Endpoint], now_s: float, *, insists: bool = False) -> Endpoint | None:
-        """The node to ask for what any node does: a near one if there is one, otherwise one after the other.
+        """Return the next node for a read that any node can serve: a nearby one if possible, otherwise round-robin.
 
         Arguments and result as those of :meth:`next_for_leader`.
         """
@@ -256,7 +256,7 @@ class Cluster:
                         found[endpoint] = None
             named = {member.name for member in members}
             for seed in self._seeds:
-                # A seed that nobody has met may be a member under another address, or the only way in.
+                # A seed that was never reached may be a member under another address, or the only way in.
                 if names.get(seed) not in named:
                     found[seed] = None
             near = tuple(endpoint for endpoint in found if endpoint.path or endpoint.host in _LOOPBACK)
@@ -274,7 +274,7 @@ def _member(row: Any) -> Member:
 
 
 def _endpoint(address: str | None) -> Endpoint | None:
-    """The endpoint of ``host:port``; None if it is something else."""
+    """The endpoint of ``host:port``; None if it is malformed."""
     if address is None:
         return None
     try:

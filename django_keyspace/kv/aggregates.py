@@ -1,6 +1,6 @@
 """Aggregates: ``aggregate(Max("last_seen"), total=Sum("visits"))``.
 
-An aggregate takes the values of one field, one after the other, and leaves out None, as SQL does.
+An aggregate consumes the values of one field, and skips None, as SQL does.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ class Aggregate:
 
     Arguments:
         field: name of the field.
-        distinct: take each value once.
-        default: the result if there are no values; None otherwise.
+        distinct: count each distinct value only once.
+        default: the result if there are no values.
     """
 
     function: ClassVar[str] = ""
@@ -44,11 +44,11 @@ class Aggregate:
         return f"{self.field}__{self.function}"
 
     def add(self, total: Any, value: Any) -> Any:
-        """The result with one more value."""
+        """Return the running total with one more value added."""
         raise NotImplementedError
 
     def finish(self, total: Any, count: int) -> Any:
-        """The result of ``count`` values, at least one."""
+        """Return the final result for ``count`` values, where ``count`` is at least 1."""
         return total
 
     def __repr__(self) -> str:
@@ -67,7 +67,7 @@ class Accumulator:
         self._seen: set[Hashable] | None = set() if aggregate.distinct else None
 
     def add(self, value: Any) -> None:
-        """Take one more value."""
+        """Add a value."""
         if value is None:
             return
         if self._seen is not None:
@@ -78,7 +78,7 @@ class Accumulator:
         self._total = value if self._count == 1 else self._aggregate.add(self._total, value)
 
     def add_many(self, values: list[Any]) -> None:
-        """Take more values."""
+        """Add several values."""
         if self._seen is not None:
             for value in values:
                 self.add(value)
@@ -109,17 +109,17 @@ class Count(Aggregate):
         return self.function if self.field == ANY else super().default_alias
 
     def add(self, total: Any, value: Any) -> Any:
-        """Only the number counts."""
+        """Ignore the value: only the count matters."""
         return total
 
 
 class Min(Aggregate):
-    """The least value."""
+    """The smallest value."""
 
     function = "min"
 
     def add(self, total: Any, value: Any) -> Any:
-        """The lesser of both."""
+        """Return the smaller of the two."""
         return value if value < total else total
 
 
@@ -129,7 +129,7 @@ class Max(Aggregate):
     function = "max"
 
     def add(self, total: Any, value: Any) -> Any:
-        """The greater of both."""
+        """Return the greater of the two."""
         return value if value > total else total
 
 
@@ -143,21 +143,21 @@ class Sum(Aggregate):
     function = "sum"
 
     def add(self, total: Any, value: Any) -> Any:
-        """Both together."""
+        """Return the sum of the two."""
         return _plus(total, value)
 
 
 class Avg(Aggregate):
-    """The mean: a float for whole numbers, a Decimal or timedelta for those."""
+    """The mean: a float for integers, and a Decimal or timedelta for values of those types."""
 
     function = "avg"
 
     def add(self, total: Any, value: Any) -> Any:
-        """Both together."""
+        """Return the sum of the two."""
         return _plus(total, value)
 
     def finish(self, total: Any, count: int) -> Any:
-        """The sum, divided."""
+        """Return the sum divided by the count."""
         return total / count
 
 
@@ -208,12 +208,12 @@ class Totals:
         self._running = {each.slot: (each.children[0], Accumulator(each.aggregate)) for each in reductions}
 
     def add(self, row: Row) -> None:
-        """Take one more row."""
+        """Add a row."""
         for value, accumulator in self._running.values():
             accumulator.add(value.evaluate(row))
 
     def add_many(self, batch: Batch) -> None:
-        """Take the rows of more objects."""
+        """Add the rows of a batch of objects."""
         for value, accumulator in self._running.values():
             accumulator.add_many(value.evaluate_many(batch))
 

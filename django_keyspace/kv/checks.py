@@ -1,4 +1,4 @@
-"""System checks for habits that silently do something else with key-value models, and for objects that need repair."""
+"""System checks for ORM habits that silently misbehave with key-value models, and for objects that need repair."""
 
 from __future__ import annotations
 

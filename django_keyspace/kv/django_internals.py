@@ -46,14 +46,14 @@ EXCLUDES_LISTED_NONE: Final = django.VERSION >= (6, 1)
 
 
 class Node(NamedTuple):
-    """One of Django's expressions, taken apart.
+    """One of Django's expressions, broken down into its parts.
 
     Attributes:
         role: which sort of expression it is.
         sources: its arguments.
-        name: of its operator, lookup, key, date part or aggregate.
+        name: the name of its operator, lookup, key, date part or aggregate.
         function: its class, if it is a plain function.
-        output_field: the one that was given explicitly.
+        output_field: the ``output_field``, if it was given explicitly.
     """
 
     role: str
@@ -81,7 +81,7 @@ def lookup_name(cls: Any) -> str:
 
 
 def node_of(item: Any) -> Node:
-    """Take an expression apart. Raises QueryError if it has SQL of its own."""
+    """Break an expression down into its parts. Raises QueryError if it has SQL of its own."""
     if not isinstance(item, sql.Expression) or not _is_builtin(type(item)) or getattr(item, "extra", None):
         raise unsupported(item)
     field = models.TextField() if type(item) is KeyTextTransform else vars(item).get("output_field")
@@ -103,7 +103,7 @@ def _parts_of(item: Any) -> Node:
     if cls is models.Case:
         return Node("case", [*(part for when in item.cases for part in (when.condition, when.result)), item.default])
     if cls in (KeyTransform, KeyTextTransform):
-        inner = item.lhs  # of a path, only the last key gives text
+        inner = item.lhs  # in a key path, only the last key returns text
         return Node(
             "key",
             [KeyTransform(inner.key_name, inner.lhs) if type(inner) is KeyTextTransform else inner],
@@ -181,7 +181,10 @@ def _refuse_inherited(cls: type, base: type) -> None:
 
 
 class _SubqueryValues:
-    """The values of a key-value query in a query of the ORM. No text or JSON field can take them for a single value."""
+    """The values of a key-value query in a query of the ORM.
+
+    No text or JSON field can mistake them for a single value.
+    """
 
     def __init__(self, values: list[Any]) -> None:
         self._values = values
@@ -273,7 +276,7 @@ class Metaclass(_DjangoMetaclass):
 
 
 _TABLE_CHECKS: Final = ("fields.E100", "fields.E120")
-"""``Meta.key`` may stand for ``primary_key``, and text needs no ``max_length``."""
+"""Checks that do not apply: ``Meta.key`` can replace ``primary_key``, and text needs no ``max_length``."""
 
 
 def check_own_fields(model: Any, /, **kwargs: Any) -> list[CheckMessage]:
@@ -294,7 +297,7 @@ def _unique_error_message(obj: Any, model_class: type, names: Sequence[str]) -> 
 
 
 class ModelHooks(_DjangoModel, metaclass=Metaclass):
-    """Passes for Django's ``Model``, and refuses all inherited names but those that Django's tools call.
+    """Passes for Django's ``Model``, and refuses all inherited names except those that Django's tools call.
 
     Fields may have the refused names, such as ``check``.
     """
@@ -395,7 +398,7 @@ def on_commit_first(connection: Any, hook: Callable[[], None], savepoints: froze
 
 @functools.cache
 def support_generic_foreign_keys() -> None:
-    """Let a ``GenericForeignKey`` point at an object. It would take the object's alias of ``CACHES`` for a database."""
+    """Let a ``GenericForeignKey`` point at an object. Django would mistake the object's cache alias for a database."""
     from django.contrib.contenttypes.fields import GenericForeignKey
 
     original: Any = GenericForeignKey.get_content_type

@@ -1,8 +1,9 @@
 """Objects as lines of JSON, in Django's serialization convention: ``{"model": ..., "pk": ..., "fields": {...}}``.
 
-Values are what Django's own serializers make of them, so that ``dumpdata --format jsonl`` and these lines look alike. There
-is one thing more, ``"expires"``: the moment at which an object expires, in ISO 8601, or null if it never does in a model whose
-objects usually do. Moments and times keep their microseconds, which Django's encoder cuts: they may be keys.
+Values are serialized as by Django's own serializers, so these lines look like those of ``dumpdata --format jsonl``. The
+extra member ``"expires"`` is the object's expiry in ISO 8601, or null if it never expires although its model has a
+default timeout. Datetimes and times keep their microseconds, which Django's encoder truncates, because they may be
+keys.
 
 The first line of each model also has ``"format"``, and ``"last_id"`` if the model has automatic ids. Format 1 had neither.
 """
@@ -50,10 +51,10 @@ class _Encoder(DjangoJSONEncoder):
 
 
 def dumped(storage: Storage) -> Iterator[list[str]]:
-    """The objects of a model as lines without their ends, in the order of the key, page by page.
+    """Yield a model's objects as lines without line endings, in key order, reading page by page.
 
     Raises:
-        DamagedStore: a record is no object.
+        DamagedStore: a record is not a valid object.
     """
     heading = {"format": DUMP_FORMAT}
     if storage.meta.auto_field is not None:
@@ -95,7 +96,7 @@ class Dumped(NamedTuple):
     """An object of a dump that is to be stored.
 
     Attributes:
-        storage: where it belongs.
+        storage: the storage that the object belongs to.
         obj: the object, not stored yet.
         timeout: how long it has left; None if it does not expire.
         unknown: names of fields in the dump that the model does not have.
@@ -115,14 +116,15 @@ class Dumped(NamedTuple):
 
 
 def read_object(line: bytes | dict[str, Any], *, using: str | None = None, ignore_unknown: bool = False) -> Dumped:
-    """Make the object of a line.
+    """Build the object that a line describes.
 
     Arguments:
-        line: JSON in UTF-8, or what was read from it.
-        using: an alias; that of the model if None.
-        ignore_unknown: leave out every field that the model does not have, also one that looks like a misspelled other one.
+        line: JSON in UTF-8, or its parsed form.
+        using: an alias; None for the model's own.
+        ignore_unknown: skip every field that the model does not have, even one that looks like a misspelling of
+            another.
     Raises:
-        InvalidArgument: the line is no object; the message says why.
+        InvalidArgument: the line is not a valid object; the message says why.
     """
     parts = _parts_of(line)
     storage = storage_of(get_model(parts["model"]), using)
@@ -138,9 +140,9 @@ def store(item: Dumped, *, keep_existing: bool = False) -> str:
 
     Arguments:
         item: the object.
-        keep_existing: leave an object alone that is there already, instead of storing over it.
+        keep_existing: skip an object that already exists, instead of overwriting it.
     Returns:
-        What became of it: ``loaded`` or ``there already``.
+        The outcome: ``loaded`` or ``there already``.
     Raises:
         DuplicateValue: another object has one of its unique values.
     """
@@ -159,8 +161,8 @@ def store(item: Dumped, *, keep_existing: bool = False) -> str:
 def _unknown_of(storage: Storage, fields: Mapping[str, Any], ignore_unknown: bool) -> tuple[str, ...]:
     """The names in a line that the model does not have.
 
-    A field that was removed is left out. But a name like that of a field which the line lacks is a spelling mistake, or the field
-    was renamed: its value must not get lost in silence.
+    A removed field is skipped. But a name that resembles a field missing from the line is a misspelling or a rename,
+    and its value must not be lost silently.
 
     Raises:
         UnknownField: there is such a name.
@@ -200,7 +202,7 @@ def _parts_of(line: bytes | dict[str, Any]) -> dict[str, Any]:
 
 
 def _values_of(storage: Storage, parts: Mapping[str, Any], unknown: Collection[str]) -> dict[str, Any]:
-    """The values of the fields, as their ``to_python`` makes them."""
+    """Return the field values, converted by each field's ``to_python``."""
     meta = storage.meta
     given = {name: value for name, value in parts["fields"].items() if name not in unknown}
     key = parts.get("pk")

@@ -27,7 +27,7 @@ class Conflict(LocalError):
     """The object was changed since it was read, so that saving it would undo that change.
 
     Attributes:
-        mine: the object that was to be saved, as it is in memory.
+        mine: the in-memory object that was being saved.
         stored: the object as it is in the store now, or None if it was deleted or has expired.
     """
 
@@ -115,7 +115,7 @@ class ModelsNotReady(LocalError, AppRegistryNotReady):
 
 
 class AliasWarning(RuntimeWarning):
-    """``using`` has the name of a database, and key-value models take it for an alias of ``CACHES``."""
+    """``using`` has the name of a database, and key-value models treat it as an alias of ``CACHES``."""
 
 
 def warn(message: str, category: type[Warning]) -> None:
@@ -127,7 +127,7 @@ def warn(message: str, category: type[Warning]) -> None:
 
 
 def warn_if_database(meta: Options, alias: str | None) -> None:
-    """Warn if an alias leads away from a model's own store and may have been meant for the ORM."""
+    """Warn if an alias names a store other than the model's own, and may have been meant for the ORM."""
     if alias != meta.using and alias in settings.DATABASES and alias in settings.CACHES:
         warn(
             f"{meta.label} keeps its objects in CACHES[{meta.using!r}], but using={alias!r} selects CACHES[{alias!r}]. "
@@ -137,13 +137,13 @@ def warn_if_database(meta: Options, alias: str | None) -> None:
 
 
 def nearest(name: str, known: Iterable[str]) -> str:
-    """A hint at the known name that is most like a wrong one: a sentence, or nothing."""
+    """Return a sentence that suggests the known name closest to a wrong one, or an empty string."""
     found = difflib.get_close_matches(name, list(known), n=1)
     return f" Did you mean {found[0]!r}?" if found else ""
 
 
 def unknown_field(label: str, name: str, known: Iterable[str]) -> UnknownField:
-    """The error for a name that is no field of a model.
+    """Return the error for a name that is not a field of a model.
 
     Arguments:
         label: the model's label, such as ``shop.Visitor``.

@@ -34,7 +34,7 @@ class Expression(limits.Tree):
         Arguments:
             values: the object's values by the names of its fields.
         Raises:
-            InvalidArgument: the values cannot be joined so: a text and a number, a division by zero.
+            InvalidArgument: the operation is invalid for the values, such as text plus a number, or a division by zero.
         """
         raise NotImplementedError
 
@@ -116,7 +116,7 @@ class F(Expression):
 
 
 class Value(Expression):
-    """A value that is an expression, for symmetry: ``Value(1) + F("visits")``. Plain values will do as well."""
+    """A value that is an expression, for symmetry: ``Value(1) + F("visits")``. Plain values work too."""
 
     def __init__(self, value: Any) -> None:
         self.value = value
@@ -130,7 +130,7 @@ class Value(Expression):
 
 
 class Combined(Expression):
-    """Two sides and an operator between them. If one side is None, so is the result, as in SQL.
+    """Two operands and an operator. If one operand is None, so is the result, as in SQL.
 
     Arguments:
         left: an expression or a value.
@@ -145,7 +145,7 @@ class Combined(Expression):
 
     @property
     def children(self) -> tuple[Expression, Expression]:  # type: ignore[override]
-        """Both sides."""
+        """Both operands."""
         return self.left, self.right
 
     def evaluate(self, values: Mapping[str, Any]) -> Any:
@@ -162,7 +162,7 @@ class Combined(Expression):
             ) from error
 
     def names(self) -> Iterator[str]:
-        """Names of the fields of both sides."""
+        """Names of the fields that both operands read."""
         yield from self.left.names()
         yield from self.right.names()
 

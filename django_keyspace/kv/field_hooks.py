@@ -1,7 +1,7 @@
 """Calls the methods by which a custom field converts its values, in the ORM's order and with the ORM's arguments.
 
-Fields that were written for earlier releases expect other arguments: no None, and the stored form in ``from_db_value``. Where the
-two differ, the field's own reaction decides.
+Fields that were written for earlier releases expect other arguments: no None, and the stored form in ``from_db_value``.
+Where the two differ, the arguments that the field accepts are used.
 """
 
 from __future__ import annotations
@@ -136,7 +136,10 @@ class FieldHooks:
 
 
 def _for_none(hook: Callable[[Any], Any]) -> Any:
-    """Call a hook with None, as the ORM does. Returns None if the hook does not expect it: it fails, or takes it for text."""
+    """Call a hook with None, as the ORM does.
+
+    Returns None if the hook does not expect it: it fails, or treats it as text.
+    """
     result = _result_or_none(hook, None)
     if result is None or (result == _result_or_none(hook, "None") and result != _result_or_none(hook, "")):
         return None

@@ -17,9 +17,9 @@ any other                       what its hooks would give a database (``field_ho
 
 Queries, keys and indexes work on *column values*: Python values, but for a custom field what a database would hold.
 
-A :class:`FieldPlan` is what is known of one field of one model: how to clean, store, load and order its values. Validators,
-choices and lengths are ``full_clean``'s, as with Django's own models; what a table's column would refuse (a wrong type, None,
-a negative number in a positive field) is refused at each save.
+A :class:`FieldPlan` describes one field of one model: how to clean, store, load and order its values. As with Django's
+own models, only ``full_clean`` checks validators, choices and lengths. Each save refuses what a table's column would
+refuse: a wrong type, None, or a negative number in a positive field.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ _KINDS: Final[dict[type, _Kind]] = {
     models.FileField: _Kind(str, is_ordered=False),
     models.Field: _Kind(object),
 }
-"""By class of Django; a field goes by the first of its bases that is here."""
+"""By Django field class. A field uses the first of its base classes that is listed here."""
 
 _COLUMN_TYPES: Final[dict[str, type]] = {
     r"(var)?char(acter)?|\w*text": str,
@@ -154,7 +154,7 @@ _COLUMN_TYPES: Final[dict[str, type]] = {
 _AUTOMATIC_PRE_SAVES: Final = tuple(
     kind.pre_save for kind in (models.DateTimeField, models.DateField, models.TimeField)
 )
-"""They do something for ``auto_now`` and ``auto_now_add`` only."""
+"""These have an effect only with ``auto_now`` or ``auto_now_add``."""
 
 REFUSED: Final[tuple[tuple[type, str], ...]] = (
     (models.ForeignObject, "store the other object's key in an ordinary field"),
@@ -162,7 +162,7 @@ REFUSED: Final[tuple[tuple[type, str], ...]] = (
     (models.GeneratedField, "override save() or use a property"),
     (models.CompositePrimaryKey, 'name the fields in Meta.key = ("one", "two")'),
 )
-"""Fields that no object can have, and what to use instead."""
+"""Unsupported fields, and what to use instead."""
 
 
 def _kind_of(cls: type) -> _Kind:
@@ -194,7 +194,7 @@ class FieldPlan:
         kind: the type of its column values.
         plain: stored values of this type are Python values already.
         is_ordered: whether it may be in a key or an index.
-        has_pre_save: whether the field does something at each save.
+        has_pre_save: whether the field's ``pre_save`` must run on each save.
         is_automatic: whether it has ``auto_now`` or ``auto_now_add``.
         is_volatile: whether its default differs from call to call, so that an old object has to store it.
     """
@@ -340,11 +340,11 @@ class FieldPlan:
         if types <= {self.plain, NoneType}:
             return stored
         if self._load is _load_datetime and types == {str} and not self.is_custom and settings.USE_TZ:
-            # Fast path: moments in UTC need no look at the settings.
+            # Fast path: UTC datetimes need no settings lookup.
             if all(map(str.endswith, stored, repeat("+00:00"))):
                 try:
                     return list(map(datetime.datetime.fromisoformat, stored))
-                except ValueError as error:  # column() names the value
+                except ValueError as error:  # column() reports which value is invalid
                     reraise_interrupt(error)
         return list(map(self.column, stored))
 
@@ -360,15 +360,15 @@ class FieldPlan:
         return self.stamp() if self._is_stamped else field.get_default()
 
     def stamp(self) -> Any:
-        """Return the present time as a value of a field with ``auto_now`` or ``auto_now_add``."""
+        """Return the current time as a value of a field with ``auto_now`` or ``auto_now_add``."""
         holder: Any = SimpleNamespace()
         return self.field.pre_save(holder, True)
 
     def refusal(self, value: Any, reason: str, error: type[InvalidValue] = InvalidValue) -> InvalidValue:
-        """Return the error for a value that the field does not take."""
+        """Return the error for a value that the field does not accept."""
         quoted = shown(value, 80)
         if isinstance(value, str) and (len(value) > 80 or not value.isprintable()):
-            # Django's messages repeat the value as it is.
+            # Django's messages contain the value in full.
             reason = reason.replace(value, quoted)
         return error(f"{self.label} cannot store {quoted}: {reason.rstrip('.')}. Nothing was changed.", self.name)
 
@@ -387,7 +387,7 @@ class FieldPlan:
         if value.tzinfo is None:
             # Django's get_prep_value() warns, as in a table.
             value = timezone.make_aware(value) if self.is_custom else self.field.get_prep_value(value)
-        # In the hour that a zone repeats, Python finds no moment equal to one of another zone.
+        # During a repeated DST hour, Python never considers datetimes in different zones equal.
         return value.astimezone(datetime.UTC) if 1 < value.year < 9999 else value
 
     def _rounded(self, value: Decimal) -> Decimal:
@@ -444,7 +444,7 @@ class CustomFieldPlan(FieldPlan):
         if value is None and stored is not None and self.field.null and self._reads_as_none(stored):
             return None  # such as the "null" of json.dumps()
         if not self._hooks.converters:
-            self._python(stored)  # to_python() must take it
+            self._python(stored)  # raises unless to_python() accepts it
         return stored
 
     def _reads_as_none(self, stored: Any) -> bool:

@@ -1,9 +1,9 @@
 """Forms of key-value models: Django's own ``ModelForm``, with conflicts.
 
-Django's model forms need of a model what ours have: fields that make form fields, ``full_clean`` and ``save``. What they
-lack is a notion of an object that another user has changed between showing the form and sending it. So the form says in a
-hidden field which version of the object it shows, and a form of an older one is not valid. The version is a checksum of the
-form's own fields: changes of other fields are kept, and are no conflict.
+Django's model forms need fields that make form fields, ``full_clean`` and ``save``, all of which these models have. But
+they do not notice if another user changes the object between showing the form and submitting it. So a hidden field
+records the object's version, and a form with an outdated version is invalid. The version is a checksum of the form's
+own fields, so changes to other fields are kept and cause no conflict.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
 
 REVISION_NAME: Final = "revision"
-"""The hidden field. A model's own field of that name stays the model's, and the form then has no such guard."""
+"""The hidden field's name.
+
+If the model has a field of that name, that field wins, and the form has no conflict check.
+"""
 
 
 class PartialSaveForm(FormHooks):
@@ -85,17 +88,18 @@ class ModelForm(PartialSaveForm):
         """Store the object.
 
         Arguments:
-            commit: False: only hand it out with the new values.
+            commit: False returns the object with the new values, without saving it.
         Raises:
             ValueError: the form is not valid.
-            Conflict: another user has changed the object just now. It is a form error from then on, and :attr:`conflict`.
+            Conflict: another user has changed the object just now. The error is also added to the form, and stored in
+                :attr:`conflict`.
             DuplicateValue: another object has taken a unique value just now. It is a form error, too.
         """
         with self._noting_races():
             return super().save(commit)
 
     async def asave(self) -> Any:
-        """As :meth:`save`, on an event loop."""
+        """Async version of :meth:`save`."""
         if self.errors:
             super().save(False)  # which raises Django's ValueError
         with self._noting_races():
@@ -130,7 +134,7 @@ class ModelForm(PartialSaveForm):
             self.add_error(name, obj.unique_error_message(type(obj), error.fields) if error.fields else str(error))
 
     def on_top_of_stored(self) -> Self:
-        """Return a form with the same input for the object as it is stored now, to save it after a look at both versions.
+        """Return a form with the same input for the currently stored object, to save it after a review.
 
         Raises:
             InvalidArgument: there is no conflict, or the object is gone.
@@ -154,7 +158,7 @@ def _loaded(instance: Model) -> Model | None:
 
 
 def modelform_factory(model: type[Model], form: type[ModelForm] = ModelForm, **options: Any) -> type[ModelForm]:
-    """A form class for a model, as Django's function of that name makes it.
+    """Return a form class for a model, like Django's function of that name.
 
     Arguments:
         model: the model.

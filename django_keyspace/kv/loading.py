@@ -39,7 +39,7 @@ class Loading:
         )
 
     def is_plain(self) -> bool:
-        """Return True if the values can be put into an object directly. Receivers may come and go at any time."""
+        """Return True if the values can be put into an object directly. Receivers may be connected at any time."""
         model = self._model
         if not (self._has_hooks or post_init.receivers or pre_init.receivers) or model._meta.plain_loading:
             return True

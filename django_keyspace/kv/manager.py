@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from django_keyspace.kv.persistence.storage import Storage
 
 _HIDDEN: Final = frozenset({"as_manager", "delete", "adelete"})
-"""Public methods of query sets that managers do not have: ``Visitor.objects.delete()`` is written too easily."""
+"""Query set methods that managers lack: ``Visitor.objects.delete()`` is too easy to write by mistake."""
 
 
 _PLAIN: Final[Any] = QuerySet
@@ -45,7 +45,7 @@ class BaseManager(_Base[T]):
 
     Attributes:
         model: the model that it belongs to.
-        name: the attribute that it is.
+        name: its attribute name on the model.
     """
 
     _queryset_class: ClassVar[type[Any]] = QuerySet
@@ -55,7 +55,7 @@ class BaseManager(_Base[T]):
     _is_plain = False
 
     def contribute_to_class(self, model: type[Model], name: str) -> None:
-        """Become a model's manager."""
+        """Attach the manager to a model."""
         self.model, self.name = model, name
         own = type(self)
         # Fast path: a get by key needs no query set, unless a subclass changes how objects are found.
@@ -78,19 +78,19 @@ class BaseManager(_Base[T]):
 
     @classmethod
     def from_queryset(cls, queryset_class: type[QuerySet[Any]], class_name: str | None = None) -> type[Self]:
-        """A class of managers that have the methods of a query set.
+        """Return a manager class that has the methods of a query set.
 
         Arguments:
-            queryset_class: public methods are taken, private ones only with ``queryset_only = False``; one with
-                ``queryset_only = True`` is left out.
-            class_name: of the new class.
+            queryset_class: its public methods are copied, unless they have ``queryset_only = True``. Private ones are
+                copied only with ``queryset_only = False``.
+            class_name: the name of the new class.
         """
         name = class_name or f"{cls.__name__}From{queryset_class.__name__}"
         methods = _methods_for(cls, queryset_class)
         return type(name, (cls,), {"_queryset_class": queryset_class, **methods})
 
     def get_queryset(self) -> QuerySet[T]:
-        """A new query set: where every query of this manager starts. Override it to leave objects out."""
+        """Return a new query set, from which every query of this manager starts. Override it to filter out objects."""
         made: QuerySet[T] = self._queryset_class(self.model)
         return made if self._db is None else made.using(self._db)
 
@@ -139,7 +139,7 @@ else:
 class Manager(_FromQuerySet[T]):
     """A manager with all methods of :class:`~django_keyspace.kv.queryset.QuerySet` but ``delete``.
 
-    ``objects = Manager()`` is there by itself. Subclasses may override :meth:`get_queryset` and add methods.
+    A model gets ``objects = Manager()`` by default. Subclasses may override :meth:`get_queryset` and add methods.
     """
 
     def get(self, /, *trees: Any, **keywords: Any) -> T:
@@ -154,7 +154,7 @@ class Manager(_FromQuerySet[T]):
         return self.get_queryset().get(*trees, **keywords)
 
     async def aget(self, /, *trees: Any, **keywords: Any) -> T:
-        """Like :meth:`get`, on an event loop."""
+        """Async version of :meth:`get`."""
         found = self._by_key(trees, keywords)
         if found is not None:
             storage, key_bytes = found
@@ -165,7 +165,7 @@ class Manager(_FromQuerySet[T]):
         return await self.get_queryset().aget(*trees, **keywords)
 
     def _by_key(self, trees: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Storage, bytes] | None:
-        """``(storage, key)`` of an ordinary get by key; None for anything else, which the query set looks at."""
+        """Return ``(storage, key)`` for a plain get by key; None for any other query, which needs a query set."""
         if not self._is_plain or trees or len(keywords) != 1:
             return None
         meta = self.model._meta

@@ -55,7 +55,7 @@ META: Final[dict[str, str]] = {
 """Every name that ``class Meta`` may have."""
 
 VERSION_NAME: Final = "@version"
-"""The member of a stored map that has the version, unless that is 1. No field can have the name."""
+"""The entry of a stored map that holds the version, unless that is 1. No field can have this name."""
 
 Names = tuple[str, ...]
 _DJANGO_FORMS: Final = (("indexes", models.Index), ("constraints", models.UniqueConstraint))
@@ -206,10 +206,10 @@ class Options(OptionsBase):
         """Return the plan of a field. See :meth:`get_field`."""
         return self.plans[self.get_field(name).name]
 
-    # --------------------------------------------------------------------------------------------- the class is made
+    # --- class creation
 
     def contribute_to_class(self, cls: Any, name: str) -> None:
-        """Become the ``_meta`` of a class."""
+        """Attach the options to a class as its ``_meta``."""
         setattr(cls, name, self)
         self.model = cls
 
@@ -234,10 +234,10 @@ class Options(OptionsBase):
             self.finish()
 
     def finish(self) -> None:
-        """Work out key and indexes, once all fields are there.
+        """Determine the key and the indexes, once all fields have been added.
 
         Raises:
-            ConfigurationError: ``Meta`` names a field that is not there.
+            ConfigurationError: ``Meta`` names a field that does not exist.
         """
         self.key_fields = tuple(map(self._declared("key"), self._key_names()))
         if self.auto_field is not None and self.key_fields != (self.auto_field,):
@@ -279,7 +279,7 @@ class Options(OptionsBase):
                 plan.field.validators.append(partial(self._validate_storable, plan))
 
     def _validate_storable(self, plan: FieldPlan, value: object) -> None:
-        """Make the limits of the store errors of forms and serializers, which copy a field's validators."""
+        """Report the store's limits as validation errors in forms and serializers, which copy a field's validators."""
         try:
             msgpack.packb(stored := plan.stored(value))
             if plan in self.key_plans or any(plan in index.plans for index in self.indexes.values()):
@@ -358,12 +358,12 @@ class Options(OptionsBase):
     # --------------------------------------------------------------------------------------------- keys
 
     def make_key(self, pk: Any) -> bytes:
-        """The ordered form of a key.
+        """Return the order-preserving encoding of a key.
 
         Arguments:
             pk: the key's value, or a tuple if it has several fields; converted as the fields do.
         Raises:
-            InvalidArgument: it is no such key.
+            InvalidArgument: the value is not a valid key.
         """
         names = self.key_names
         values = (pk,) if len(names) == 1 else pk

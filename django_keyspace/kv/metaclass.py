@@ -19,13 +19,13 @@ from django_keyspace.kv.meta_options import Options
 
 
 class ModelBase(Metaclass):
-    """Makes the classes: takes fields and managers in, works ``Meta`` out, registers what is not abstract."""
+    """Creates model classes: collects fields and managers, processes ``Meta``, and registers concrete models."""
 
     def __new__(mcs, name: str, bases: tuple[type, ...], attributes: dict[str, Any], **kwargs: Any) -> Any:
         """Make a model's class.
 
         Raises:
-            ConfigurationError, ModelsNotReady: it cannot be one; the message says why.
+            ConfigurationError, ModelsNotReady: the class is not a valid model; the message says why.
         """
         parents: list[Any] = [base for base in bases if isinstance(base, ModelBase)]
         if not parents:
@@ -66,7 +66,10 @@ def _contributes(value: Any) -> bool:
 
 
 def _inherited_meta(parents: list[Any]) -> type | None:
-    """The ``Meta`` of the first base that has one; ``abstract`` and names are the base's own."""
+    """Return the ``Meta`` of the first base that has one.
+
+    Its ``abstract`` and its verbose names and prefix are not inherited.
+    """
     for parent in parents:
         meta = getattr(parent, "_inherited_meta", None)
         if meta is not None:
@@ -85,7 +88,7 @@ def _attributes(meta: type) -> dict[str, Any]:
 
 
 def _flattened(meta: type | None, is_own: bool) -> type | None:
-    """A ``Meta`` with everything that its bases say, but for ``abstract``: that is never inherited."""
+    """Return a ``Meta`` that includes the attributes of its bases, except ``abstract``, which is never inherited."""
     if meta is None:
         return None
     given = _attributes(meta)
@@ -104,7 +107,7 @@ def _add_fields(cls: Any, parents: list[Any], contributors: Mapping[str, Any]) -
         cls._contributors |= {name: value for name, value in offered.items() if name not in hidden}
         hidden.update(vars(base))
     root = [base for base in cls.__mro__ if isinstance(base, ModelBase)][-1]
-    reserved = vars(root).keys() - {"from_db"}  # free in release 0.1.0
+    reserved = vars(root).keys() - {"from_db"}  # not reserved in release 0.1.0
     inherited = {name: copy.deepcopy(value) for name, value in cls._contributors.items()}
     cls._contributors = {**contributors, **cls._contributors}  # the first manager is the default one
     for name, value in {**inherited, **contributors}.items():
@@ -124,7 +127,7 @@ def _why_reserved(name: str) -> str:
 
 
 def _finish(cls: Any) -> None:
-    """Complete a class that has objects: key, indexes, errors of its own, a manager, an entry in the registry."""
+    """Complete a concrete model: its key, indexes, exception classes, manager and registry entry."""
     meta: Options = cls._meta
     if not meta._key_names():
         automatic = models.BigAutoField(primary_key=True, auto_created=True, serialize=False, verbose_name="ID")

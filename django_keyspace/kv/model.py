@@ -1,4 +1,4 @@
-"""``class Visitor(kv.Model)``: the class, its objects, and what one may do with one of them."""
+"""``kv.Model``, the base class of key-value models, and the methods of its objects."""
 
 from __future__ import annotations
 
@@ -152,19 +152,19 @@ class Model(ModelHooks, metaclass=ModelBase):
         timeout: Any = UNSET,
         using: str | None = None,
     ) -> Steps[None]:
-        """Store the object, with its index entries, in one atomic step.
+        """Store the object and its index entries atomically.
 
-        Values are converted as the fields do; validators, choices and lengths are looked at by :meth:`full_clean` only, as
-        with Django's models. A new object must have an unused key.
+        Values are converted as the fields do; validators, choices and lengths are checked by :meth:`full_clean` only,
+        as with Django's models. A new object must have an unused key.
 
         Arguments:
-            force: store over whatever is there, changed or not.
+            force: overwrite the stored object, even if it has changed.
             force_insert: the object must not exist yet.
             force_update: the object must exist; it is overwritten.
-            update_fields: write only these fields over what is stored, whatever the others are.
+            update_fields: write only these fields, and keep the stored values of the others.
             timeout: seconds, a timedelta or None for never. Without it, a new object gets ``Meta.timeout`` and another
                 keeps its deadline, unless ``Meta.renew_timeout`` is set.
-            using: an alias; that of the object or the model if None.
+            using: an alias; None for that of the object or the model.
         Raises:
             Conflict: it was changed, deleted or has expired since it was read. The error has both versions.
             DuplicateValue: another object has the key or the values of a unique index.
@@ -188,7 +188,7 @@ class Model(ModelHooks, metaclass=ModelBase):
         """Delete the object, even if it was changed since it was read. ``keep_parents`` has no effect.
 
         Returns:
-            ``(number deleted, {label: number})``, as Django's models answer.
+            ``(number deleted, {label: number})``, as in Django.
         """
         if self._state.adding:
             raise InvalidArgument(f"{self!r} is not stored, so it cannot be deleted. Nothing was changed.")
@@ -251,7 +251,7 @@ class Model(ModelHooks, metaclass=ModelBase):
             The new number; the object has it too.
         Raises:
             DoesNotExist: the object was deleted, or has expired.
-            InvalidValue: the field does not take the sum. Nothing was changed.
+            InvalidValue: the field cannot store the sum. Nothing was changed.
         """
         yield from self._update(**{field: F(field) + delta})
         return getattr(self, field)
@@ -282,7 +282,7 @@ class Model(ModelHooks, metaclass=ModelBase):
         Arguments:
             timeout: seconds, a timedelta or None for never; ``Meta.timeout`` if not given.
         Returns:
-            False if it is not there any more.
+            False if the object no longer exists.
         """
         if self._state.adding:
             raise InvalidArgument(f"{self!r} is not stored, so it has no timeout. Nothing was changed.")
@@ -292,7 +292,7 @@ class Model(ModelHooks, metaclass=ModelBase):
     touch, atouch = model_twins(_touch, alters_data=True)
 
     def _ttl(self) -> Steps[float | None]:
-        """Seconds that the object has left; None if it never expires.
+        """Return the seconds until the object expires, or None if it never does.
 
         Raises:
             DoesNotExist: it was deleted, or has expired.
@@ -308,13 +308,13 @@ class Model(ModelHooks, metaclass=ModelBase):
 
     @classmethod
     def upgrade(cls, data: Data, version: int) -> Data:
-        """Convert stored data of an older ``Meta.version`` to the present one. Override it when the fields change.
+        """Convert stored data of an older ``Meta.version`` to the current one. Override it when the fields change.
 
         Arguments:
             data: stored values by name, without the version.
-            version: what it was written by; 1 where none is told.
+            version: the version that wrote the data; 1 if none is stored.
         Returns:
-            The data for the present version. Missing fields get their defaults. Other names are kept until
+            The data for the current version. Missing fields get their defaults. Other names are kept until
             ``keyspace_reindex`` runs.
         """
         return data
@@ -328,10 +328,10 @@ class Model(ModelHooks, metaclass=ModelBase):
 
         Arguments:
             exclude: names of fields to leave out.
-            validate_unique: whether to ask the store for the unique values, too.
+            validate_unique: whether to also check uniqueness in the store.
             validate_constraints: whether to call :meth:`validate_constraints`.
         Raises:
-            ValidationError: with all that was found.
+            ValidationError: with all errors that were found.
         """
         errors: dict[str, Any] = {}
         excluded = set(exclude or ())

@@ -153,7 +153,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     def order_by(self, *names: Any) -> Self:
         """Order by names or expressions. A minus before a name is descending, and "?" is random."""
         query = self.__unsliced("reorder").replace(order_by=names, default_ordering=False)
-        query.order()  # refuses wrong names now
+        query.order()  # rejects invalid names now
         return self._with(query)
 
     def reverse(self) -> Self:
@@ -561,7 +561,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         Arguments:
             batch_size: the number of objects in one atomic block.
             ignore_conflicts: leave out objects whose key or unique values are taken, instead of raising DuplicateValue.
-            timeout: of the new objects, in seconds.
+            timeout: the timeout of the new objects, in seconds.
         """
         checked, size = self.__own(objs), bulk_writes.block_size(batch_size)
         yield from bulk_writes.create(self._own_storage(), checked, size, ignore_conflicts, timeout)
@@ -600,7 +600,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         storage, query = self._own_storage(), self.__to_write("update")
         checked = yield from storage.changes(changes, query.annotations)
         results = yield from self.__start(query)
-        # All objects are read first: a change could move one to where the query finds it again.
+        # Read all objects first: a change could move one to where the query would find it again.
         found = (yield from results.cursor.all()) if checked else []
         self._answers = None
         return (yield from bulk_writes.change_found(storage, found, results.where, checked))

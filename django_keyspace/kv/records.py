@@ -19,7 +19,7 @@ class ModelState:
         adding: whether it has no record yet.
         db: the alias that it was read from or written to.
         record: the record as it was then, header and payload.
-        fields_cache: nothing; Django's fields look for it.
+        fields_cache: unused here, but Django's fields expect it.
     """
 
     __slots__ = ("adding", "db", "fields_cache", "record")
@@ -32,7 +32,7 @@ class ModelState:
 
     @property
     def fetch_mode(self) -> Any:
-        """Django 6.1's mode of loading deferred fields: for this object alone."""
+        """Django 6.1's mode of loading deferred fields, which is always one object at a time."""
         from django.db.models import FETCH_ONE  # type: ignore[attr-defined, unused-ignore]
 
         return FETCH_ONE

@@ -23,7 +23,7 @@ def app_label_of(module: str, name: str) -> str:
 
     Arguments:
         module: dotted name of the module that defines a model.
-        name: the model's, for messages.
+        name: the model's name, for messages.
     Raises:
         ModelsNotReady: the apps are not known yet.
         ConfigurationError: the module is in no installed app.
@@ -51,7 +51,7 @@ def register(model: type[Model]) -> None:
     meta = model._meta
     for other in _models.values():
         if (other.__module__, other.__qualname__) == (model.__module__, model.__qualname__):
-            continue  # the same class once more: its module was loaded again
+            continue  # the same class again, because its module was reloaded
         where = f"{other.__module__}.{other.__qualname__}"
         if other._meta.label_lower == meta.label_lower:
             raise ConfigurationError(
@@ -94,7 +94,7 @@ def get_model(label: str) -> type[Model]:
 
 
 def select(labels: list[str]) -> list[Any]:
-    """Models by labels of models and of apps; all for no labels.
+    """Return the models that some model and app labels name, or all models if there are no labels.
 
     Raises:
         ConfigurationError: a label is unknown.

@@ -205,7 +205,7 @@ class CollectionMethods(KeyMethods, Steppable):
     smove, asmove = twins(_smove)
 
     def _spop(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
-        """Remove and return a random member, or None. With ``count``, return a set of up to so many."""
+        """Remove and return a random member, or None. With ``count``, return a set of up to that many."""
         found = yield self._command("spop", key, version, *_optional(count))
         return set(_members(found)) if count is not None else None if found is None else decode_member(found)
 
@@ -481,7 +481,10 @@ class CollectionMethods(KeyMethods, Steppable):
         return next(iter(pairs), None) if count is None else pairs
 
     def _zpopmin(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
-        """Remove and return the lowest ``(member, score)``, or None. With ``count``, return a list of up to so many."""
+        """Remove and return the lowest ``(member, score)``, or None.
+
+        With ``count``, return a list of up to that many.
+        """
         return (yield from self._pop_scored("zpopmin", key, count, version))
 
     zpopmin, azpopmin = twins(_zpopmin)
@@ -594,7 +597,7 @@ METHOD_NAMES: Final = frozenset(name for name in vars(CollectionMethods) if f"_{
 
 
 def _number(number: object) -> bytes:
-    """Return the word for a score, a bound or an index. The store parses it."""
+    """Return the argument bytes for a score, a bound or an index. The store parses them."""
     if isinstance(number, int) and not isinstance(number, bool) and number.bit_length() < 1024:
         return b"%d" % number
     if isinstance(number, str | Decimal):

@@ -247,7 +247,7 @@ class DjangoRedisCache(KeyspaceCache):
         """Add to a number of any type or size, atomically, and return the sum.
 
         Arguments:
-            ignore_key_check: count a missing key from 0, without an expiry.
+            ignore_key_check: start a missing key at 0, without an expiry.
             default, timeout: as in ``KeyspaceCache.incr``.
         Raises:
             MissingKey: (a ValueError) the key is missing.
@@ -259,7 +259,7 @@ class DjangoRedisCache(KeyspaceCache):
         if type(delta) is int and INT64_MIN <= delta <= INT64_MAX:
             with contextlib.suppress(NotANumber, NumberOverflow):
                 return (yield from self._incr(key, delta, version, default=default, timeout=timeout))
-        # The store counts only 64-bit integers. Other sums are computed here and swapped in.
+        # The store increments only 64-bit integers. Other sums are computed here and swapped in.
         full = self._key(key, version)
         record = (yield from ops.at("safe", 0, None, ("get", self._database, full)))[0]
         while True:

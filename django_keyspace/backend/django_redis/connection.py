@@ -183,7 +183,7 @@ class InProcessConnection(redis.Connection):
         except _LOST:
             raise
         except KeyspaceError as error:
-            # A node of 0.2.0 reports too large a reply after it has applied the writes.
+            # A node of 0.2.0 reports an oversized reply after it has applied the writes.
             may_have_written = isinstance(error, ValueTooLarge) and session.kind_of(requests[0]) == "write"
             if isinstance(error, LocalError | NoSpace) and not may_have_written:
                 return [self._run(session, request) for request in requests]
@@ -213,7 +213,10 @@ def _now_ms() -> int:
 
 
 def _groups(session: Session, requests: list[Request]) -> Iterator[list[Request]]:
-    """Split a pipeline into runs of reads, runs of writes, and single commands. Each group must run before the next is taken."""
+    """Split a pipeline into runs of reads, runs of writes, and single commands.
+
+    Each group must run before the next is requested.
+    """
     position = 0
     while position < len(requests):
         group = [requests[position]]

@@ -18,7 +18,7 @@ from django_keyspace.store.tag_records import PLACEHOLDER, Current, is_current, 
 
 UNCHECKED_IN_FOLDER: Final = frozenset({"remove", "list", "at"})
 UNCHECKED_ON_NODE: Final = UNCHECKED_IN_FOLDER | {"get", "get_many"}
-"""The operations whose answers need :func:`checked`. The planner sees to those that it carries out."""
+"""The operations whose answers need :func:`checked`. The planner checks those that it runs itself."""
 _KEYS_PER_READ: Final = 20_000
 _tag_of: Final = itemgetter(0)
 
@@ -40,7 +40,8 @@ def checked(database: int, call: Call, answer: Any, level: str = "safe") -> Step
     """Return an answer in which exactly the current tagged values are ``Current``.
 
     Arguments:
-        level: at which the answer was read. A computation gets a safe check, or it could cache a lagging node's value.
+        level: the level at which the answer was read. A computation gets a safe check, or it could cache a lagging
+            node's value.
     """
     if call[0] == "at":
         _, level, *_ = call

@@ -1,6 +1,7 @@
 """Collects the tags of whatever is being computed: a request, a ``get_or_set``, a template fragment.
 
-Computations nest, and follow the context into threads and tasks. A tag that turns up in one belongs to all that enclose it.
+Computations nest, and follow the context into threads and tasks. A tag that is added to one belongs to all that enclose
+it.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class Computation:
         names: the tags so far.
         starts: each store's invalidation log, as it was before the computation read any data.
         is_storing: the next writes store the computation's result.
-        invalidations: those of the transactions whose uncommitted data the computation may have read.
+        invalidations: the pending invalidations of transactions whose uncommitted data the computation may have read.
     """
 
     __slots__ = ("_is_over", "_parent", "_required", "fragment", "invalidations", "is_storing", "names", "starts")
@@ -107,7 +108,10 @@ def enclosing() -> Iterator[Computation]:
 
 
 def note_use() -> None:
-    """Make every ``get_or_set`` of this process read its start. Until tags are used, that read is saved."""
+    """Make every ``get_or_set`` in this process read the invalidation log first.
+
+    Until tags are used, that read is skipped.
+    """
     global _is_in_use
     _is_in_use = True
 
@@ -152,7 +156,10 @@ def _add(names: Collection[str]) -> None:
 
 
 def accept_hit(record: bytes) -> bool:
-    """Pass a tagged value's tags on. Returns False if this thread's open transaction has changed what the value shows."""
+    """Pass a tagged value's tags to the running computations.
+
+    Returns False if this thread's open transaction has outdated it.
+    """
     note_use()
     pending = open_invalidations()
     if pending or current() is not None:

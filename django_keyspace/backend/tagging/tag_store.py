@@ -73,7 +73,7 @@ def with_tags(database: int, values: Sequence[Value], tags: Dependencies, limit_
     keys = sorted(tag_key(tags.key_prefix, name) for name in tags.names)
     *records, log = yield from _read(database, [*keys, LOG_KEY])
     if missing := [key for key, record in zip(keys, records, strict=True) if record is None]:
-        # A little less than the value takes, so that eviction tends to take the value first.
+        # Slightly less than the value's size, so that eviction tends to choose the value first.
         value_bytes = (min(len(value[2]) for value in values) + sum(map(len, keys))) * 3 // 4
         yield from ops.batch([("set", database, key, new_tag_record(value_bytes), None, "absent") for key in missing])
         *records, log = yield from _read(database, [*keys, LOG_KEY])

@@ -1,14 +1,14 @@
-"""Python values to the bytes of a record, and back.
+"""Converts Python values to the bytes of a record, and back.
 
-Exactly ``str`` that encodes to UTF-8, ``bytes``, ``int`` within 64 bits, ``float`` and ``bool`` are stored natively: plain
-text or bytes, countable and readable from every API, never pickled. Everything else, subclasses included, goes through the
-alias's serializer.
+Values of exactly the types ``str`` (if it encodes to UTF-8), ``bytes``, ``int`` (within 64 bits), ``float`` and
+``bool`` are stored natively. They are never pickled, so every API can read and increment them. Everything else,
+subclasses included, goes through the alias's serializer.
 
-A pickled payload begins with a keyed BLAKE2b tag. The key comes from ``SECRET_KEY`` (``SECRET_KEY_FALLBACKS`` are accepted
-for reading), so whoever can write to the store's folder but does not know the key cannot make this site unpickle anything.
-Large evictable pickles use BLAKE3 instead, which is four times as fast there, and have a type of their own.
-The tag covers the payload and its type, not the cache key, since a record can be renamed: somebody with write access can
-still swap two values of the same site.
+A pickled payload begins with a keyed BLAKE2b tag. The key comes from ``SECRET_KEY`` (``SECRET_KEY_FALLBACKS`` are
+accepted for reading), so an attacker who can write to the store's folder but does not know the key cannot make this
+site unpickle anything. Large evictable pickles use BLAKE3 instead, which is four times as fast there, and have a type
+of their own. The tag covers the payload and its type, not the cache key, since a record can be renamed. So an attacker
+with write access can still swap two values of the same site.
 
 A record that this alias must not or cannot read (another serializer, a bad signature, a class that no longer exists) is a
 miss, counted and logged, never an exception in a view.
@@ -71,7 +71,7 @@ security_logger = logging.getLogger("django.security.django_keyspace")
 
 _SIGNED_FROM: Final = HEADER_BYTES + SIGNATURE_BYTES
 _HELD_BYTES_MIN: Final = 8192
-"""A shorter record is sent again faster than it is asked about."""
+"""Resending a shorter record is faster than a conditional read."""
 _INNER: Final = b"\xff"
 """Appended to a key, it addresses the record inside a tagged value in the read cache."""
 _COMPRESSED: Final = int(Flag.COMPRESSED)
@@ -91,15 +91,15 @@ _LARGE_BYTES_MIN: Final = 8192
 _AUTO_SHARE_MAX: Final = 2 / 3
 """The compressor ``auto`` has to save at least a third."""
 _AUTO_FROM: Final = 512
-"""Shorter payloads stay as they are, unless the option says something else."""
+"""Shorter payloads are not compressed, unless the option sets another minimum."""
 _AUTO_WHOLE_MAX: Final = 4096
 _AUTO_PIECE: Final = 1024
-"""Of payloads that are longer than the first figure, a piece of so many bytes is tried first."""
+"""For a payload longer than ``_AUTO_WHOLE_MAX``, a sample of this many bytes is compressed first."""
 _AUTO_LONG_SHARE_MAX: Final = 1 / 2
-"""That piece has to save half: text does, while digits would take a write several times as long for less."""
+"""The sample must shrink by half. Text does; digits would make a write several times slower for a smaller gain."""
 _AUTO_GLANCE: Final = 64
 _AUTO_KINDS_MAX: Final = 48
-"""So many different bytes among the first figure's number are compressed data: at random there are 57, and in text 30."""
+"""More distinct values among ``_AUTO_GLANCE`` bytes mean compressed data: random data has about 57, text about 30."""
 _WINDOW_BITS_MIN: Final = 12
 
 
@@ -139,7 +139,7 @@ _SERIALIZERS: Final[dict[str, tuple[int, Callable[[Any], bytes], Callable[[bytes
     "msgpack": (Tag.MSGPACK, _dump_msgpack, _load_msgpack),
     "raw": (Tag.RAW, _dump_raw, bytes),
 }
-"""By the option's word: the record's tag, and how to dump and load."""
+"""The record's tag and the dump and load functions of each serializer, by its name in the options."""
 
 _NATIVE_LOADERS: Final[dict[int, Callable[[bytes], Any]]] = {
     Tag.BYTES: bytes,
@@ -152,12 +152,12 @@ _NATIVE_LOADERS: Final[dict[int, Callable[[bytes], Any]]] = {
 
 @lru_cache(maxsize=1)
 def signing_keys() -> tuple[bytes, ...]:
-    """The keys for signatures: that of ``SECRET_KEY`` first, then those of ``SECRET_KEY_FALLBACKS``."""
+    """Return the signing keys: the one from ``SECRET_KEY`` first, then those from ``SECRET_KEY_FALLBACKS``."""
     return keys_of_secrets([str(secret) for secret in (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)])
 
 
 def keys_of_secrets(secrets: Sequence[str | bytes]) -> tuple[bytes, ...]:
-    """The keys for signatures that come from some secrets: the first signs, all are accepted."""
+    """Derive signing keys from secrets. The first one signs, and all are accepted."""
     encoded = (secret.encode() if isinstance(secret, str) else secret for secret in secrets)
     return tuple(blake2b(secret, person=b"keyspace.pickle", digest_size=32).digest() for secret in encoded)
 
@@ -172,10 +172,10 @@ setting_changed.connect(_forget_keys)
 
 
 def _deflate(payload: bytes, level: int) -> bytes:
-    """Compress to what zlib reads. At level 1, ISA-L takes a third of zlib's time and saves as much."""
+    """Compress to zlib's format. At level 1, ISA-L takes a third of zlib's time and compresses as well."""
     if level == 1 and igzip is not None:
         return igzip(payload, 1)
-    # A window as long as the payload: to clear zlib's usual tables takes longer than to compress a kilobyte.
+    # Fit the window to the payload: clearing zlib's default tables takes longer than compressing a kilobyte.
     window = min(max(len(payload).bit_length(), _WINDOW_BITS_MIN), zlib.MAX_WBITS)
     deflater = zlib.compressobj(level, zlib.DEFLATED, window, (window + 2) // 2)
     return deflater.compress(payload) + deflater.flush()
@@ -183,7 +183,7 @@ def _deflate(payload: bytes, level: int) -> bytes:
 
 @lru_cache(maxsize=64)
 def _hasher(key: bytes, tag: int, compressed: int) -> Any:
-    """A hash that has taken in the key already; it is copied for each payload."""
+    """Return a hash object that is already keyed. It is copied for each payload."""
     salt = b"%d.%d" % (tag, compressed)
     if tag == _LARGE_PICKLE and blake3 is not None:
         return blake3(key=blake2b(b"blake3", key=key, digest_size=32, salt=salt).digest())
@@ -217,8 +217,8 @@ class Codec:
 
     Arguments:
         config: serializer, compression, signing and limits.
-        keys: gives the keys for signatures.
-        lacks_room: tells whether smaller values are worth the time; asked where the compressor is ``auto``.
+        keys: returns the signing keys.
+        lacks_room: returns whether the store is full enough for compression to pay; used by the compressor ``auto``.
 
     Attributes:
         flags: the flags that every record of this alias carries.
@@ -247,11 +247,11 @@ class Codec:
             self._compress_from = _AUTO_FROM
 
     def encode(self, value: Any) -> Value:
-        """``(tag, flags, payload)`` of a value.
+        """Return ``(tag, flags, payload)`` for a value.
 
         Raises:
-            CannotSerialize: the serializer does not take it.
-            ValueTooLarge: it is larger than a value may be.
+            CannotSerialize: the serializer does not support the value.
+            ValueTooLarge: the value exceeds the size limit.
         """
         kind = type(value)
         if kind is str:
@@ -272,7 +272,7 @@ class Codec:
         else:
             return self._serialize(value)
         if len(payload) >= self._compress_from or len(payload) > self.limit_bytes:
-            if tag in (_TEXT, _BYTES):  # the store counts numbers as they are
+            if tag in (_TEXT, _BYTES):  # numbers stay uncompressed, so that the store can increment them
                 return self._finish(tag, payload, 0)
         return tag, self.flags, payload
 
@@ -286,11 +286,11 @@ class Codec:
         return [self.encode(value) for value in values]
 
     def encode_uncompressed(self, value: str | bytes) -> Value:
-        """``(tag, flags, payload)`` of text or bytes that is to be appended to other text or bytes.
+        """Return ``(tag, flags, payload)`` for text or bytes that will be appended to an existing value.
 
         Raises:
             CannotSerialize: the text has no UTF-8 form.
-            ValueTooLarge: it is larger than a value may be.
+            ValueTooLarge: the value exceeds the size limit.
         """
         try:
             tag, payload = (_TEXT, value.encode()) if isinstance(value, str) else (_BYTES, value)
@@ -332,12 +332,12 @@ class Codec:
         return tag, flags | self.flags, payload
 
     def _compressed(self, payload: bytes) -> bytes | None:
-        """The payload, compressed, or None if that does not pay."""
+        """Return the compressed payload, or None if compression does not pay."""
         level, longest = self._config.compress_level, len(payload) - 1
         if self._config.compressor == "auto":
             if not self._config.evictable or not self._lacks_room():
                 return None
-            # Each read pays for it. Pictures and other compressed data are known by a piece of them.
+            # Every read pays for decompression. A sample is enough to recognize images and other compressed data.
             longest, middle = int(len(payload) * _AUTO_SHARE_MAX), len(payload) // 2
             if len(set(payload[middle : middle + _AUTO_GLANCE])) > _AUTO_KINDS_MAX:
                 return None
@@ -409,7 +409,8 @@ class Codec:
     def held_record(self, key: bytes) -> bytes | None:
         """Return a large or tagged record that this process holds for a key, if its first bytes identify it.
 
-        A signature does. A revision can repeat after a restore, so it needs both the checksum and a deadline beside it.
+        A signature identifies it. A revision can repeat after a restore, so it suffices only with a checksum and a
+        deadline.
         """
         record = self._read_cache.record((self._identity, key))
         if type(record) is Current:  # its digest identifies it

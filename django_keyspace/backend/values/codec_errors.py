@@ -8,7 +8,7 @@ from django_keyspace.exceptions import CannotSerialize
 
 
 class CannotPickle(CannotSerialize, PickleError):
-    """Pickle does not take this value. (``PickleError``, as Django's other backends raise.)"""
+    """Pickle cannot serialize this value. It is a ``PickleError``, as Django's other backends raise."""
 
 
 class Unreadable(Exception):

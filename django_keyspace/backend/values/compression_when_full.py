@@ -22,12 +22,12 @@ _FILLING: Final = 8
 
 
 class Fullness:
-    """Remembers for some seconds whether the store of a node is nearly full.
+    """Caches for a few seconds whether a node's store is nearly full.
 
     Arguments:
-        engine: of the location.
+        engine: the location's engine.
 
-    Calling it never waits: the node is asked on a thread, and until it has answered there is room.
+    Calling it never waits: the node is asked on a thread, and the store counts as having room until it replies.
     """
 
     def __init__(self, engine: Engine) -> None:

@@ -1,6 +1,6 @@
 """Pickles of plain data, read without a signature.
 
-Loading a pickle runs what its maker wanted to run. This module loads a pickle only if it consists of numbers, text, bytes, lists,
+Loading a pickle can run arbitrary code. This module loads a pickle only if it consists of numbers, text, bytes, lists,
 tuples, dicts, sets, and the few harmless types below. Anything else needs a signature: see ``codec.py``.
 """
 
@@ -25,7 +25,7 @@ def _encode(text: str, encoding: str) -> bytes:
 
 
 def _bytearray(data: bytes = b"", encoding: str = "latin1") -> bytearray:
-    """A bytearray of data. Of a number, it would take as much memory as the pickle's maker likes."""
+    """Build a bytearray from data only. Given a number, it could allocate any amount of memory."""
     return bytearray(_encode(data, encoding) if isinstance(data, str) else memoryview(data))
 
 
@@ -52,7 +52,7 @@ class _PlainUnpickler(pickle.Unpickler):
         make = _HARMLESS.get(("builtins" if module == "__builtin__" else module, name))
         if make is None:
             raise pickle.UnpicklingError(f"it contains a {module}.{name}, which is loaded only with a signature")
-        # A pickle may also set attributes of what it has found: it gets something that nobody else uses.
+        # A pickle can set attributes on what it looks up, so give it a throwaway wrapper.
         return lambda *arguments: make(*arguments)  # noqa: PLW0108
 
     def persistent_load(self, reference: Any) -> Any:
@@ -60,15 +60,15 @@ class _PlainUnpickler(pickle.Unpickler):
 
 
 def load_plain(payload: bytes) -> Any:
-    """The value of a pickle of plain data.
+    """Load a pickle of plain data.
 
     Raises:
-        ValueError: it is none, or holds something that needs a signature.
+        ValueError: the payload is not a pickle, or holds something that needs a signature.
     """
     source = io.BytesIO(payload)
     try:
         value = _PlainUnpickler(source).load()
-    except Exception as error:  # whatever a damaged pickle makes of the types above
+    except Exception as error:  # a damaged pickle can make the types above raise anything
         reraise_interrupt(error, lambda: _PlainUnpickler(io.BytesIO(payload)).load())
         raise ValueError(str(error) or type(error).__name__) from None
     if source.read(1):

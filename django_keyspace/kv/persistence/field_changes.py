@@ -1,8 +1,8 @@
-"""Makes of stored objects what ``migrate`` would make of rows, after fields were added, removed, renamed or altered.
+"""Migrates stored objects as ``migrate`` would migrate rows, after fields were added, removed, renamed or altered.
 
-An object does not say which type a value had, nor in which column a field was. The model's *field record* does: it describes the
-fields as they were when all objects last fitted them. It is only a hint. Earlier releases ignore it, and no write depends on it,
-so ``keyspace_reindex`` always looks at the objects themselves.
+An object does not say which type a value had, nor in which column a field was. The model's *field record* does: it
+describes the fields as they were when all objects last fitted them. It is only a hint. Earlier releases ignore it, and
+no write depends on it, so ``keyspace_reindex`` always checks the objects themselves.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class FieldChanges:
     """The differences between a model's fields and its field record.
 
     Attributes:
-        key: of the field record.
+        key: the key of the field record.
         recorded: the definitions in the record by name; empty if there is none.
     """
 
@@ -126,15 +126,15 @@ class FieldChanges:
         return self.recorded[name].column if name in self.recorded else name
 
     def store(self) -> Steps[None]:
-        """Record the present fields."""
+        """Record the current fields."""
         payload = msgpack.packb({"format": FIELDS_FORMAT, "version": self._meta.version, "fields": self._present})
         yield from ops.set_many(self._storage.database, [(self.key, (RECORD_TAG, 0, payload))], None)
         self.take((yield from ops.get(self._storage.database, self.key)))
 
     def adopt(self) -> Steps[None]:
-        """Record the present fields, unless objects are waiting for ``keyspace_reindex``."""
+        """Record the current fields, unless objects are waiting for ``keyspace_reindex``."""
         if not self.is_current and not (yield from self.are_pending()):
-            with contextlib.suppress(NoSpace):  # a full store must still take deletes
+            with contextlib.suppress(NoSpace):  # a full store must still accept deletes
                 yield from self.store()
 
     def are_pending(self) -> Steps[bool]:
@@ -156,7 +156,7 @@ class FieldChanges:
         return {moved.get(name, name): value for name, value in data.items()} if moved else data
 
     def _migrated(self, data: Data) -> Data:
-        """Return upgraded and renamed data with exactly the model's fields, each in its present form."""
+        """Return upgraded and renamed data with exactly the model's fields, each in its current form."""
         new: Data = {} if self._meta.version == 1 else {VERSION_NAME: self._meta.version}
         for name, plan in self._meta.plans.items():
             value = self._value(plan, data)
@@ -178,7 +178,7 @@ class FieldChanges:
         if old != plan.name and old in data and (plan.is_volatile or value == self._storage.default(plan)):
             value = data[old]
         if type(value) is str and old in self.recorded:
-            with contextlib.suppress(ValueError, RecursionError):  # written by the present class, or not JSON
+            with contextlib.suppress(ValueError, RecursionError):  # written by the current class, or not JSON
                 return _cast_text(self.recorded[old].kind, plan.kind, value)
         return value
 

@@ -1,7 +1,7 @@
 """Builds, checks and repairs the index entries of a model.
 
-Reading goes in pages, while others write. So whatever looks wrong on a page is looked at again, record and entries in one
-consistent view, and mended in one atomic block under the revisions of that view.
+Reads go page by page while other processes write. So each suspected fault is checked again, reading the record and its
+entries in one consistent view. It is repaired in one atomic block, on the condition that their revisions are unchanged.
 """
 
 from __future__ import annotations
@@ -30,12 +30,13 @@ UNUSABLE: Final = (DamagedStore, ModelChanged, InvalidArgument, KeyTooLong, KeyE
 
 
 class Drift(NamedTuple):
-    """One thing that is not as it should be.
+    """One inconsistency between the objects and their indexes.
 
     Attributes:
-        kind: ``missing``, ``wrong`` or ``other deadline``: an entry of a record; ``orphan``: an entry without a record that has
-            it; ``unreadable``: a record that is no object; ``duplicate``: two objects with the values of a unique index;
-            ``unfilled``: an object that lacks a default; ``misplaced``: an object under a former key.
+        kind: ``missing``, ``wrong`` or ``other deadline``: an entry of a record; ``orphan``: an entry that belongs to
+            no record; ``unreadable``: a record that is not a valid object; ``duplicate``: two objects with the values
+            of a unique index; ``unfilled``: an object that lacks a default; ``misplaced``: an object under a former
+            key.
         index_name: name of the index; empty for a record.
         key: the object's key values in their ordered form.
         entry: the entry's key in the store; empty for a record.
@@ -54,8 +55,8 @@ class Page(NamedTuple):
 
     Attributes:
         examined: how many rows it had.
-        found: what is not as it should be.
-        last: the last row's key in the store: the next page begins behind it; None at the end.
+        found: the inconsistencies.
+        last: the store key of the last row, after which the next page begins; None at the end.
     """
 
     examined: int
@@ -123,7 +124,7 @@ def _without_none(storage: Storage, data: Data) -> Data:
 
 
 def _inspect_record(storage: Storage, key: bytes) -> Steps[tuple[bytes | None, list[Drift], dict[bytes, bytes | None]]]:
-    """Return a record, its faults and its entries, all as of one moment."""
+    """Return a record, its faults and its entries, all from one consistent view."""
     database = storage.database
     while True:
         record = yield from ops.get(database, storage.record_key(key))
@@ -203,7 +204,7 @@ def entry_prefixes(storage: Storage) -> tuple[bytes, bytes]:
 
 
 def inspect_entries(storage: Storage, prefix: bytes, last: bytes | None) -> Steps[Page]:
-    """Look for entries on a page that belong to no object.
+    """Find the entries on a page that belong to no object.
 
     Arguments:
         prefix: one of :func:`entry_prefixes`, or that of an index.
@@ -221,12 +222,12 @@ def inspect_entries(storage: Storage, prefix: bytes, last: bytes | None) -> Step
 
 
 def drop_orphan(storage: Storage, drift: Drift) -> Steps[bool]:
-    """Delete an entry that belongs to no object. False if it does by now, or is gone."""
+    """Delete an entry that belongs to no object. Returns False if it has an object by now, or is gone."""
     return (yield from _as_orphan(storage, drift.entry, [("delete_many", storage.database, [drift.entry])]))
 
 
 def _as_orphan(storage: Storage, entry: bytes, calls: list[Call]) -> Steps[bool]:
-    """Carry out calls if an entry belongs to no object, in one view. False if it belongs to one, or is gone."""
+    """Run calls atomically if an entry belongs to no object. Returns False if it has an object, or is gone."""
     while True:
         other = yield from ops.get(storage.database, entry)
         if other is None:
@@ -264,18 +265,18 @@ def former_prefixes(storage: Storage) -> Steps[list[bytes]]:
 
 
 def drop_former(storage: Storage, prefix: bytes) -> Steps[int]:
-    """Delete a page of entries of an index that the model has no more.
+    """Delete a page of entries of an index that the model no longer has.
 
     Arguments:
         prefix: one of :func:`former_prefixes`.
     Returns:
-        How many; 0 at the end.
+        The number of deleted entries; 0 at the end.
     """
     while True:
         rows, _ = yield from storage.page(prefix, None)
         if not rows:
             return 0
-        # While the schema does not have the index, nobody writes or trusts such entries.
+        # While the index is not in the schema, no process writes or trusts its entries.
         state = yield from storage.schema.for_writing()
         done, _ = yield from ops.atomic(
             state.conditions, [("delete_many", storage.database, [entry for entry, _ in rows])]
@@ -293,8 +294,8 @@ class Sample(NamedTuple):
 
     Attributes:
         sound: the indexes without faults.
-        kinds: of the faults that were found.
-        is_whole: whether the sample was everything.
+        kinds: the kinds of faults that were found.
+        is_whole: whether the sample covered all objects.
     """
 
     sound: frozenset[str]

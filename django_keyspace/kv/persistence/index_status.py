@@ -7,8 +7,8 @@ The *layout* has the definitions by which keys and entries were made, and says w
 Release 0.1.0 writes only the schema, and drops what it does not know from it; that is why the layout is a record of its own.
 Where the layout is missing, a sample of the objects decides what can be trusted.
 
-Every write has the condition that both records are as the process knows them. A process with another definition has to
-rewrite them first, so it cannot write behind the back of an index.
+Every write is conditional on both records being as the process last read them. A process with a different definition
+must rewrite them first, so it cannot bypass an index unnoticed.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 READY, BUILDING = "ready", "building"
 LAYOUT_FORMAT: Final = 1
 _TRUSTED_S: Final = 1.0
-"""A reader looks at the records again after so long."""
+"""A reader rereads the records after this time."""
 
 Records = list[bytes | None]
 """The schema and the layout."""
@@ -45,9 +45,9 @@ class IndexState(NamedTuple):
     Attributes:
         ready: the indexes that have every object.
         unfilled: the fields with a computed default that some objects may lack.
-        has_key: whether the objects are stored under the model's present key.
+        has_key: whether the objects are stored under the model's current key.
         is_verified: False if all this is known only from a sample.
-        conditions: under which a write may rely on this state.
+        conditions: the conditions under which a write may rely on this state.
     """
 
     ready: frozenset[str]
@@ -63,7 +63,7 @@ class Schema:
     Attributes:
         fields: how the fields have changed.
         complete: the state in which nothing needs repair.
-        known: the state that was read last; before that, the one that promises nothing.
+        known: the state that was read last; initially one that guarantees nothing.
     """
 
     def __init__(self, storage: Storage) -> None:
@@ -156,7 +156,7 @@ class Schema:
             try:
                 if stored != wanted:
                     yield from self.replace(records, state)
-                # The definition is stored first, so any write that this look misses has kept the indexes up to date.
+                # The definition is stored first, so any write that this check misses has kept the indexes up to date.
                 elif state != self.complete and (yield from index_repair.is_empty(self._storage)):
                     yield from self.replace(records, self.complete)
                 else:
@@ -165,7 +165,7 @@ class Schema:
             except NoSpace:
                 if stored[0] != wanted[0] or stored[1] not in (None, wanted[1]):
                     raise
-                break  # a full store must still take deletes
+                break  # a full store must still accept deletes
         return records, state
 
     def replace(self, records: Records, state: IndexState) -> Steps[bool]:

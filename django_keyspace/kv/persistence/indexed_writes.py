@@ -67,7 +67,7 @@ def note_write(storage: Storage) -> None:
 
 
 def attempts(storage: Storage) -> Iterator[None]:
-    """Allow retries for the alias's ``timeout_ms``, but at least 100, then raise Conflict."""
+    """Allow retries for the alias's ``timeout_ms``, and at least 100 attempts, then raise Conflict."""
     end_s, number = time.monotonic() + storage.runtime.config.timeout_ms / 1000, 0
     while number < _ATTEMPTS_MIN or time.monotonic() < end_s:
         yield
@@ -84,7 +84,7 @@ class Write:
 
     Attributes:
         old: its record as it was read.
-        payload: that of its new record; None deletes the object.
+        payload: the payload of its new record; None deletes the object.
         before, after: its entries in the indexes that the change concerns.
         owners: for the unique ones of these, the key of the object that has the entry just before the change.
     """
@@ -163,7 +163,8 @@ class Writer:
         """Follow the unique entries through the writes: an object may take a value that an earlier one gave up.
 
         Arguments:
-            owners: as read from the store. Other entries are assumed to be as they should; the block's conditions check that.
+            owners: the owners as read from the store. Other entries are assumed to be correct; the block's conditions
+                check that.
         Raises:
             DuplicateValue: another object has a value.
         """
@@ -242,7 +243,7 @@ class Writer:
                 written += [(entry, (ENTRY_TAG, 0, key)) for entry in after]
         for entry, owner in expected.items():
             conditions.append((database, ("absent", entry) if owner is None else ("value", entry, None, owner)))
-        # The store fills its pages best in order.
+        # Sorted writes fill the store's pages best.
         calls: list[Call] = [("delete_many", database, sorted(gone))] if gone else []
         calls += [("set_many", database, sorted(written), expire) for expire, written in pairs.items()]
         if self.on_stored is not None:  # for the new revision and deadline; an entry is smaller than its record

@@ -19,8 +19,9 @@ Values are in the order-preserving form of ``ordered_encoding.py``, so listings 
 of an index is that of its fields, joined by commas. An entry with None in a unique index is not made, as in SQL. Names are in
 the keys in full: the store can be read, and emptied, without looking anything up.
 
-Values of any length can be indexed. If the key of an entry would be too long, its first 992 bytes stay (:data:`EXACT_BYTES`), and
-a hash takes the place of the rest. So such entries are in order up to there, and equal only for equal values.
+Values of any length can be indexed. If the key of an entry would be too long, its first 992 bytes are kept
+(:data:`EXACT_BYTES`), and a hash replaces the rest. Such entries are ordered by that part only, and equal only for
+equal values.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ _HASH_BYTES: Final = 32
 EXACT_BYTES: Final = KEY_BYTES_MAX - _HASH_BYTES
 """The length of the part of an entry's key that is never hashed."""
 PREFIX_BYTES_MAX: Final = 200
-"""So that the better part of a key is left for its values."""
+"""Leaves most of a key's length for its values."""
 
 
 class Index:
@@ -48,13 +49,13 @@ class Index:
 
     Arguments:
         prefix: the model's prefix.
-        plans: of its fields, in order.
+        plans: the plans of its fields, in order.
         unique: whether no two objects may have the same values.
 
     Attributes:
         name: its fields' names, joined by commas.
         fields: its fields.
-        prefix: how the keys of all its entries begin.
+        prefix: the key prefix of all its entries.
     """
 
     __slots__ = ("fields", "field_names", "name", "plans", "prefix", "unique", "values_of")
@@ -78,7 +79,7 @@ class Index:
             values: the object's stored values by field name.
             key_bytes: its key values in their ordered form.
         Raises:
-            InvalidValue: a value has no place in an order.
+            InvalidValue: a value cannot be ordered.
         """
         entry = self.prefix
         for plan in self.plans:
@@ -111,7 +112,7 @@ class Index:
 
 
 def short_entry(entry: bytes) -> bytes:
-    """Return the key of an entry in the form that the store takes: the end of a long one is hashed."""
+    """Return the key of an entry in the form that the store accepts: the end of a long one is hashed."""
     if len(entry) <= KEY_BYTES_MAX:
         return entry
     return entry[:EXACT_BYTES] + blake2b(entry, digest_size=_HASH_BYTES).digest()
@@ -121,7 +122,7 @@ def ordered_of(plan: FieldPlan, value: Any) -> bytes:
     """Return a field's stored value in its ordered form.
 
     Raises:
-        InvalidValue: it has no place in an order.
+        InvalidValue: the value cannot be ordered.
     """
     try:
         return ordered(plan.column(value))
@@ -130,7 +131,7 @@ def ordered_of(plan: FieldPlan, value: Any) -> bytes:
 
 
 def too_long(plans: Sequence[FieldPlan], values: Mapping[str, Any], key_bytes: int, what: str) -> KeyTooLong:
-    """The error for a key that is longer than a store's keys may be: it names the field that takes the most."""
+    """Return the error for a key that exceeds the store's limit. It names the field that takes the most bytes."""
     sizes: list[tuple[int, str]] = [(len(ordered_of(plan, values[plan.name])), plan.name) for plan in plans]
     size, name = max(sizes, default=(0, "?"))
     label = plans[0].field.model._meta.label
@@ -141,11 +142,11 @@ def too_long(plans: Sequence[FieldPlan], values: Mapping[str, Any], key_bytes: i
 
 
 def key_encoder(plans: Sequence[FieldPlan], prefix_bytes: int) -> Callable[[Mapping[str, Any]], bytes]:
-    """A function from stored values by name to the ordered form of the key.
+    """Return a function that computes the encoded key from stored values by name.
 
     Arguments:
-        plans: of the key fields, in order.
-        prefix_bytes: length of what comes before it in a record's key.
+        plans: the plans of the key fields, in order.
+        prefix_bytes: the length of the prefix of a record's key.
     """
 
     def encode(values: Mapping[str, Any]) -> bytes:

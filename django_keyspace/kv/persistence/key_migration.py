@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def move_objects(storage: Storage) -> None:
-    """Store every object under its present key. The indexes have to be built afterwards.
+    """Store every object under its current key. The indexes have to be built afterwards.
 
     Raises:
         ModelChanged: an object has no key, or two have the same. Nothing was moved.
@@ -77,7 +77,7 @@ def _bad_key(storage: Storage, values: list[object]) -> ModelChanged:
 
 
 def _move(storage: Storage, place: bytes) -> Steps[None]:
-    """Move a record. If a record that has yet to move is in the way, both change places, and that one is next."""
+    """Move a record. If a record that has yet to move is in the way, swap the two, and move that one next."""
     meta, database = storage.meta, storage.database
 
     def put(key: bytes, payload: bytes, old: bytes) -> Call:

@@ -1,15 +1,15 @@
-"""Values to bytes and back, so that the order of the bytes is the order of the values.
+"""Encodes values as bytes that sort in the same order as the values, and decodes them.
 
-Keys of records and of index entries are made of these bytes, and a store lists keys in byte order. What holds:
+Keys of records and of index entries are made of these bytes, and a store lists keys in byte order. The guarantees:
 
 - ``ordered(a) < ordered(b)`` exactly if ``a < b`` in Python, for two values of one type, and ``None`` is before everything.
-- Equal values have equal bytes: ``-0.0`` is ``0.0``, ``Decimal("1.0")`` is ``Decimal("1.00")``, and a moment is the same
-  in every time zone.
-- No value's bytes are the beginning of another value's bytes. So the bytes of several values one after the other sort as a
-  tuple does, and can be taken apart again.
+- Equal values have equal bytes: ``-0.0`` is ``0.0``, ``Decimal("1.0")`` is ``Decimal("1.00")``, and an instant is the
+  same in every time zone.
+- No value's bytes are a prefix of another value's bytes. So concatenated values sort as a tuple does, and can be split
+  again.
 
-A value is one byte that names its type and a body. The types of one column are one type, or ``None``; that different types
-are not mixed up in their order is not needed and not promised.
+A value is a type byte followed by a body. A column holds values of one type, or ``None``, so no order between different
+types is needed or promised.
 
 ==========  ==========================================================================================================
 type        body
@@ -42,10 +42,10 @@ _NONE: Final = b"\x02"
 _FALSE: Final = b"\x04"
 _TRUE: Final = b"\x05"
 _INTEGER: Final = 0x20
-"""The middle of the bytes for integers: minus and plus the number of bytes of what follows, at most 8."""
+"""The type byte of integers is this, minus (if negative) or plus the number of bytes that follow, at most 8."""
 _INLINE_BYTES_MAX: Final = 8
 _LENGTH_BYTES: Final = 2
-"""An integer of more bytes than 8 is marked by 9 and has its length in so many bytes."""
+"""An integer longer than 8 bytes is marked by 9, and stores its length in this many bytes."""
 _FLOAT: Final = b"\x30"
 _DECIMAL: Final = b"\x32"
 _TEXT: Final = b"\x40"
@@ -62,7 +62,7 @@ _ESCAPED: Final = b"\x00\xff"
 
 _DAY_US: Final = 86_400 * 1_000_000
 _MOMENT_BIAS: Final = _DAY_US
-"""Makes the first moments of the year 1 in zones east of Greenwich positive."""
+"""Keeps the earliest datetimes of the year 1 positive in zones east of Greenwich."""
 _INVERT: Final = bytes(255 - number for number in range(256))
 
 _pack_double = struct.Struct(">d").pack
@@ -134,7 +134,7 @@ def _of_decimal(value: Decimal) -> bytes:
 
 
 def _of_text(value: str) -> bytes:
-    # A lone surrogate cannot be stored, but asking for one must not fail: its place is that of its code point.
+    # A lone surrogate cannot be stored, but querying for one must not fail. It sorts by its code point.
     body = value.encode("utf-8", "surrogatepass")
     if 0 in body:
         body = body.replace(b"\x00", _ESCAPED)
@@ -197,18 +197,18 @@ ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     datetime.timedelta: _of_timedelta,
     UUID: _of_uuid,
 }
-"""By exact type; a subclass (a member of ``TextChoices``, a ``SafeString``) goes by the first base that is here."""
+"""By exact type; a subclass (a member of ``TextChoices``, a ``SafeString``) uses the first base that is listed here."""
 
 
 def ordered(value: Any) -> bytes:
-    """The bytes of a value.
+    """Return the order-preserving encoding of a value.
 
     Arguments:
         value: None, bool, int, float, Decimal, text, bytes, date, datetime, time, timedelta or UUID.
     Returns:
         At least one byte.
     Raises:
-        InvalidArgument: there is no order for it (a list, NaN, a time of day with a time zone).
+        InvalidArgument: the value cannot be ordered (a list, NaN, a time of day with a time zone).
     """
     encode = ENCODERS.get(type(value))
     if encode is None:
@@ -225,7 +225,7 @@ def inverted(encoded: bytes) -> bytes:
 
 
 def ordered_all(values: Iterable[Any]) -> bytes:
-    """The bytes of several values: they sort as the tuple of the values does."""
+    """Encode several values, so that the bytes sort as the tuple of the values does."""
     return b"".join([ordered(value) for value in values])
 
 
@@ -267,7 +267,7 @@ def _to_decimal(data: bytes, position: int) -> tuple[Decimal, int]:
     if sign == _ZERO:
         return Decimal(0), position
     is_negative = sign == _NEGATIVE
-    # The exponent's bytes say how long they are, so they are read from the inverted rest.
+    # The exponent's bytes encode their own length, so they are read from the inverted remainder.
     rest = data[position:].translate(_INVERT) if is_negative else data[position:]
     adjusted, start = _to_int(rest, 0)
     end = rest.index(0, start)
@@ -294,7 +294,7 @@ def _to_date(data: bytes, position: int) -> tuple[datetime.date, int]:
 
 
 def _moment(number: int) -> datetime.datetime:
-    """The naive datetime of so many microseconds."""
+    """Return the naive datetime for a number of microseconds."""
     days, rest = divmod(number, _DAY_US)
     return datetime.datetime.fromordinal(days) + datetime.timedelta(microseconds=rest)
 
@@ -348,15 +348,16 @@ _DECODERS: Final[dict[int, Callable[[bytes, int], tuple[Any, int]]]] = {
 
 
 def read_ordered(data: bytes, position: int = 0) -> tuple[Any, int]:
-    """One value out of bytes.
+    """Decode one value.
 
     Arguments:
-        data: what :func:`ordered_all` made, perhaps with something behind it.
+        data: the output of :func:`ordered_all`, possibly followed by other bytes.
         position: where the value begins.
     Returns:
-        ``(value, position behind it)``. The value equals the one that was encoded; a datetime with a time zone is in UTC.
+        ``(value, position after it)``. The value equals the one that was encoded; a datetime with a time zone is in
+        UTC.
     Raises:
-        InvalidArgument: there is no such value.
+        InvalidArgument: the bytes are malformed.
     """
     try:
         value, end = _DECODERS[data[position]](data, position)

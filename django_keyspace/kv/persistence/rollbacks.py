@@ -17,7 +17,10 @@ logger = logging.getLogger("django_keyspace.kv")
 
 
 class _Transaction:
-    """The labels of the models that were written in one transaction. As a commit hook, it lasts as long as that."""
+    """The labels of the models that were written in one transaction.
+
+    As a commit hook, it lives as long as the transaction.
+    """
 
     def __init__(self) -> None:
         self.labels: set[str] = set()

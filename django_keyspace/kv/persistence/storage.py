@@ -53,7 +53,7 @@ class PartialSave(NamedTuple):
     """Makes an object's next ``save()`` write only the fields that it has changed, and conflict only over those.
 
     Attributes:
-        guarded: further fields whose change in the store is a conflict.
+        guarded: further fields that cause a conflict if they have changed in the store.
         forced: fields that are written whatever is stored.
     """
 
@@ -119,7 +119,10 @@ class Storage(EffectRunner):
         return self.completed(self.unpack(record[HEADER_BYTES:]))
 
     def completed(self, data: Data) -> Data:
-        """Return data in the present version, with defaults for new fields. That is the same dict if it is up to date."""
+        """Return data in the current version, with defaults for new fields.
+
+        Returns the same dict if it is up to date.
+        """
         if self.meta.version != 1:
             data = self._upgraded(data)
         if data.keys() >= self._names:
@@ -441,7 +444,7 @@ class Storage(EffectRunner):
 
         def on_stored(write: Write, record: bytes | None) -> None:
             self.note_change(obj, changes, write, record)
-            if untouched and write.payload:  # or the next save would undo the changes of other processes
+            if untouched and write.payload:  # otherwise the next save would undo other processes' changes
                 data = self.unpack(write.payload)
                 self._assign(obj, data, [n for n in untouched if msgpack.packb(data[n]) != msgpack.packb(untouched[n])])
             self._note_record(obj, record)
@@ -507,7 +510,10 @@ class Storage(EffectRunner):
         return all(msgpack.packb(first[name]) == msgpack.packb(second[name]) for name in names)
 
     def note_change(self, obj: Model, changes: Data, write: Write, record: bytes | None, reload: bool = False) -> None:
-        """Give an object the results of its expressions (with ``reload``: all new values), and keep a fresh object fresh."""
+        """Give an object the results of its expressions, or with ``reload`` all new values.
+
+        If the object was current, it also gets the new revision.
+        """
         if write.payload and (names := [name for name, value in changes.items() if reload or callable(value)]):
             self._assign(obj, self.unpack(write.payload), names)
         state = obj._state
@@ -530,7 +536,7 @@ class Storage(EffectRunner):
         """Fill in missing automatic ids, and continue the sequence after those that were given explicitly.
 
         Arguments:
-            check_highest: also continue after the highest stored id. Release 0.1.0 let the sequence fall behind.
+            check_highest: also continue after the highest stored id. Release 0.1.0 could let the sequence fall behind.
         """
         if self.meta.auto_field is None:
             return
@@ -585,11 +591,12 @@ def storage_of(model: type[Model], using: str | None = None) -> Storage:
     """The storage of a model.
 
     Arguments:
-        model: not an abstract one.
+        model: a model that is not abstract.
         using: an alias of ``CACHES``; the model's own if None.
     Raises:
         ModelsNotReady: Django has not loaded the apps yet.
-        ConfigurationError: the alias is not ours, or the model has something that the system checks report as an error.
+        ConfigurationError: the alias is not a django-keyspace cache, or the model has something that the system checks
+            report as an error.
     """
     alias = model._meta.using if using is None else using
     made: dict[str, Storage] = model._meta.storages

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from django_keyspace.kv.records import Data, Found
 
 _BATCH_MIN, _PREFILTER_MIN = 4, 16
-"""The numbers of records from which the fast paths pay."""
+"""The minimum numbers of records for which the fast paths pay off."""
 
 
 class Batch:

@@ -1,7 +1,7 @@
 """Finds the records of a query, page by page.
 
-Between two pages nothing is held: no transaction, no snapshot. An index entry leads to an object only if the record, which is
-read after it, still has the entry's values. Objects that move in an index during the query come last (``moved_objects.py``).
+No transaction or snapshot is held between pages. An index entry yields an object only if the record, which is read
+after it, still has the entry's values. Objects that move in an index during the query come last (``moved_objects.py``).
 
 There are no statistics. If several plans are possible, the cursor counts their keys in growing steps, which costs a fraction
 of reading objects, and takes the first plan that turns out to be small.
@@ -36,9 +36,9 @@ _FEW: Final = 10
 _PROBES: Final = (64, 512, 4096)
 """How many keys of each plan are counted, step by step, before the planner's own ranking decides."""
 _KEYS_PER_OBJECT: Final = 4
-"""While a sliced query reads one object in the wanted order, it counts so many keys of the other plans."""
+"""While a sliced query reads one object in the wanted order, it counts this many keys of the other plans."""
 _RECOUNTED_MAX: Final = 10_000
-"""Up to so many objects are read to correct a count that concurrent writes may have disturbed."""
+"""Up to this many objects are read to correct a count that concurrent writes may have disturbed."""
 
 
 class ScanWarning(RuntimeWarning):
@@ -152,7 +152,7 @@ class Walk:
             start, skip = wanted.start
         else:
             start = (wanted.high or b"")[:KEY_BYTES_MAX]
-            # A bound that had to be cut short is itself below the bound.
+            # A truncated bound sorts below the real bound.
             skip = wanted.high is not None and len(wanted.high) <= KEY_BYTES_MAX and AFTER
         rows: list[Found]
         call = "list", self.storage.database, wanted.prefix, start, skip, forward, self._rows, True
@@ -196,7 +196,7 @@ class _Top:
         """The sort key in two parts, of which the walk is ordered by the first, and the record."""
 
     def advance(self, examined_max: float) -> Steps[list[Found] | None]:
-        """Return the result, or None if it takes more than so many records."""
+        """Return the result, or None if that needs more than ``examined_max`` records."""
         plan, most = self._plan, self._most
         while (page := (yield from self.walk.next_in_order())) is not None:
             rows = self._rows

@@ -73,7 +73,7 @@ def cast(kind: type, value: Any) -> object:
 
 
 def common_kind(what: object, kinds: Iterable[type]) -> type:
-    """Return the kind that holds values of all given kinds. Raises QueryError if there is none."""
+    """Return the kind that can hold values of all given kinds. Raises QueryError if there is none."""
     known = set(kinds) - {object}
     if len(known) <= 1:
         return known.pop() if known else object

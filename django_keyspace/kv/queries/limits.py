@@ -14,9 +14,9 @@ from django_keyspace.operations import VALUE_BYTES_MAX_DEFAULT
 DEPTH_MAX: Final = 330
 PARTS_MAX: Final = 1_000_000
 LENGTH_MAX: Final = VALUE_BYTES_MAX_DEFAULT
-"""Of computed text."""
+"""The maximum length of computed text."""
 DIGITS_MAX: Final = 4_300
-"""Of computed integers, as in Python's own conversion to text."""
+"""The maximum digits of computed integers, as in Python's own conversion to text."""
 BITS_MAX: Final = (10**DIGITS_MAX).bit_length()
 
 T = TypeVar("T")
@@ -34,7 +34,7 @@ def resolved(resolve: Callable[[Any], T], item: object) -> T:
         result = resolve(item)
     except RecursionError:
         raise too_deep() from None
-    check_size(getattr(result, "term", result))  # annotations and key paths add to it
+    check_size(getattr(result, "term", result))  # annotations and key paths make it larger
     return result
 
 

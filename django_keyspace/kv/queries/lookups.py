@@ -1,7 +1,7 @@
 """Conditions, and what each lookup means.
 
-The planner turns some instances of :class:`Condition` into ranges of keys. All other conditions are evaluated for each object.
-Pickled query sets contain the two dataclasses of this module, so their attributes keep their order.
+The planner turns some instances of :class:`Condition` into ranges of keys. All other conditions are evaluated for each
+object. Pickled query sets contain the two dataclasses of this module, so their attributes must keep their order.
 """
 
 from __future__ import annotations

@@ -87,7 +87,7 @@ class MoveTracker:
         return int(revision_of(record)[0]) > (self._start or 0)
 
     def _list_again(self) -> Steps[list[bytes] | None]:
-        """Return the keys of the objects that the pages lead to now; None if one read cannot cover them."""
+        """Return the keys of the objects that are on the pages now; None if one read cannot cover them."""
         if self._bytes > _RELISTED_BYTES_MAX:
             return None
         answers = yield from self.read("batch", [call for call, _ in self._pages])

@@ -1,8 +1,8 @@
 """Lists the ways to find a query's objects: by key, a range of keys, an index, or a full scan.
 
-What can be walked in order is a :class:`Source`: the records themselves, in the order of the key, or the entries of an index,
-in the order of its fields and then of the key. Conditions narrow a source: values for its first fields, then a range of the
-next one. Plans are ranked by how far they are narrowed, then by their order. The cursor has the last word.
+A :class:`Source` is something that can be read in order: the records themselves, in key order, or the entries of an
+index, ordered by its fields and then by key. Conditions narrow a source: values for its first fields, then a range for
+the next one. Plans are ranked by how far they are narrowed, then by their order. The cursor makes the final choice.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ if TYPE_CHECKING:
     from django_keyspace.kv.persistence.key_layout import Index
 
 RANGES_MAX: Final = 1_000
-"""A query reads at most so many ranges one after the other; with longer lists in ``in`` it reads one range and filters."""
+"""A query reads at most this many ranges. With a longer list in ``in``, it reads one range and filters."""
 
 _ABOVE_NONE: Final = end_of_prefix(ordered(None)) or b""
 _BOUNDS: Final = frozenset({"gt", "gte", "lt", "lte", "startswith"})
 
 
 class Range(NamedTuple):
-    """Keys to walk.
+    """A range of keys to read.
 
     Attributes:
-        prefix: all of them begin so.
-        low: the least key; inclusive.
-        high: the first key above; None for the end of the prefix.
+        prefix: the common prefix of its keys.
+        low: the lower bound, inclusive.
+        high: the upper bound, exclusive; None for the end of the prefix.
     """
 
     prefix: bytes
@@ -46,12 +46,12 @@ class Range(NamedTuple):
 
     @property
     def start(self) -> tuple[bytes, bool | str]:
-        """The arguments ``start_key`` and ``skip`` of a listing. A bound that had to be cut short is itself below the bound."""
+        """The arguments ``start_key`` and ``skip`` of a listing. A truncated bound sorts below the real bound."""
         return self.low[:KEY_BYTES_MAX], len(self.low) > KEY_BYTES_MAX and AFTER
 
 
 def make_range(beginning: bytes, low: bytes, high: bytes | None) -> Range:
-    """The range of keys that begin with ``beginning``, from ``low`` to below ``high``, with its longest prefix."""
+    """Return the range from ``low`` up to ``high`` within the prefix ``beginning``, with its longest common prefix."""
     if high is None:
         return Range(beginning, low, None)
     if high == end_of_prefix(low):
@@ -75,8 +75,8 @@ class Source:
 
     Attributes:
         index: None for the records themselves.
-        prefix: how its keys begin.
-        columns: the fields in whose order its keys are, in full.
+        prefix: the common prefix of its keys.
+        columns: all the fields that its keys are ordered by.
     """
 
     index: Index | None
@@ -93,14 +93,14 @@ class QueryPlan(NamedTuple):
     """The plan by which a query finds its objects.
 
     Attributes:
-        source: what is walked or looked up.
+        source: the source to scan or look up in.
         keys: keys in the source to look up, in order; None if ranges are walked.
-        ranges: what is walked, in order. Neither keys nor ranges: there is nothing to find.
+        ranges: the ranges to scan, in order. With neither keys nor ranges, nothing can match.
         forward: direction of the walk.
-        used: the conditions that keys and ranges stand for.
-        rest: the conditions that each object is held against.
-        presorted: the beginning of the wanted order, which the source has.
-        sort: the remainder of that order, which takes sorting.
+        used: the conditions that the keys and ranges already enforce.
+        rest: the conditions that each object is tested against.
+        presorted: the leading part of the wanted order, which the source provides.
+        sort: the remainder of that order, which needs sorting.
         branches: for an OR, the plans whose results are merged, instead of keys and ranges.
     """
 
@@ -149,7 +149,7 @@ class QueryPlan(NamedTuple):
 def total_order(meta: Options, where: Term, order: Order) -> Order:
     """Extend an order so that it has no ties, which keeps pages consistent whichever plan reads them.
 
-    If an index has the order, ties come as it is read. Otherwise they come in the order of the key.
+    If an index has the order, ties come in the index's order. Otherwise they come in the order of the key.
     """
     single = _fixed_fields(operands(where))
     needed = _needed(meta, order, single)
@@ -235,7 +235,7 @@ def _sources(meta: Options, ready: Collection[str]) -> Iterable[Source]:
     yield Source(None, meta.record_prefix, key_plans)
     for name, index in meta.indexes.items():
         if name in ready:
-            # Fields that the key repeats say nothing new about the order, and are there all the same.
+            # Key fields that repeat index fields do not affect the order, but are still part of the entry.
             yield Source(index, index.prefix, index.plans if index.unique else index.plans + key_plans)
 
 
@@ -247,7 +247,7 @@ def _is_single(condition: Condition) -> bool:
 
 
 class _Narrowed(NamedTuple):
-    """A source with conditions: the beginnings of its keys, and the bounds of what follows them."""
+    """A source narrowed by conditions: the prefixes of its keys, and the bounds of the next field."""
 
     beginnings: list[bytes]
     columns: int
@@ -284,7 +284,7 @@ def _values_of(condition: Condition) -> list[bytes] | None:
 
 
 def _bounds_of(plan: FieldPlan, conditions: list[Condition]) -> tuple[bytes, bytes | None, list[Condition]]:
-    """``(low, high, conditions that these stand for)`` of one field's values, where there are any."""
+    """Return ``(low, high, conditions)`` for one field: its bounds, if any, and the conditions that they enforce."""
     low, high, used = b"", None, list[Condition]()
     for condition in conditions:
         if condition.lookup in _BOUNDS and (condition.lookup != "startswith" or plan.kind is str):
@@ -320,14 +320,14 @@ def _bounds(condition: Condition) -> tuple[bytes, bytes | None]:
 
 _FEW_KEYS: Final = 20
 _DIRECT, _DIRECT_UNIQUE = 1_000, 900
-# Bounds count more than the records in the right order: a range leads to some objects, a scan looks at all of them.
+# Bounds score higher than records in the right order: a range reads some objects, and a scan reads all of them.
 _PER_COLUMN, _FOR_BOUNDS, _FOR_ORDER, _FOR_RECORDS = 10, 6, 3, 2
 
 
 def _candidate(
     source: Source, required: list[Term], by_field: dict[str, list[Condition]], needed: Order, single: set[str]
 ) -> tuple[int, QueryPlan] | None:
-    """``(how good it is, plan)`` of one source; None if some object might have no entry in it."""
+    """Return ``(score, plan)`` for one source, or None if some object might have no entry in it."""
     narrowed = _narrow(source, by_field, BATCH_OPERATIONS_MAX)
     is_unique = source.index is None or source.index.unique
     is_direct = is_unique and narrowed.columns == len(source.columns)
@@ -345,13 +345,13 @@ def _candidate(
     if not plan.forward:
         beginnings.reverse()
     if is_direct:
-        if source.index is None:  # no record's key is longer than a key may be
+        if source.index is None:  # no record has a key above the length limit
             keys = tuple(beginning for beginning in beginnings if len(beginning) <= KEY_BYTES_MAX)
             return _DIRECT, plan._replace(keys=keys)
         return _DIRECT_UNIQUE, plan._replace(keys=tuple(map(short_entry, beginnings)))
     low, high = narrowed.low, narrowed.high
     walked = [make_range(start, start + low, None if high is None else start + high) for start in beginnings]
-    if low and high is not None and low >= high:  # no value is above the one and below the other
+    if low and high is not None and low >= high:  # the bounds contradict each other
         walked = []
     if source.index is None:
         ranges = tuple(wanted for wanted in walked if len(wanted.prefix) <= KEY_BYTES_MAX)
@@ -366,7 +366,7 @@ def _candidate(
 
 
 def _exact(wanted: Range) -> Range:
-    """Widen a range of an index whose bounds are longer than entries are exact."""
+    """Widen an index range whose bounds are longer than the unhashed part of an entry."""
     if max(len(wanted.prefix), len(wanted.low), len(wanted.high or b"")) <= EXACT_BYTES:
         return wanted
     high = wanted.high

@@ -23,14 +23,14 @@ Columns = tuple[tuple[str, Term], ...]
 
 
 class Query(QueryBase):
-    """``queryset.query``. The defaults are class attributes, so that pickles survive new ones.
+    """``queryset.query``. The defaults are class attributes, so that old pickles still load after attributes are added.
 
     Attributes:
         where, having: the conditions on objects and on groups.
         order_by: the arguments of ``order_by()``.
         hidden: the annotations that ``alias()`` made.
         columns: what ``values()`` selects; None for objects.
-        shape: of a result: "object", "dict", "tuple", "named" or "flat".
+        shape: the type of a result: "object", "dict", "tuple", "named" or "flat".
         group_by: None unless there are aggregates among the annotations.
         deferred, loads_only: the names of ``defer()``, or of ``only()``.
     """
@@ -83,7 +83,7 @@ class Query(QueryBase):
         return is_impossible(self.where) or self.low == self.high
 
     def has_limit_one(self) -> bool:
-        """Return True if the slice has room for exactly one result."""
+        """Return True if the slice is limited to exactly one result."""
         return self.high == self.low + 1
 
     def order(self) -> Order:

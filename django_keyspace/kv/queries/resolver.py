@@ -1,4 +1,7 @@
-"""Translates names, lookups, ``Q`` objects and expressions into terms. What it does not know, it refuses by name."""
+"""Translates names, lookups, ``Q`` objects and expressions into terms.
+
+Anything unknown raises an error that names it.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +64,7 @@ _KEEP_FIELD: Final = frozenset({"Coalesce", "NullIf", "Greatest", "Least", "Abs"
 
 
 class Declared(Function):
-    """An expression whose ``output_field`` is a custom field, or (without a plan) takes the place of one."""
+    """An expression whose ``output_field`` is a custom field, or (without a plan) replaces one."""
 
     def __init__(self, plan: FieldPlan | None, term: Term) -> None:
         super().__init__("output", partial(functions.cast, object), term.kind, term)
@@ -72,9 +75,10 @@ class Resolver:
     """Resolves what a query or a write refers to.
 
     Arguments:
-        model: whose fields the names refer to.
+        model: the model whose fields the names refer to.
         annotations: further names.
-        filters: conditions only select rows, so that unknown and false need not differ. The planner can use such conditions.
+        filters: whether conditions only select rows, so that unknown and false need not differ. The planner can use
+            such conditions.
         saves: the result is written to a field, so that ``Value`` is converted for saving.
     """
 
@@ -296,7 +300,7 @@ class Resolver:
             if type(value) is not bool:
                 raise _wrong_value(left, lookup, value, "True or False")
             if isinstance(left, Function) and getattr(left.compute, "func", None) is functions.truncate:
-                # Fast path for dates(): a period is None only if its moment is.
+                # Fast path for dates(): a period is None only if its datetime is.
                 return Function(lookup, tests[lookup], bool, left.children[0], Constant(value), strict=False)
         elif lookup == "range":
             pair = _listed(left, lookup, value)

@@ -71,7 +71,7 @@ class Results:
         return None if rows is None else self._shaped(rows)
 
     def next_chunk(self, size: float) -> Steps[list[Any]]:
-        """Return at least so many results, or all that remain."""
+        """Return at least ``size`` results, or all that remain."""
         found: list[Any] = []
         while len(found) < size and (page := (yield from self.next_page())) is not None:
             found += page

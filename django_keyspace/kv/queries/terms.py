@@ -1,6 +1,7 @@
 """Terms: resolved expressions and conditions, which are evaluated for one row or for a batch of objects.
 
-Terms follow SQL: None is unknown, and spreads through functions and comparisons. They are immutable and can be pickled.
+Terms follow SQL: None is unknown, and propagates through functions and comparisons. They are immutable and can be
+pickled.
 """
 
 from __future__ import annotations

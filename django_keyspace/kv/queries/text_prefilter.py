@@ -1,7 +1,7 @@
 """Drops the records that cannot meet a text condition, without decoding them.
 
-Fast path for searches, in which decoding takes most of the time. A record holds text as UTF-8, so it can match only if its bytes
-contain the wanted text. Wherever that does not follow, all records are kept.
+Fast path for searches, in which decoding takes most of the time. A record holds text as UTF-8, so it can match only if
+its bytes contain the wanted text. If that cannot be assumed, all records are kept.
 """
 
 from __future__ import annotations
