@@ -1,7 +1,7 @@
 """How much processor time a call takes with the compiled package, beside the source.
 
 ``python benchmarks/forms.py WHEEL`` takes a wheel that was built with ``HATCH_BUILD_HOOKS_ENABLE=1``. The two forms take turns
-on one processor, each turn in new processes, and the time that client and node spent there is counted. It works on Linux only.
+on one processor, each turn in new processes, and the time that client and nodes spent there is counted. It works on Linux only.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ VALUE = "x" * 100
 CALLS = {"get": 6_000, "set": 3_000, "incr": 3_000, "get_many (100)": 150, "set_many (100)": 150}
 CALLS |= {"100 tasks, 10 aget each": 20, "100 tasks, 10 aset each": 20}
 FORMS = ("pure Python", "compiled")
+PLACES = ("folder", "node", "cluster")
+CLUSTER_CALLS_DIVISOR = 4
 
 
 def works(cache: Any) -> dict[str, Callable[[int], Any]]:
@@ -66,14 +68,17 @@ def used_ns(pid: int) -> int:
 @contextmanager
 def location(place: str) -> Iterator[tuple[str, list[int]]]:
     """Where the cache lies, and the processes that work for it."""
-    from django_keyspace.testing import running_node
+    from django_keyspace.testing import running_cluster, running_node
 
     with ExitStack() as stack:
         if place == "folder":
             yield stack.enter_context(tempfile.TemporaryDirectory()), [os.getpid()]
-        else:
+        elif place == "node":
             node = stack.enter_context(running_node())
             yield node.location, [os.getpid(), node.pid]
+        else:
+            cluster = stack.enter_context(running_cluster(3))
+            yield cluster.location, [os.getpid(), *(node.pid for node in cluster.nodes.values())]
 
 
 def turn(place: str) -> tuple[str, dict[str, float]]:
@@ -91,12 +96,13 @@ def turn(place: str) -> tuple[str, dict[str, float]]:
         cache = caches["default"]
         cache.set_many({f"key{number}": VALUE for number in range(KEYS)} | {"count": 0})
         for name, work in (works(cache) | concurrent_works(cache, runner)).items():
-            for number in range(CALLS[name] // 10):
+            calls = CALLS[name] // (CLUSTER_CALLS_DIVISOR if place == "cluster" else 1)
+            for number in range(calls // 5):
                 work(number)
             before = sum(map(used_ns, pids))
-            for number in range(CALLS[name]):
+            for number in range(calls):
                 work(number)
-            figures[name] = (sum(map(used_ns, pids)) - before) / CALLS[name] / 1_000
+            figures[name] = (sum(map(used_ns, pids)) - before) / calls / 1_000
     return BUILD_FORM, figures
 
 
@@ -120,13 +126,13 @@ def installed(wheel: Path) -> Iterator[str]:
         yield folder
 
 
-def measure(wheel: Path, rounds: int) -> dict[tuple[str, str, str], list[float]]:
+def measure(wheel: Path, rounds: int, places: list[str]) -> dict[tuple[str, str, str], list[float]]:
     """All figures, by place, measure and form."""
     figures: dict[tuple[str, str, str], list[float]] = {}
     with installed(wheel) as folder:
         paths = [[str(ROOT)], [folder, str(ROOT)]]
         for number in range(rounds):
-            for place in ("folder", "node"):
+            for place in places:
                 for path in paths if number % 2 else reversed(paths):
                     form, costs_us = start_turn(path, place)
                     for name, cost_us in costs_us.items():
@@ -140,8 +146,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Compare the compiled package with its source.")
     parser.add_argument("wheel", type=Path, help="a wheel that was built with HATCH_BUILD_HOOKS_ENABLE=1")
     parser.add_argument("--rounds", type=int, default=7, help="turns of each form (7)")
+    parser.add_argument("--places", nargs="+", choices=PLACES, default=PLACES, help="where the cache lies (all)")
     options = parser.parse_args()
-    figures = measure(options.wheel, options.rounds)
+    figures = measure(options.wheel, options.rounds, options.places)
     print("| µs of processor time | pure Python | compiled | ratio |\n|---|---:|---:|---:|")
     for place, name in dict.fromkeys(key[:2] for key in figures):
         pure, compiled = (statistics.median(figures[place, name, form]) for form in FORMS)

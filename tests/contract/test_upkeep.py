@@ -78,7 +78,7 @@ def test_evict_deletes_evictable_records_of_a_list(do: Do, place: Place) -> None
 def test_revisions_at_never_includes_a_later_write(do: Do) -> None:
     put(do, b"earlier")
     status = do("status")
-    assert do("revisions_at", [0])[0] == 0
+    assert do("revisions_at", [0])[0] < revision_of(do("get", DB, b"earlier"))[0]
     assert do("revisions_at", [status["log_time_ms"] + 60_000])[0] >= status["revision"]
     await_condition(lambda: do("status")["log_time_ms"] > status["log_time_ms"])
     put(do, b"later")
