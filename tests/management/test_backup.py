@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from django_keyspace._platform import user_id
 from django_keyspace.exceptions import StorageError, UnknownOperation
 from django_keyspace.management.cluster import node_reports
 from django_keyspace.management.targets import target_from
@@ -304,7 +305,7 @@ def test_flags_that_make_no_sense(backup: Path, tmp_path: Path) -> None:
     assert not (tmp_path / "typo").exists()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+@pytest.mark.skipif(user_id() != 0, reason="only root can give files away")
 def test_what_root_restores_belongs_to_the_folder_s_owner(backup: Path, tmp_path: Path) -> None:
     (tmp_path / "mine").mkdir()
     os.chown(tmp_path / "mine", 12345, 12345)
