@@ -18,9 +18,22 @@ from django_keyspace.kv import registry as models
 from django_keyspace.store import forget_store, registry
 from tests import compiled_form
 
-PROMISED_ON_WINDOWS = ("contract", "dashboard", "kv", "platforms", "project", "test_docs.py", "test_isolation.py")
-if IS_WINDOWS:  # the other tests need forks, signals, Unix sockets or clusters
-    collect_ignore = [path.name for path in Path(__file__).parent.iterdir() if path.name not in PROMISED_ON_WINDOWS]
+PROMISED_ON_WINDOWS = {
+    ".": ("contract", "dashboard", "kv", "management", "platforms", "project", "test_docs.py", "test_isolation.py"),
+    "management": ("test_backup.py", "test_copy.py", "test_keys.py", "test_replace.py"),
+}
+"""By folder, what pytest collects on Windows. Most other tests need forks, signals, Unix sockets or clusters."""
+
+
+def pytest_ignore_collect(collection_path: Path) -> bool | None:
+    for folder, names in PROMISED_ON_WINDOWS.items():
+        if (
+            IS_WINDOWS
+            and collection_path.parent == Path(__file__).parent / folder
+            and collection_path.name not in names
+        ):
+            return True
+    return None
 
 
 @pytest.hookimpl(wrapper=True)

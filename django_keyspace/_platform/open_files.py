@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.exceptions import NotSupported
 
 _PROC: Final = Path("/proc")
@@ -26,7 +27,7 @@ def users_of(path: str) -> list[dict[str, Any]]:
     Raises:
         NotSupported: the system does not provide this information.
     """
-    if not (_PROC / "self" / "fd").is_dir():
+    if IS_WINDOWS or not (_PROC / "self" / "fd").is_dir():
         raise NotSupported("Listing the processes that use a folder requires Linux. Use a node to see its clients.")
     data = os.stat(path)
     uptime_s = float((_PROC / "uptime").read_text().split()[0])

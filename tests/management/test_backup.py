@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from django_keyspace._platform import user_id
+from django_keyspace._platform import IS_WINDOWS, user_id
 from django_keyspace.exceptions import StorageError, UnknownOperation
 from django_keyspace.management.cluster import node_reports
 from django_keyspace.management.targets import target_from
@@ -157,6 +157,7 @@ def test_a_new_cluster_out_of_a_backup(place: Place, tmp_path: Path) -> None:
         first.close()
 
 
+@pytest.mark.skipif(IS_WINDOWS, reason="restores a member of a cluster")
 def test_a_new_cluster_is_to_have_a_secret_where_others_reach_it(place: Place, tmp_path: Path) -> None:
     backed_up(place, tmp_path / "backup")
     for address, needs_one in (("127.0.0.1:7080", False), ("10.0.0.1:7080", True)):
@@ -262,6 +263,7 @@ def test_no_other_file_is_replaced(backup: Path, tmp_path: Path, name: str) -> N
     assert (tmp_path / "notes.txt").read_text() == "mine"
 
 
+@pytest.mark.skipif(IS_WINDOWS, reason="restores a member of a cluster")
 def test_no_folder_is_restored_over(backup: Path, tmp_path: Path) -> None:
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "a").write_text("mine")
@@ -272,6 +274,7 @@ def test_no_folder_is_restored_over(backup: Path, tmp_path: Path) -> None:
                 assert ran.error is not None and "Nothing was restored" in ran.error
 
 
+@pytest.mark.skipif(IS_WINDOWS, reason="needs SIGKILL")
 def test_no_store_opens_half_restored(backup: Path, tmp_path: Path) -> None:
     """A restore that is killed leaves a folder that refuses to open, and that the next restore takes."""
     script = (
@@ -345,6 +348,7 @@ def test_without_a_leader(tmp_path: Path) -> None:
         assert run(*words, "--stale", "--json").json["read_from"] == "n3"
 
 
+@pytest.mark.skipif(IS_WINDOWS, reason="symbolic links need a privilege")
 def test_a_link_stays_and_a_device_is_refused(backup: Path, tmp_path: Path) -> None:
     (tmp_path / "latest").symlink_to("backup")
     before = backup.stat().st_ino

@@ -72,6 +72,11 @@ def test_settings_are_refused_and_checked(location: str, options: dict, remedy: 
     assert message.id == "keyspace.E001" and remedy in message.msg
 
 
+def test_the_processes_of_a_folder_are_not_listed(store_folder: Path) -> None:
+    KeyspaceCache(store_folder, {}).set("key", 1)
+    assert "requires Linux" in run("keyspace_clients", "--location", store_folder).error
+
+
 def test_a_client_refuses_a_unix_socket() -> None:
     with pytest.raises(NotSupported, match="Use the node's TCP address"):
         Client(["/node.sock"])
