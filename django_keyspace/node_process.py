@@ -68,7 +68,7 @@ def free_ports(number: int, host: str = "127.0.0.1") -> list[int]:
 
 
 def node_command(*flags: str) -> list[str]:
-    """Return the command of a node that ends with this process, however this process ends."""
+    """Return the command for a node that exits with this process, however this process ends."""
     return [processes.PYTHON, "-P", "-m", "django_keyspace.node", "--attended", *flags]
 
 
@@ -83,7 +83,7 @@ def peer_flags(name: str, addresses: Mapping[str, str]) -> list[str]:
 
 
 def node_environment(root: Path = PACKAGE_ROOT) -> dict[str, str]:
-    """Return this process's environment, with the package on the path: it may be on ``sys.path`` here only."""
+    """Return this process's environment with the package on ``PYTHONPATH``: a child does not inherit ``sys.path``."""
     path = os.pathsep.join(filter(None, [str(root), os.environ.get("PYTHONPATH", "")]))
     return {**os.environ, **processes.PYTHON_ENVIRONMENT, "PYTHONPATH": path}
 
@@ -127,7 +127,7 @@ class NodeProcess:
             self._process.send_signal(number)
 
     def wait(self, timeout_s: float | None = STOP_TIMEOUT_S) -> int:
-        """Wait for the process to end, and return its exit code. None waits as long as it takes.
+        """Wait for the process to end, and return its exit code. A timeout of None waits indefinitely.
 
         Raises:
             subprocess.TimeoutExpired: it did not end in time.

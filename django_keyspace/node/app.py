@@ -48,7 +48,7 @@ class Process:
         listening: the socket for clients.
         probes: answers HTTP probes until the node serves; None without ``--http``.
         on_ready: called with the node's location when it serves.
-        waiting: queues clients of the Unix socket between the two servers.
+        waiting: queues clients of the Unix socket while the server is being replaced.
         is_exiting: whether a signal or the parent has asked the process to exit.
     """
 
@@ -145,7 +145,7 @@ async def serve(node: Node, process: Process) -> None:
 
 @contextlib.contextmanager
 def _listener_errors() -> Iterator[None]:
-    """Mark failures to listen that a restart may cure."""
+    """Mark the listen errors that a restart may fix."""
     try:
         yield
     except ConfigurationError as error:
@@ -238,7 +238,7 @@ def _print_summary(
     http: str | None,
     more: Sequence[tuple[str, str]],
 ) -> None:
-    """Print what runs here. The address comes last, because launchers wait for that line."""
+    """Print the startup summary. The address comes last, because launchers wait for that line."""
     loop = type(asyncio.get_running_loop()).__module__.partition(".")[0]
     certificates = ", clients show certificates" if config.tls_ca else ""
     facts = [

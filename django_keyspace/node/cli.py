@@ -1,8 +1,8 @@
-"""A node's flags, and the other places that the same words may come from.
+"""A node's command-line flags, and the other sources of the same settings.
 
-What is given later in this list wins: the defaults of this table, ``settings.KEYSPACE["NODE"]`` (``manage.py
-keyspace_node`` only), the TOML file of ``--config``, the flags. The secret has no flag, since everybody on the host can read
-the command line of a process: it comes from a file, or from the environment.
+Later sources override earlier ones: the defaults in :data:`FLAGS`, ``settings.KEYSPACE["NODE"]``
+(``manage.py keyspace_node`` only), the TOML file of ``--config``, the flags. The secret comes from a file or the
+environment. It has no flag, since any user on the host can read a process's command line.
 """
 
 from __future__ import annotations
@@ -49,15 +49,15 @@ class Flag:
 
     Attributes:
         word: its name in a TOML file and, in capitals, in the settings; ``--word`` with dashes on the command line.
-        metavar: what stands for its value in the help.
-        default: its value if it is given nowhere.
-        help: what it is.
-        choices: the only values, if there are some.
-        is_number: whether its value is a plain number.
-        short: other forms of it on the command line.
-        is_fraction: whether its value is a number with a point.
-        is_repeated: whether it may be given several times; elsewhere its value is a list.
-        is_first: whether only the first start of a node looks at it.
+        metavar: the placeholder for its value in the help.
+        default: its default value.
+        help: its help text.
+        choices: the allowed values, or None for any.
+        is_number: whether its value is an integer.
+        short: its aliases on the command line.
+        is_fraction: whether its value is a float.
+        is_repeated: whether it may be given several times; in TOML and the settings its value is a list.
+        is_first: whether it applies only to a node's first start.
     """
 
     word: str
@@ -73,7 +73,7 @@ class Flag:
 
     @property
     def kind(self) -> type:
-        """Return what its value is."""
+        """The type of its value."""
         return int if self.is_number else float if self.is_fraction else str
 
     @property
@@ -230,7 +230,7 @@ FLAGS: Final = (
     ),
     Flag("log_format", "WORD", "text", "Log plain text, or one JSON object per line.", choices=LOG_FORMATS),
 )
-"""The table."""
+"""All flags of a node."""
 
 CONFIG_FLAG: Final = "--config"
 
@@ -239,10 +239,10 @@ def add_arguments(parser: argparse.ArgumentParser, defaults: Mapping[str, Any] |
     """Add a node's flags to a parser.
 
     Arguments:
-        parser: where they go.
-        defaults: the site's values, by the flags' names in capitals (``ID``, ``LISTEN``, ``MAX_BYTES``): for the help.
+        parser: the parser to add them to.
+        defaults: the site's settings, by upper-case flag name (``ID``, ``LISTEN``, ``MAX_BYTES``); shown in the help.
     Raises:
-        ConfigurationError: a default has a name that is none of the flags.
+        ConfigurationError: a name in ``defaults`` matches no flag.
     """
     given = lower_words(defaults)
     for row in FLAGS:
@@ -265,7 +265,7 @@ def add_arguments(parser: argparse.ArgumentParser, defaults: Mapping[str, Any] |
 
 
 def lower_words(defaults: Mapping[str, Any] | None) -> dict[str, Any]:
-    """The site's values by the table's words. Raises :class:`ConfigurationError` for a name that is none of them."""
+    """Return the site's settings with lower-case names. Raises :class:`ConfigurationError` for an unknown name."""
     words = {row.word.upper(): row.word for row in FLAGS}
     unknown = [name for name in defaults or {} if name not in words]
     if unknown:
@@ -276,7 +276,7 @@ def lower_words(defaults: Mapping[str, Any] | None) -> dict[str, Any]:
 
 
 def log_format_of(options: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> str:
-    """Return the format of the log, also if the rest of the configuration is wrong."""
+    """Return the log format, even if the rest of the configuration is invalid."""
     found = options.get("log_format")
     if not found and options.get("config"):
         with contextlib.suppress(ConfigurationError):
@@ -286,11 +286,11 @@ def log_format_of(options: Mapping[str, Any], defaults: Mapping[str, Any] | None
 
 
 def command_of(options: Mapping[str, Any], *program: str) -> tuple[str, ...]:
-    """Return the words that start a node again, but for what it needs at its first start only.
+    """Return the command that restarts a node, without the flags that apply only to its first start.
 
     Arguments:
         options: see :func:`config_from`.
-        *program: what follows the interpreter.
+        *program: the interpreter's arguments that select the program.
     """
     given = {row.flag: options.get(row.word) for row in FLAGS if not row.is_first}
     words = [word for flag, value in given.items() if value is not None for word in (flag, str(value))]
@@ -303,21 +303,21 @@ def config_from(
     defaults: Mapping[str, Any] | None = None,
     environment: Mapping[str, str] = os.environ,
 ) -> NodeConfig:
-    """The checked configuration.
+    """Return the validated configuration.
 
     Arguments:
-        options: what the parser of :func:`add_arguments` found, as a mapping.
-        defaults: the site's values, by the flags' names in capitals.
-        environment: where secrets may come from.
+        options: the parsed flags of :func:`add_arguments`, as a mapping.
+        defaults: the site's settings, by upper-case flag name.
+        environment: the environment variables, which may hold secrets.
     Raises:
-        ConfigurationError: a value is missing or not legal.
+        ConfigurationError: a value is missing or invalid.
     """
     values: dict[str, Any] = {row.word: row.default for row in FLAGS} | lower_words(defaults)
     if options.get("config"):
         values |= _read_toml(str(options["config"]))
     given = {row.word: options[row.word] for row in FLAGS if options.get(row.word) is not None}
     if len({"peer", "join"} & set(given)) == 1:
-        # A flag wins over the file, also over its opposite: --join lets a node that has lost its data in again.
+        # Either flag overrides both settings in the file, so that --join readmits a node that has lost its data.
         values |= {"peer": None, "join": None}
     values |= given
     for row in FLAGS:
@@ -377,7 +377,7 @@ def _password(path: str | None, environment: Mapping[str, str]) -> str:
 
 
 def _addresses(word: str, value: Any) -> list[str]:
-    """Return the addresses of a text with commas, or of a list."""
+    """Return the addresses in a comma-separated string or a list."""
     if not isinstance(value, str | list | tuple | None) or not all(isinstance(text, str) for text in value or ()):
         raise ConfigurationError(f"{word} must be HOST:PORT,... or a list of HOST:PORT, not {shown(value, 80)}.")
     texts = value.split(",") if isinstance(value, str) else value or ()
@@ -389,7 +389,7 @@ def _address(text: str) -> str:
 
 
 def _peers(value: Any) -> list[str]:
-    """A list of ``NAME=HOST:PORT``, also from a table of names and addresses."""
+    """Return a list of ``NAME=HOST:PORT``, given such a list or a mapping of names to addresses."""
     if isinstance(value, Mapping):
         return [f"{name}={address}" for name, address in value.items()]
     if not isinstance(value, list | tuple | None) or not all(isinstance(text, str) for text in value or ()):

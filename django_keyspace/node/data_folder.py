@@ -1,11 +1,11 @@
-"""The data folder of a node: whose it is, and that only one process uses it.
+"""A node's data folder: its identity, and the lock that keeps a second process out.
 
 ===============  ====================================================================================================
-``node.json``    who the node is: see ``identity.py``
-``node.lock``    locked (flock) by the process that serves the folder; says process, id and address
+``node.json``    the node's identity: see ``identity.py``
+``node.lock``    locked (flock) by the process that serves the folder; holds its pid, node id and address
 ``node.sock``    the Unix socket of the running node
-``node.fresh``   how fresh its store is, for those who read it beside the node: see ``node/state/staleness_publisher.py``
-``store/``       the store of a node that runs alone, unless the folder itself is one: that of a site, or a restored backup
+``node.fresh``   the store's staleness, for local replicas: see ``node/state/staleness_publisher.py``
+``store/``       a standalone node's store, unless the folder itself is a store (a site's, or a restored backup)
 ``store-N/``     the store of a node of a cluster: see ``node/state/generations.py``
 ``journal/``     its log                                 ``snapshots/``  its snapshots
 ===============  ====================================================================================================
@@ -39,17 +39,17 @@ class DataFolder:
     """A node's folder, held by this process from construction until :meth:`release`.
 
     Arguments:
-        path: the folder; made, with mode 0700, if it does not exist.
-        node_id: whose it has to be.
+        path: the folder; created, with mode 0700, if it does not exist.
+        node_id: the node that the folder must belong to.
     Raises:
         ConfigurationError: another process serves it, or it belongs to another node.
         ForeignStore: its identity file is not ours, or of a newer release.
-        StorageError: it cannot be made or written.
+        StorageError: it cannot be created or written.
 
     Attributes:
         path: the folder.
         disk: its files.
-        identity: who the node is.
+        identity: the node's identity.
     """
 
     def __init__(self, path: str, node_id: str) -> None:
@@ -73,26 +73,26 @@ class DataFolder:
 
     @property
     def store_path(self) -> str:
-        """Return where the store of a node that runs alone is: the folder itself, if that was made as a store."""
+        """The path of a standalone node's store: the folder itself, if it was created as a store."""
         return str(self.path if self._is_store else self.path / STORE_FOLDER)
 
     @property
     def socket_path(self) -> str:
-        """Return where the Unix socket is."""
+        """The path of the Unix socket."""
         return str(self.path / SOCKET_FILE)
 
     @property
     def has_own_store(self) -> bool:
-        """Return whether it holds the data of a node that ran alone."""
+        """Whether the folder holds a standalone node's data."""
         return self._is_store or self.disk.exists(STORE_FOLDER)
 
     @property
     def _is_store(self) -> bool:
-        """Return whether a site, or a restored backup, has its store right here."""
+        """Whether the folder itself is a store, such as a site's or a restored backup."""
         return self.disk.exists(STATE_FILE) and not self.disk.exists(STORE_FOLDER)
 
     def become(self, identity: Identity) -> None:
-        """Write down, durably, who the node is from now on. Raises :class:`NoSpace` or :class:`DiskFailed`."""
+        """Save the node's new identity durably. Raises :class:`NoSpace` or :class:`DiskFailed`."""
         if identity != self.identity:
             write_identity(self.disk, identity)
             self.identity = identity
@@ -102,7 +102,7 @@ class DataFolder:
         self._say({"pid": os.getpid(), "node": self.node_id, "address": address})
 
     def release(self) -> None:
-        """Let go of the folder."""
+        """Release the folder's lock."""
         self._say({})
         self._lock_file.close()
 
@@ -160,7 +160,7 @@ def running_address(path: str) -> str | None:
 
 
 def _lock(descriptor: int) -> bool:
-    """Lock the file for this process without waiting; False if someone else holds it."""
+    """Lock the file without waiting. Returns False if another process holds the lock."""
     try:
         flock(descriptor, LOCK_EXCLUSIVE)
     except OSError:

@@ -38,17 +38,17 @@ from django_keyspace.store.files.folder import boot_id
 logger = logging.getLogger("django_keyspace.node")
 
 ANSWER_S: Final = 0.05
-"""The answer to whoever asked leaves before the connections end."""
+"""The delay that lets the reply reach the operator before the connections close."""
 GOODBYE_S: Final = 0.05
-"""The last word to clients leaves before their connections are cut."""
+"""The delay that lets the closing message reach clients before their connections are aborted."""
 _STORE_FOLDER: Final = re.compile(r"store-\d+(\.new)?")
 
 
 class Conversion:
-    """Answers the request ``found_cluster`` of a node that runs alone.
+    """Answers the request ``found_cluster`` of a standalone node.
 
     Arguments:
-        config: what the node was told.
+        config: the node's configuration.
         folder: its data folder.
         store: its store.
         log: its log.
@@ -56,7 +56,7 @@ class Conversion:
         stop: called when the standalone server has to stop.
 
     Attributes:
-        is_done: whether the folder is that of a member.
+        is_done: whether the folder now belongs to a member.
         placeholder: holds the clients of the Unix socket until the member listens there.
     """
 
@@ -76,7 +76,7 @@ class Conversion:
         self.placeholder: socket.socket | None = None
 
     def begin(self, _: Call, done: Callable[[Any], None]) -> None:
-        """Copy the store and make the node a member. ``done`` takes None, or an error: then nothing was changed."""
+        """Copy the store and make the node a member. ``done`` gets None, or an error, which means no change."""
         require_cluster_members()
         if self._turn is not None:
             raise ChangeRefused("The node is already being converted into a cluster member.")
@@ -109,11 +109,11 @@ class Conversion:
         self._turn = self._log.hold(granted)
 
     def _make_member(self) -> Identity:
-        """Make everything that a member has beside its identity. On a thread of its own."""
+        """Create all of a member's files except its identity, which is returned. Runs on a background thread."""
         disk, config = self._folder.disk, self._config
         for name in disk.list():
             if name in OF_CLUSTERS or _STORE_FOLDER.fullmatch(name):
-                disk.remove(name)  # of an attempt that a crash has ended
+                disk.remove(name)  # left by an attempt that crashed
         identity = self._folder.identity.with_incarnation()
         info = {identity.member_id: member_info(identity.node, config.address)}
         members = make_membership([identity.member_id], info=info)
@@ -128,7 +128,7 @@ class Conversion:
         journal = Journal.open(disk, bootstrap=SnapshotMeta(last_index, term, members))
         journal.append([Batch(HardState(term, "", last_index))])
         journal.close()
-        # The store of the new member is made here, so that the node does not stand still for it.
+        # Build the member's store here, so that the node's restart need not wait for it.
         machine = Machine.open(disk, config.store_options(), boot_id(), Random())
         try:
             open_state(disk, machine, None)[0].close()
@@ -137,9 +137,9 @@ class Conversion:
         return identity
 
     async def end_server(self, server: Server) -> None:
-        """End the lone server. Writes that have waited are not done here: their clients are told, and send them to the member."""
+        """Stop the standalone server. Blocked writes are not applied here: their clients retry them on the member."""
         stopping = asyncio.ensure_future(server.stop())
-        await asyncio.sleep(0)  # from here on it listens no more, and says goodbye to clients that wait for nothing
+        await asyncio.sleep(0)  # lets the server close its listeners and dismiss idle clients
         self.placeholder = _waiting_room(self._folder.socket_path)
         for connection in list(server.connections):
             connection.close()
@@ -152,7 +152,7 @@ class Conversion:
 
 
 def _waiting_room(path: str) -> socket.socket | None:
-    """Return a Unix socket on which clients of this host wait until the member listens; None if there can be none."""
+    """Return a Unix socket that queues local clients until the member listens, or None if it cannot be created."""
     waiting, mask = socket.socket(socket.AF_UNIX), os.umask(0o177)
     try:
         waiting.bind(path)
@@ -166,7 +166,7 @@ def _waiting_room(path: str) -> socket.socket | None:
 
 
 async def admit_waiting(waiting: socket.socket, server: Server) -> None:
-    """Have a server take the clients that wait at a placeholder, and close that."""
+    """Hand the clients that are queued on a placeholder socket to a server, and close that socket."""
     loop = asyncio.get_running_loop()
     waiting.setblocking(False)
     with contextlib.suppress(BlockingIOError), waiting:

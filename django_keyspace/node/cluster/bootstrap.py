@@ -1,4 +1,4 @@
-"""Founds a cluster with the nodes of ``--peer``, or joins an existing one.
+"""Forms a cluster with the nodes of ``--peer``, or joins an existing one.
 
 **Bootstrap** happens once. All nodes in ``--peer`` must be reachable, belong to no cluster, and have the same list of names.
 Then the node with the smallest name generates the cluster's id, and saves it with the ids of all members. From then on the
@@ -111,8 +111,8 @@ class Applicant:
         identity: the node's identity.
         hello: its hello, with the purpose :data:`ASK`.
         credentials: its secret and TLS context.
-        rejoin: makes the command that lets it join again, from the addresses of members.
-        remove: makes the command that removes the member with its name, from the addresses of members.
+        rejoin: returns the command for rejoining, given the addresses of members.
+        remove: returns the command that removes the member with this node's name, given the addresses of members.
     """
 
     identity: Identity
@@ -122,7 +122,7 @@ class Applicant:
     remove: Callable[[Sequence[str]], str] = lambda members: ""
 
 
-# --- Asking -----------------------------------------------------------------------------------------------------------
+# --- Requests ---------------------------------------------------------------------------------------------------------
 
 
 class _Request:
@@ -284,7 +284,7 @@ class Bootstrap:
         self._log = RateLimitedLog(logger, 10.0)
 
     def answer(self, peer: PeerHello, frame: tuple[Any, ...], take: Answer) -> None:
-        """Answer another node that looks for its cluster."""
+        """Answer a discovery request from another node."""
         identity = self._seeker.identity
         if frame == (STATE,):
             take(State(identity.member_id, self._seeker.hello.address, names=self._names).fields())
@@ -294,7 +294,7 @@ class Bootstrap:
             take(NoLeader(f"Node {identity.node} has not joined a cluster yet."))
 
     async def run(self) -> Identity:
-        """Ask until there is a cluster.
+        """Poll the other nodes until the cluster exists.
 
         Returns:
             The node's new identity, which has been saved.

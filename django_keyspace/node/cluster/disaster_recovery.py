@@ -1,4 +1,4 @@
-"""Makes a new cluster from one surviving node, after a majority is lost for good.
+"""Creates a new cluster from one surviving node, after the permanent loss of a majority.
 
 The new cluster is built in another folder. The old folder is only read, as a normal start would read it, so an operator who
 finds the other nodes again can go back. ``node.json`` is written last, so a crash leaves a folder that no node accepts.
@@ -62,7 +62,7 @@ class Findings:
 
     Attributes:
         identity: the identity of the folder's node.
-        membership: the members, by its log.
+        membership: the members according to its log.
         applied: the last entry that its store holds.
         commit: the last entry that it knows to be committed.
         last_index: the last entry of its log.

@@ -11,15 +11,15 @@ from django_keyspace.node.io.interfaces import Writer
 logger = logging.getLogger("django_keyspace.node")
 
 STALL_CHECKS: Final = 10
-"""A write is logged once this many consecutive checks have seen it, since the process may have been paused between two."""
+"""A write is logged once this many consecutive checks have seen it, since the process may pause between checks."""
 
 
 class DiskWatch:
     """Logs when the journal's writer stalls.
 
     Arguments:
-        name: of the node.
-        writer: of its journal.
+        name: the node's name.
+        writer: the journal's writer.
     """
 
     def __init__(self, name: str, writer: Writer) -> None:

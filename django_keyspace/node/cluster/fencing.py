@@ -51,7 +51,7 @@ class StartHistory:
     Attributes:
         address: the address at which other nodes reached it.
         host: the name of its machine, for messages.
-        starts: an id of each start, oldest first: a number that counts up, a dot and random digits.
+        starts: an id of each start, oldest first: a counter, a dot and random digits.
         is_moved: whether the cluster has yet to learn of this address.
     """
 
@@ -169,7 +169,7 @@ class Fence:
         return self.history.start if self.history is not None else ""
 
     def last_start(self, member: str) -> str:
-        """Return the last start of another member that this node has linked to, or an empty text."""
+        """Return the last start of another member that this node has linked to, or an empty string."""
         return self._met.get(member, "")
 
     def met(self, member: str, start: str) -> None:

@@ -49,7 +49,7 @@ class PeerHello:
         store: the number of databases, the largest value in bytes, and ``max_bytes``, which the nodes compare.
         lease: the maximum clock drift in millionths and the election timeout in ms; zeros without leases. All nodes must
             agree, because a node that does not wait for the leader would invalidate its lease.
-        is_member: whether it is a member of its cluster, as far as it knows itself.
+        is_member: whether it is a member of its cluster, as far as it knows.
         release: its release of this package: for logs only.
         start: the id of its start: see ``fencing.py``. Empty from earlier releases.
         expected: the id of the member that it is calling; empty if any node will do.
@@ -58,9 +58,9 @@ class PeerHello:
         moved_from: the address that its cluster knows it by, if the node was moved without the cluster; None if not.
         reads_room: whether it understands reports of disk space. Releases up to 0.2.0 close the link when they get one.
         version: the version of the peer protocol.
-        nonce: its part of the handshake, None if it has no secret.
+        nonce: its random challenge, None if it has no secret.
         proof: shows that it knows the secret.
-        more_proofs: the same for the other secrets that it accepts.
+        more_proofs: proofs for the other secrets that it accepts.
     """
 
     node: str
@@ -155,7 +155,7 @@ class OutgoingHandshake:
     Arguments:
         own: this node's hello.
         secret: the shared secret, or None.
-        admit: called with the hello of the other side once that has shown the secret; raises to end the connection.
+        admit: called with the hello of the other side once it has proved the secret; raises to end the connection.
 
     Attributes:
         peer: the other node's hello, once it has arrived.
@@ -176,10 +176,10 @@ class OutgoingHandshake:
         return [self._own.message()]
 
     def take(self, message: Any) -> list[Any]:
-        """Take a message, and return those to send.
+        """Process a message, and return the messages to send.
 
         Raises:
-            KeyspaceError: the connection is to be closed.
+            KeyspaceError: the connection must be closed.
         """
         if self.peer is None:
             peer = PeerHello.parse(message)

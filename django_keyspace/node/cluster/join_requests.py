@@ -36,7 +36,7 @@ class JoinHandler:
     Arguments:
         identity: this node's identity.
         address: its address.
-        members: the runtime.
+        members: the runtime, which changes the membership.
         peers: the links, which show the members that are connected.
         told: the addresses of ``--peer``, by the nodes' names.
     """
@@ -68,7 +68,7 @@ class JoinHandler:
             take(ProtocolError(f"Node {self._identity.node} does not support the request {frame[0]!r:.40}."))
 
     def _check_relocated_member(self, peer: PeerHello, now: Membership) -> None:
-        """A member asks from another address than its own: its data folder was moved, or copied."""
+        """Handle a request from a member at an unexpected address: its data folder was moved or copied."""
         known = address_of(now, peer.node)
         if known is None or known == peer.address:
             return

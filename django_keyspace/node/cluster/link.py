@@ -1,11 +1,11 @@
-"""A connection between two nodes: greeting, frames, and a bounded queue.
+"""A connection between two nodes: handshake, frames, and a bounded queue.
 
 A frame's body is one tuple in msgpack. A frame longer than :data:`PIECE_BYTES` is sent in pieces, so that a heartbeat never
 waits for the end of a large append or a snapshot. The first byte tells them apart:
 
 ==============================  ======================================================================================
 tuple (0x80 and above)          a whole frame
-:data:`MORE` and bytes          a piece of a long frame; only one long frame is under way at a time
+:data:`MORE` and bytes          a piece of a long frame; only one long frame is in flight at a time
 :data:`LAST` and bytes          its last piece
 :data:`ALIVE`                   a keep-alive without data
 ==============================  ======================================================================================
@@ -55,7 +55,7 @@ URGENT: Final = 0
 APPENDS: Final = 1
 SNAPSHOTS: Final = 2
 SHARES: Final = (1 * 1024 * 1024, 32 * 1024 * 1024, 4 * 1024 * 1024)
-"""Bytes that may wait, by kind. A single frame may be larger if nothing of its kind waits."""
+"""The queue limit in bytes for each kind of frame. One frame may exceed it if that queue is empty."""
 
 _ALIVE_FRAME: Final = b"\0\0\0\1" + bytes((ALIVE,))
 
@@ -79,8 +79,8 @@ class PeerLink(asyncio.Protocol):
     Arguments:
         owner: receives the link's events.
         greeting: this side's handshake.
-        frame_bytes_max: limit of a frame, in one or many pieces.
-        expected: the member that this node has called; None if this node was called.
+        frame_bytes_max: the size limit of a frame, whole or in pieces.
+        expected: the member that this node dialled; None for an incoming connection.
 
     Attributes:
         is_up: whether frames may be sent.
@@ -112,7 +112,7 @@ class PeerLink(asyncio.Protocol):
         self._queues: tuple[deque[bytes | LongFrame], ...] = (deque(), deque(), deque())
         self._queued_bytes = [0, 0, 0]
         self._long: tuple[bytes | LongFrame, int, int] | None = (
-            None  # a long frame under way, how much of it was sent, and its kind
+            None  # the long frame being sent, the offset reached, and its kind
         )
         self._paused = False
         self._is_down = False
@@ -130,15 +130,15 @@ class PeerLink(asyncio.Protocol):
 
     @property
     def is_greeted(self) -> bool:
-        """Return whether the other node has said who it is."""
+        """Whether the other node's hello has arrived."""
         return self._greeting.peer is not None
 
     @property
     def shows_certificate(self) -> bool:
-        """Return whether the other side has shown a certificate that was accepted."""
+        """Whether the other side has presented an accepted certificate."""
         return self._transport is not None and bool(self._transport.get_extra_info("peercert"))
 
-    # What the event loop calls
+    # Event loop callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the handshake."""
@@ -214,7 +214,7 @@ class PeerLink(asyncio.Protocol):
     def resume_writing(self) -> None:
         """Resume sending."""
         self._paused = False
-        # Not at once: writing may pause again, within the transport's own call of this method.
+        # Deferred, because writing could pause again while the transport is still calling this method.
         asyncio.get_running_loop().call_soon(self._send_waiting)
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -264,7 +264,7 @@ class PeerLink(asyncio.Protocol):
             self.sent_s = monotonic()
 
     def _send_waiting(self) -> None:
-        """Send what waits: urgent frames first, then the rest of a long one, then appends, then snapshots."""
+        """Send queued frames: urgent ones first, then the rest of a long frame, then appends, then snapshots."""
         pieces = 0
         while (transport := self._transport) is not None and not self._paused:
             kind = next((kind for kind, queue in enumerate(self._queues) if queue), None)
@@ -300,7 +300,7 @@ class PeerLink(asyncio.Protocol):
         if self._transport is not None and messages:
             self._transport.write(b"".join(map(self._encode, messages)))
 
-    # Coming and going
+    # Handshake and closing
 
     def _greet(self, message: Any) -> None:
         greeting = self._greeting
@@ -309,7 +309,7 @@ class PeerLink(asyncio.Protocol):
             if self._timer is not None:
                 self._timer.cancel()
             self._reader.one_by_one = False
-            # A piece, or a whole frame that is not longer than one.
+            # The limit fits one piece, or a whole frame of that size.
             self._reader.frame_bytes_max = PIECE_BYTES + HEADER_BYTES
             self._say(answers)
             self.is_up = True
@@ -345,7 +345,7 @@ class PeerLink(asyncio.Protocol):
 def _send_little_ahead(transport: asyncio.Transport) -> None:
     """Keep the kernel's send and receive buffers small, since urgent frames cannot overtake data in them."""
     connection: Any = transport.get_extra_info("socket")
-    # By its number on Linux, where Python has no name for it.
+    # Use the option's number on Linux if Python has no name for it.
     option = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if hasattr(socket, "TCP_QUICKACK") else None)
     if connection is None or connection.family == getattr(socket, "AF_UNIX", None):
         return

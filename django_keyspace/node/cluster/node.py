@@ -47,7 +47,7 @@ FRAME_OVERHEAD_BYTES: Final = 16 * 1024 * 1024
 MEMBERS_MS: Final = 100
 """How often the membership is checked for new members to connect to."""
 REGISTER_S: Final = 0.3
-"""How often a leader looks for members that were moved."""
+"""How often a leader checks for members that have moved."""
 HAND_OVER_TIMEOUT_S: Final = 5.0
 HAND_OVER_ELECTIONS: Final = 4
 """Extra election timeouts for a handover: a successor must have run for one, and a failed attempt takes two."""
@@ -55,7 +55,7 @@ HAND_OVER_AGAIN_S: Final = 0.05
 
 
 def is_clustered(config: NodeConfig, folder: DataFolder) -> bool:
-    """Return whether a node is, or is to be, part of a cluster.
+    """Return whether a node is, or is about to become, part of a cluster.
 
     Raises:
         ConfigurationError: the flags ask for a cluster, but the folder holds a standalone node's data.
@@ -79,7 +79,7 @@ class RaftMember(ServedMember):
         folder: its data folder, held by this process.
         tls: its certificate, None without TLS.
         loop: the event loop.
-        give_up: called when the node must end at once, with the reason.
+        give_up: called when the node must exit at once, with the reason.
     """
 
     runtime: RaftDriver
@@ -156,7 +156,7 @@ class RaftMember(ServedMember):
         is_moved, moved = history is not None and history.is_moved, dict[str, tuple[str, str]]()
         if known != address:
             if is_lone:
-                is_moved = True  # there is no other member that a copy could disturb
+                is_moved = True  # a copy has no other member to disturb
             elif history is None:
                 return  # a folder of an earlier release starts unchecked: see _warn_about_flags
             elif history.address != address:
@@ -170,7 +170,7 @@ class RaftMember(ServedMember):
         self._scheduler.in_thread("members", write, lambda _: None)
 
     async def _find_out(self, listening: socket.socket, membership: Membership) -> Moved | None:
-        """Ask the others whether the folder was moved. Raises as :meth:`settle`."""
+        """Ask the other members whether the folder was moved. Raises the errors of :meth:`settle`."""
         config, seeker = self.config, self._seeker()
         told = [*(address for _, address in config.peers), *config.join]
         relocation = Relocation(seeker, membership, told, self._tell)
@@ -196,7 +196,7 @@ class RaftMember(ServedMember):
     async def _answering(
         self, listening: socket.socket, hello: PeerHello, answer: Callable[[PeerHello, tuple[Any, ...], Answer], None]
     ) -> AsyncIterator[None]:
-        """Answer other nodes that look for their cluster, and send clients away."""
+        """Answer discovery requests from other nodes, and refuse clients."""
         peers = Peers(hello, self._credentials, self._frame_bytes_max, self._random, answer)
         # The socket keeps listening after this server closes, so no connection is refused in between.
         server = await self._loop.create_server(
@@ -228,10 +228,10 @@ class RaftMember(ServedMember):
     def _frame_bytes_max(self) -> int:
         return self.settings.raft.entry_bytes_max + FRAME_OVERHEAD_BYTES
 
-    # --- Beginning ----------------------------------------------------------------------------------------------------
+    # --- Startup ------------------------------------------------------------------------------------------------------
 
     def open(self) -> None:
-        """Open the log and the store, and put the parts together. Nothing runs yet.
+        """Open the log and the store, and assemble the parts. Nothing runs yet.
 
         Raises:
             KeyspaceError: something is missing or damaged; nothing was changed.
@@ -257,7 +257,8 @@ class RaftMember(ServedMember):
         # From here on the log may hold acknowledged data, so it must never be bootstrapped again.
         folder.become(identity.begun())
         if folder.has_own_store:
-            folder.disk.remove(STORE_FOLDER)  # it ran alone, and the member has a copy: see node/single_to_cluster.py
+            # left from the standalone node; the member has a copy (see node/single_to_cluster.py)
+            folder.disk.remove(STORE_FOLDER)
         self.writer = JournalWriter(self.journal)
         self._disk_watch = DiskWatch(identity.node, self.writer)
         self.peers = Peers(
@@ -296,7 +297,7 @@ class RaftMember(ServedMember):
             self._reception.answer(peer, frame, take)
 
     def start(self) -> None:
-        """Begin to tick, and to talk to the other nodes."""
+        """Start the ticks and connect to the other nodes."""
         self.peers.start(self.runtime, self.membership())
         self._poll_members()
         self.runtime.start()
@@ -321,7 +322,7 @@ class RaftMember(ServedMember):
                 move_member(self, member, address)
 
     def _is_stale(self, error: StaleFolder) -> None:
-        """Another member has seen a later start of this one."""
+        """Stop the node, because another member has seen a later start of it."""
         others = [text for node, text in addresses_of(self.membership()).items() if node != self.runtime.node]
         remedy = f"move {self._folder.path} away and run:\n  {rejoin_command(self.config, others)}"
         self._give_up(StaleFolder(f"{error} To let the node join again as a fresh learner, {remedy}"))
@@ -349,7 +350,7 @@ class RaftMember(ServedMember):
                 management_command(config, *move, members=others or [config.address]),
             )
 
-    # --- What others need ---------------------------------------------------------------------------------------------
+    # --- Membership and status ----------------------------------------------------------------------------------------
 
     def membership(self) -> Membership:
         """The members, as this node knows them."""
@@ -399,7 +400,7 @@ class RaftMember(ServedMember):
             return "The log is being replayed."
         return None if self.runtime.raft.leader else "The node knows of no leader."
 
-    # --- The end ------------------------------------------------------------------------------------------------------
+    # --- Shutdown -----------------------------------------------------------------------------------------------------
 
     async def hand_over(self) -> None:
         """Transfer leadership before stopping, so that the cluster need not wait for an election timeout.

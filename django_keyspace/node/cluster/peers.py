@@ -1,4 +1,4 @@
-"""Connections to the other members of a cluster, and who is accepted as one.
+"""Connects to the other members of a cluster, and decides which nodes to admit.
 
 This module identifies peers and reconnects broken links; received frames go to the runtime. A joining node knows no members
 yet, so it replies on the link that the leader has opened.
@@ -124,7 +124,7 @@ class Peers:
         self._watch: asyncio.TimerHandle | None = None
         self._log = RateLimitedLog(logger)
         self.entry_versions: dict[str, int] = {}
-        """The newest version of entries that each member reads, as far as it was met."""
+        """The newest entry version that each member reads, for the members that have connected so far."""
         self.removed: str | None = None
         """The error with which a member refused this node because it was removed from the cluster."""
         self.fence = Fence()
@@ -137,7 +137,7 @@ class Peers:
         """Use other credentials for new connections."""
         self._credentials = credentials
 
-    # Sending: what the runtime calls
+    # Sending, called by the runtime
 
     def send(self, to: str, frame: tuple[Any, ...]) -> None:
         """Send a frame, or drop it: see :meth:`Links.send`."""
@@ -145,15 +145,15 @@ class Peers:
         if link is not None and (frame[0] != ROOM or link.peer.reads_room):
             link.send(frame, kind_of(frame))
 
-    # Beginning and end
+    # Starting and stopping
 
     def enter(self, fence: Fence, moved_from: str | None, moved: Mapping[str, tuple[str, str]]) -> None:
         """Set the start that this node announces on all links. Call it before :meth:`start`.
 
         Arguments:
-            fence: of this start.
+            fence: the fence of this start.
             moved_from: see :class:`PeerHello`.
-            moved: by their ids, members that were met elsewhere: their address in the membership, and where they are.
+            moved: the recorded and the actual address of each member that has moved, by member id.
         """
         host = fence.history.host if fence.history is not None else ""
         self.fence, self._moved = fence, moved
@@ -172,7 +172,7 @@ class Peers:
         self._membership = membership
         self._addresses = addresses_of(membership)
         self._hello = replace(self._hello, is_member=own in membership.members)
-        # Learners have nothing to say to each other.
+        # Learners do not connect to each other.
         others = membership.members if own in membership.voters else membership.voters
         wanted = {node for node in others if node != own and node in self._addresses}
         for node in [node for node in self._tasks if node not in wanted]:
@@ -204,7 +204,7 @@ class Peers:
         return [*self._dialled.values(), *self._accepted.values(), *self._guests]
 
     def connected(self) -> list[str]:
-        """The members that frames can be sent to."""
+        """Return the members that have a link to this node."""
         return sorted({*self._dialled, *self._accepted})
 
     @property
@@ -213,7 +213,7 @@ class Peers:
         return self._hello.moved_from is not None
 
     def relocated(self) -> dict[str, str]:
-        """Return the addresses of members that were moved without the cluster, by their ids."""
+        """Return the new address of each member whose move the cluster has not recorded yet, by member id."""
         peers = [link.peer for link in (*self._dialled.values(), *self._accepted.values()) if link.is_up]
         return {
             peer.node: peer.address
@@ -234,7 +234,7 @@ class Peers:
             return int((monotonic() - self._met_s[member]) * 1000)
         return 0
 
-    # Being called
+    # Incoming connections
 
     def accept(self) -> PeerLink:
         """Return the protocol object that should take over an incoming connection from a node."""
@@ -271,7 +271,7 @@ class Peers:
     def _require_newest(self, peer: PeerHello) -> None:
         """Raise :class:`StaleFolder` if another member has seen a later start of this one."""
         if peer.expected not in ("", self._hello.node):
-            return  # it is calling an earlier member with this name and address
+            return  # the peer is dialling an earlier member with this name and address
         try:
             self.fence.require_newest(peer.last_start, self._hello.name, peer.name)
         except StaleFolder as error:
@@ -308,7 +308,7 @@ class Peers:
             f"{','.join(self._addresses.values())}"
         )
 
-    # What links tell
+    # Link callbacks
 
     def link_up(self, link: PeerLink) -> None:
         """Register a link whose handshake is complete."""
@@ -409,7 +409,7 @@ class Peers:
         if self._runtime is not None:
             self._runtime.peer_lost(node, is_gone=is_gone)
 
-    # Calling
+    # Outgoing connections
 
     async def _keep_dialling(self, node: str) -> None:
         """Keep a link to a member open, reconnecting indefinitely."""
@@ -475,7 +475,7 @@ class Peers:
         self._watch = loop.call_later(ALIVE_S, self._check_links)
         for link in [*self._dialled.values(), *self._accepted.values()]:
             if was_away:
-                link.heard_s = now_s  # what came meanwhile could not be read
+                link.heard_s = now_s  # this process was paused, and could not read in the meantime
             if now_s - link.heard_s > IDLE_S:
                 link.abort(NoConnection(f"No data received for {IDLE_S:.0f} seconds."))
             elif now_s - link.sent_s >= ALIVE_S:

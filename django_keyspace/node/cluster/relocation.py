@@ -32,11 +32,11 @@ PATIENCE_S: Final = 2.0
 """How long the leader may take to record an address that its own ``--peer`` names."""
 
 Moved = Mapping[str, tuple[str, str]]
-"""By their ids, members that were met elsewhere: their address in the membership, and where they are."""
+"""The recorded and the actual address of each member that has moved, by member id."""
 
 
 class KnownElsewhere(ConfigurationError):
-    """The cluster runs, and knows this member at another address."""
+    """The cluster is running, and has another address on record for this member."""
 
 
 def decide(member: str, address: str, membership: Membership, states: Sequence[State]) -> Moved | None:
@@ -44,14 +44,14 @@ def decide(member: str, address: str, membership: Membership, states: Sequence[S
 
     Arguments:
         member: the id of the node.
-        address: where it is.
-        membership: the members, by its own log.
+        address: its current address.
+        membership: the members according to its own log.
         states: the states that other nodes have reported.
     Returns:
         None if the cluster knows the node at its address; otherwise the members that were moved with it.
     Raises:
-        NodeRemoved: it is no member any more.
-        KnownElsewhere: only an operator can tell.
+        NodeRemoved: the node is no longer a member.
+        KnownElsewhere: only an operator can tell a move from a copy.
         NotYet: too few members have answered.
     """
     known = addresses_of(membership)
@@ -86,7 +86,7 @@ class Relocation:
 
     Arguments:
         seeker: the node.
-        membership: the members, by its own log.
+        membership: the members according to its own log.
         addresses: further addresses to try, from ``--peer`` and ``--join``.
         tell: receives the reason why the node is waiting.
     """
@@ -103,7 +103,7 @@ class Relocation:
         self._log = RateLimitedLog(logger, 10.0)
 
     def answer(self, peer: PeerHello, frame: tuple[Any, ...], take: Answer) -> None:
-        """Answer another node that looks for its cluster."""
+        """Answer a discovery request from another node."""
         identity = self._seeker.identity
         if frame == (STATE,):
             address, cluster = self._seeker.hello.address, identity.cluster

@@ -7,7 +7,7 @@ from django_keyspace.node.cluster.handshake import PeerHello
 
 
 def require_same_store(own: PeerHello, peer: PeerHello) -> None:
-    """Compare the settings on which the answers of operations, and reads by lease, depend.
+    """Compare the settings that affect the results of operations and the safety of lease reads.
 
     Arguments:
         own: the hello of this node.

@@ -113,7 +113,7 @@ def replace_file(disk: Disk, name: str, data: bytes) -> None:
         raise
     try:
         disk.sync_folder(os.path.dirname(name))
-    except NoSpace as error:  # the new content can be read already, and a power cut may bring the old one back
+    except NoSpace as error:  # the new content is already visible, but a power cut may restore the old
         raise DiskFailed(str(error)) from error
 
 
@@ -126,7 +126,7 @@ def read_file(disk: Disk, name: str) -> bytes:
         file.close()
 
 
-# ------------------------------------------------------------------------------------------------ the real one
+# -- the real disk
 
 
 @contextlib.contextmanager
@@ -161,7 +161,7 @@ class HostFile:
         """See :meth:`DiskFile.write_at`."""
         try:
             written = pwrite(self._descriptor, data, offset)
-            while written < len(data):  # a signal, or the last bytes before the disk is full
+            while written < len(data):  # a short write: interrupted by a signal, or the disk is almost full
                 written += pwrite(self._descriptor, data[written:], offset + written)
         except OSError as error:  # Fast path: a context manager would add five calls per entry
             raise _explain(error, "write", self._path) from error

@@ -1,4 +1,4 @@
-"""Callbacks, timers and threads of a real process, for the runtime: an asyncio event loop and daemon threads."""
+"""The runtime's scheduler in a real process: an asyncio event loop and daemon threads."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class LoopScheduler:
     """See :class:`~django_keyspace.node.io.interfaces.Scheduler`.
 
     Arguments:
-        loop: the event loop; its thread calls everything but :meth:`call_threadsafe`.
+        loop: the event loop; all methods but :meth:`call_threadsafe` must be called on its thread.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:

@@ -89,7 +89,7 @@ class LogIndex:
                 self.changes.append(index)
 
     def forget(self, index: int, term: int) -> None:
-        """Make (index, term) the base: entries up to there are forgotten."""
+        """Drop the entries up to ``index``, and make (index, term) the base."""
         gone = max(index + 1 - self.start, 0)
         for column in (self._terms, self._places, self._body_bytes):
             del column[:gone]
@@ -98,13 +98,13 @@ class LogIndex:
         self.base_index, self.base_term = index, term
 
     def reset(self, index: int, term: int) -> None:
-        """Forget everything: the log begins after (index, term)."""
+        """Drop all entries. The log restarts after (index, term)."""
         self._cut(self.start)
         self.start = index + 1
         self.base_index, self.base_term = index, term
 
     def _cut(self, index: int) -> None:
-        """Forget the entries from ``index`` on."""
+        """Drop the entries from ``index`` on."""
         at = max(index - self.start, 0)
         for column in (self._terms, self._places, self._body_bytes):
             del column[at:]

@@ -46,10 +46,10 @@ logger = logging.getLogger("django_keyspace.node")
 FOLDER: Final = "journal"
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
 RESERVE_BYTES: Final = 64 * 1024
-"""The end of each segment is reserved for votes, deletes and the like, so that they succeed on a full disk."""
+"""The space reserved at the end of each segment, so that votes, deletes and the like succeed on a full disk."""
 
 PART_BYTES: Final = 2 * 1024 * 1024
-"""A large batch is written and synced in parts of this size, so that a slow disk can be told from a stuck one."""
+"""A large batch is written and synced in parts of this size, to distinguish a slow disk from a stuck one."""
 
 Records = list[tuple[int, bytes | LongBody]]
 
@@ -146,7 +146,7 @@ class Journal:
         self._remove_forgotten()
 
     def require_reaches(self, applied_index: int) -> None:
-        """Check at startup, after any unfinished :meth:`restore` was repeated, that the log covers the applied index.
+        """Check at startup that the log covers the applied index. Repeat any unfinished :meth:`restore` first.
 
         Raises:
             DamagedJournal: the end of the log is missing, and perhaps a vote with it.
@@ -207,7 +207,7 @@ class Journal:
         Raises:
             NoSpace: nothing was written. Entries that follow the refused ones are refused too until the gap is filled,
                 because their sender may not know of the gap yet.
-            DiskFailed: what was written is unknown. The process must end.
+            DiskFailed: what was written is unknown. The process must exit.
         """
         self._require_running()
         if self._is_refusing:
@@ -375,7 +375,7 @@ class Journal:
         self._stopped = self._stopped or "The journal is closed"
         self._segments.close()
 
-    # ------------------------------------------------------------------------------------------------ inside
+    # -- internals
 
     def _require_running(self) -> None:
         if self._stopped is not None:
@@ -476,7 +476,7 @@ class Journal:
         self._batch += 1
 
     def _remove_forgotten(self) -> None:
-        """Remove files before the current one whose entries are all forgotten."""
+        """Remove the segments before the current one whose entries have all been compacted."""
         numbers = sorted(self._begins)
         forgotten = []
         for number, follower in pairwise(numbers):

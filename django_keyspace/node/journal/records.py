@@ -70,7 +70,7 @@ class Kind(IntEnum):
     ENTRY = 4
     """An entry. It replaces the log from its index on."""
     BASE = 5
-    """Entries up to this (index, term) are in a snapshot, and forgotten here."""
+    """Entries up to this (index, term) have been compacted into a snapshot."""
     SNAPSHOT = 6
     """The newest snapshot: index, term, membership."""
     RESET = 7
@@ -106,7 +106,7 @@ class SegmentHead(NamedTuple):
     Attributes:
         size_bytes: the file's size.
         next_index: the index of the next entry at that time.
-        base_index: entries up to here were forgotten.
+        base_index: entries up to this index were compacted.
         base_term: its term.
         commit: the commit index.
         term: the current term.
@@ -203,7 +203,7 @@ class Encoded(NamedTuple):
 
     Attributes:
         parts: their bytes, in parts.
-        offsets: where each begins, from the batch's beginning.
+        offsets: the offset of each within the batch.
         previous: CRC of the last one.
     """
 
@@ -374,10 +374,10 @@ def used_bytes(data: bytes) -> int:
 
 
 def later_batch(data: bytes, at: int, batch: int) -> int | None:
-    """Return where a record of a batch later than ``batch`` begins, at or after ``at``; None if there is none."""
+    """Return the offset, from ``at`` on, of a record of a batch later than ``batch``; None if there is none."""
     while at < len(data):
         at = first_used(data, at) // ALIGNMENT * ALIGNMENT
-        # Look through what follows until the next long gap, without stripping again for each step.
+        # Scan up to the next run of zeros, instead of calling first_used() for each step.
         while at < len(data) and data[at : at + ALIGNMENT] != _LONG_ZEROS:
             fields = header_at(data, at)
             if fields is not None and fields[6] > batch:

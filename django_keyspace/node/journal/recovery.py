@@ -39,7 +39,7 @@ class Recovered:
         term, vote, commit: the hard state.
         snapshot: the newest snapshot's description, packed.
         tail: the last file's scan.
-        begins: for each file, the index that the next entry would have had when it was made.
+        begins: for each file, the index that the next entry would have had when the file was created.
         closed: whether the journal was closed cleanly.
     """
 
@@ -65,7 +65,7 @@ class Recovery:
         self._segments = segments
         self._remedy = remedy
         self._state = Recovered(LogIndex())
-        self._at = ""  # what is being read, for the message
+        self._at = ""  # the file being read, for error messages
 
     def run(self) -> Recovered:
         """Read all segments, truncate a torn tail, and make the result durable.
@@ -161,7 +161,7 @@ class Recovery:
             state.index = LogIndex(head.base_index, head.base_term, head.next_index)
         elif (head.term, head.vote, head.next_index) != (state.term, state.vote, state.index.last + 1):
             raise self.damaged("the file does not continue the one before it")
-        state.commit = max(state.commit, head.commit)  # it may have moved without a write of its own
+        state.commit = max(state.commit, head.commit)  # the commit index can advance without being written
         state.begins[number] = head.next_index
 
     def _forget(self, index: int, term: int) -> None:

@@ -47,7 +47,7 @@ class Segments:
         self.sync()
 
     def open(self, number: int) -> DiskFile:
-        """Open a file that is there."""
+        """Open an existing segment."""
         file = self._files[number] = self._disk.open(self.name(number))
         return file
 

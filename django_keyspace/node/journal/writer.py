@@ -43,8 +43,8 @@ class JournalWriter:
             then exit.
 
     Attributes:
-        busy_since_s: ``time.monotonic()`` when the write that is under way began; None if there is none. A leader whose
-            disk hangs for an election timeout can see it here, and step down.
+        busy_since_s: ``time.monotonic()`` when the current write began; None if there is none. A leader whose disk
+            hangs for an election timeout can see it here, and step down.
     """
 
     def __init__(self, journal: Journal, give_up: Callable[[KeyspaceError], None] | None = None) -> None:
@@ -62,7 +62,7 @@ class JournalWriter:
         Arguments:
             batch: as for :meth:`Journal.append`.
             done: called on the disk thread, in the order of the calls: with None when the batch is durable, with
-                :class:`NoSpace` when nothing of it was written, with :class:`DiskFailed` when the process must end.
+                :class:`NoSpace` when nothing of it was written, with :class:`DiskFailed` when the process must exit.
         """
         self._jobs.put(_Job(batch, None, done))
 

@@ -1,6 +1,6 @@
 """Handles operators' requests on client connections: status, membership changes, leadership transfer.
 
-The requests are in ``operations.CONTROLS``; the commands ``keyspace_status`` and ``keyspace_members`` are made of them.
+The requests are in ``operations.CONTROLS``; the commands ``keyspace_status`` and ``keyspace_members`` send them.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ class NodeLinks(Protocol):
 
     Attributes:
         entry_versions: the newest version of entries that each member reads.
-        removed: what a member said when it did not take this node because it was removed; None if none has.
+        removed: the error with which a member refused this node because it was removed; otherwise None.
     """
 
     entry_versions: dict[str, int]
     removed: str | None
 
     def connected(self) -> list[str]:
-        """Return the members that frames can be sent to."""
+        """Return the members that have a link to this node."""
 
 
 class AdminServer(Protocol):
@@ -71,11 +71,11 @@ class Control:
         server: the node's server.
 
     Attributes:
-        links: the links to the other nodes; None for a node that runs alone.
-        staleness_publisher: tells processes of this host about the store.
-        warnings: returns what else an operator should know, as sentences.
-        duplicate_addresses: returns where members were seen a second time, by their ids.
-        handlers: who answers the other requests of ``operations.CONTROLS``, by name.
+        links: the links to the other nodes; None for a standalone node.
+        staleness_publisher: publishes the state of the store to local replicas.
+        warnings: returns further warnings for operators.
+        duplicate_addresses: returns the addresses of duplicate members, by member id.
+        handlers: the handlers of the other requests of ``operations.CONTROLS``, by name.
     """
 
     def __init__(self, server: AdminServer) -> None:
@@ -88,7 +88,7 @@ class Control:
 
     @property
     def runtime(self) -> LogDriver | None:
-        """The node's part in a cluster; None if it runs alone."""
+        """The node's part in a cluster; None for a standalone node."""
         log = self._server.log
         return log if isinstance(log, LogDriver) else None
 
@@ -96,8 +96,8 @@ class Control:
         """Handle a request.
 
         Arguments:
-            call: a checked call of ``operations.CONTROLS``.
-            take: gets the result, or the error, in a later turn of the loop.
+            call: a validated call of ``operations.CONTROLS``.
+            take: gets the result, or the error, in a later loop iteration.
         """
         loop = asyncio.get_running_loop()
 
@@ -133,7 +133,7 @@ class Control:
     # --- State --------------------------------------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
-        """Return the node at this moment, as plain data. See :meth:`LogDriver.describe` for what a node of a cluster adds."""
+        """Return the node's status as plain data. A cluster node adds the fields of :meth:`LogDriver.describe`."""
         server = self._server
         config, requests = server.config, server.metrics.requests
         writes = sum(number for name, number in requests.items() if name in WRITES)
@@ -165,7 +165,7 @@ class Control:
             for member in found["members"]:
                 member["second_place"] = doubles.get(member["id"])
             if self.links is not None and self.links.removed is not None:
-                # Who is removed does not get the entry that says so.
+                # A removed node never receives the entry that removes it.
                 found |= {"role": REMOVED, "leader": None, "leader_address": None, "no_leader": self.links.removed}
         return found
 

@@ -1,7 +1,8 @@
 """Streams consistent copies of a running node's store to clients, for backups.
 
-A copy is the state of one read transaction: see ``store/files/backup.py``. It keeps old pages alive for as long as it takes, so a
-client that stops reading loses it, and so does every client when the store needs its quiet: then it begins anew.
+A copy is the state of one read transaction: see ``store/files/backup.py``. It pins old pages for as long as it runs, so
+a client that stops reading loses its copy. All copies are cancelled when the store must close its transactions, and the
+clients then start again.
 """
 
 from __future__ import annotations
@@ -85,7 +86,7 @@ class Copies:
     """The copies that a node's clients read.
 
     Arguments:
-        current: gives the store that counts now.
+        current: returns the current store.
     """
 
     def __init__(self, current: Callable[[], Store]) -> None:
@@ -139,7 +140,7 @@ class Copies:
                 if result:
                     self._watch(number, copy)
                 else:
-                    self._drop(number)  # that was the end
+                    self._drop(number)  # the copy is complete
                 take(result)
                 return
             self._drop(number)

@@ -1,4 +1,4 @@
-"""Answers a client's greeting: protocol version, cluster, and proof of the shared secret."""
+"""Answers a client's hello: protocol version, cluster, and proof of the shared secret."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class ClientHandshake:
         service: the server.
 
     Attributes:
-        hello: what the client has said; a plain one before that.
+        hello: the client's hello; a default one until it arrives.
     """
 
     __slots__ = ("_expected_proof", "_service", "hello")
@@ -41,9 +41,9 @@ class ClientHandshake:
         """Handle the client's next message.
 
         Returns:
-            What to answer, None for nothing; and whether the client may send requests from now on.
+            The reply or None, and whether the client may send requests from now on.
         Raises:
-            KeyspaceError: the connection is over.
+            KeyspaceError: the connection must be closed.
         """
         if self._expected_proof is None:
             return self._greet(message)
@@ -69,7 +69,7 @@ class ClientHandshake:
         self.hello = hello
         own = service.hello if service.secret is None else self._challenge(service.secret, hello)
         own = replace(own, log_ms=service.store.log_time_ms())
-        # The node answers with its own version or, to an older client that it still understands, with the client's.
+        # Reply with this node's protocol version, or with the client's if that is older.
         answer = own.message()
         return (answer[0], min(hello.version, PROTOCOL_VERSION), answer[2]), service.secret is None
 

@@ -1,7 +1,7 @@
 """Limits the number of clients by the number of files that the process may open.
 
-A node that runs out of them can't write: it could neither begin a segment of its journal nor say that its store has unsynced
-writes. So it takes no more connections than leave it what it needs.
+A node without free file descriptors cannot write: it can neither start a journal segment nor record that its store has
+unsynced writes. So it reserves descriptors for itself, and accepts only as many connections as the rest allow.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ def limit_connections(wanted: int) -> int:
     """Raise the limit of open files to fit the connections, as far as the system allows.
 
     Arguments:
-        wanted: connections of clients.
+        wanted: the desired number of client connections.
     Returns:
-        How many there may be: ``wanted``, or less.
+        The allowed number: ``wanted`` or fewer.
     Raises:
-        ConfigurationError: there would be none.
+        ConfigurationError: the limit leaves no room for any client.
     """
     reserved = OWN_FILES + SPARE_CONNECTIONS
     if LOOP_SOCKETS_MAX is not None:

@@ -75,7 +75,7 @@ class StepRunner:
         else:
             return True
         finally:
-            # A traceback refers to the frames that refer to it, and would keep a refused reply until a garbage collection.
+            # Break the traceback's reference cycle, which would keep a refused reply alive until a garbage collection.
             if isinstance(result, KeyspaceError):
                 result.__traceback__ = None
         return False

@@ -28,7 +28,7 @@ class AdminHandler(Protocol):
     """Handles admin requests: see ``admin.py``."""
 
     def answer(self, call: Call, take: Done) -> None:
-        """Carry out a checked call of ``operations.CONTROLS``; ``take`` gets a list of its result or error, later."""
+        """Run a validated call of ``operations.CONTROLS``. ``take`` later receives a list with its result or error."""
 
 
 class Client(Protocol):
@@ -61,14 +61,14 @@ class Client(Protocol):
         """Return the client's address."""
 
     def watch(self, note: Callable[[Any], None] | None) -> None:
-        """Pass each request to ``note``. None stops that."""
+        """Pass each request to ``note``, or stop doing so if it is None."""
 
 
 class ReadStore(Protocol):
     """The parts of a store that a connection uses."""
 
     def read(self, name: str, *arguments: Any) -> Any:
-        """Do a read operation, in the calling thread."""
+        """Run a read operation in the calling thread."""
 
     def read_transaction(self, what: str, do: Callable[[Any, Environment], None]) -> None:
         """Run a function in a read transaction."""

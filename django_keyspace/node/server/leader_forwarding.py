@@ -36,9 +36,9 @@ class Forwarder:
     """Keeps a connection to the current leader.
 
     Arguments:
-        name: this node's name, for operators of the other one.
-        secret: gives what all nodes know, None for none.
-        tls: gives how connections to other nodes are secured, None without TLS.
+        name: this node's name, which the leader shows to operators.
+        secret: returns the shared secret, or None.
+        tls: returns the TLS context for connections to other nodes, or None.
     """
 
     def __init__(self, name: str, secret: Callable[[], bytes | None], tls: Callable[[], ssl.SSLContext | None]) -> None:
@@ -51,13 +51,13 @@ class Forwarder:
         """Send an operation to the leader.
 
         Arguments:
-            address: where it is.
+            address: the leader's address.
             call: the operation.
-            take: gets a list of its result or :class:`KeyspaceError`, later.
+            take: later receives a list with its result or :class:`KeyspaceError`.
         """
         link = self._link
         if link is None or link.is_over or link.address != address:
-            # The old connection goes when all is answered that was sent on it.
+            # The old connection closes once all its requests are answered.
             if link is not None:
                 link.finish()
             link = self._link = LeaderLink(address, self._name, self._secret())
@@ -74,12 +74,12 @@ class LeaderLink(asyncio.Protocol):
     """One connection to a leader.
 
     Arguments:
-        address: where it is.
+        address: the leader's address.
         name: this node's name.
         secret: the shared secret, or None.
 
     Attributes:
-        is_over: whether it takes no more operations.
+        is_over: whether it accepts no more operations.
     """
 
     def __init__(self, address: str, name: str, secret: bytes | None) -> None:
@@ -135,7 +135,7 @@ class LeaderLink(asyncio.Protocol):
         if self.is_over:
             self.finish()
 
-    # What the event loop calls
+    # Event loop callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the handshake."""
@@ -166,7 +166,7 @@ class LeaderLink(asyncio.Protocol):
         self._transport = None
         self.end(NoConnection(f"The connection to the leader at {self.address} has ended."))
 
-    # The end
+    # Closing
 
     def _check_timeout(self) -> None:
         """Close the connection if the leader has stopped answering."""
@@ -175,7 +175,7 @@ class LeaderLink(asyncio.Protocol):
             self.end(NoConnection(f"The leader at {self.address} has not answered for {ANSWER_TIMEOUT_S:.0f} seconds."))
 
     def finish(self) -> None:
-        """Take no more operations, and end when all are answered."""
+        """Accept no more operations, and close once all are answered."""
         self.is_over = True
         if not self._is_busy():
             self.end(NoConnection("The connection is not needed any more."))

@@ -1,4 +1,4 @@
-"""A common memory limit for answers that clients have not read yet."""
+"""A shared memory limit for replies that clients have not read yet."""
 
 from __future__ import annotations
 
@@ -62,9 +62,10 @@ class OutputBudget:
         """Encode a reply with a large value in parts, so that the value is not copied.
 
         Arguments:
-            result: what a read has found: a value, or a tuple of a value and what it is as of. For others nothing is returned.
+            result: a read's result: a value, or a tuple that starts with one. Anything but a large value yields an
+                empty list.
         Raises:
-            Overloaded: as of :meth:`require_room`.
+            Overloaded: see :meth:`require_room`.
         """
         value = result[0] if type(result) is tuple and result else result
         if type(value) is not bytes or len(value) < LONG_BYTES:

@@ -1,4 +1,4 @@
-"""Runs Lua scripts on a node, and clears large databases, on threads beside the event loop.
+"""Runs Lua scripts on a node, and clears large databases, on background threads.
 
 Both read the node's store directly, and write through the log.
 """
@@ -41,12 +41,12 @@ class ScriptService:
     """Runs the scripts of a node's clients.
 
     Arguments:
-        store: where they read.
-        log: where they write.
+        store: the store that scripts read.
+        log: the log that they write to.
         loop: the event loop of the log and of the connections.
-        sources: Lua of the node itself, which every call finds loaded.
+        sources: the node's own Lua sources, which are preloaded for every call.
         pool: the threads that wait for them.
-        current: gives the store that counts now, where a snapshot can take a store's place.
+        current: returns the current store, on nodes where a snapshot can replace it.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class ScriptService:
         self._current = current or (lambda: store)
         self._sources = sources
         self._runner = self._runner_for(store)
-        self._under_way: dict[tuple[bytes, int], list[Done]] = {}  # who waits for each script that has a sequence
+        self._under_way: dict[tuple[bytes, int], list[Done]] = {}  # callbacks, by session and sequence number
 
     def _runner_for(self, store: Store) -> ScriptRunner:
         return ScriptRunner(store, _LogOrderer(self._log, self._loop), self._sources, hosts={LIBRARY: RedisDatabase})
@@ -74,10 +74,10 @@ class ScriptService:
         """Run a script, or clear a database. A retry of a running call waits for the same result.
 
         Arguments:
-            call: the operation ``script`` or ``clear``, or ``once`` with it, already checked.
+            call: the operation ``script`` or ``clear``, or ``once`` with it, already validated.
             done: gets a list of one result or :class:`KeyspaceError`, on the loop's thread.
         Raises:
-            Overloaded: too many are waiting. Nothing was done.
+            Overloaded: too many scripts are waiting. Nothing was done.
         """
         if call[0] == "once":
             place = (call[1], call[2])
@@ -99,7 +99,7 @@ class ScriptService:
         if self._log.reads is None:
             self._begin(call, done)
         else:
-            # What it reads must hold everything that was acknowledged before it came; and only the leader runs it.
+            # The script must see every write acknowledged before it arrived, and only the leader may run it.
             self._log.reads.read("safe", partial(self._begin_with, call, done))
 
     def _begin_with(self, call: Call, done: Done, view: View | KeyspaceError) -> None:
@@ -156,8 +156,8 @@ def load_sources(store: Store, paths: Sequence[str]) -> list[Source]:
         store: the node's store; nothing is written.
         paths: Lua files, or folders of them.
     Raises:
-        ConfigurationError: one cannot be read.
-        ScriptError, NotSupported: they are not right, or there is no Lua here.
+        ConfigurationError: a file cannot be read.
+        ScriptError, NotSupported: a script is invalid, or Lua is not installed.
     """
     sources = read_sources(paths)
     if sources:
@@ -178,7 +178,7 @@ class _LogOrderer:
 
     @contextlib.contextmanager
     def exclusive(self, wait_s: float) -> Iterator[Callable[[Sequence[Call]], list[Any]]]:
-        """Hold the log while the block runs."""
+        """Block all other writes while the ``with`` block runs."""
         granted: Future[None] = Future()
         begun: Future[Hold] = Future()
 
@@ -234,7 +234,7 @@ def _size_bytes(call: Call) -> int:
 
 def _grant(granted: Future[None], error: KeyspaceError | None) -> None:
     if not granted.set_running_or_notify_cancel():
-        return  # the script has not waited so long
+        return  # the script has stopped waiting
     if error is None:
         granted.set_result(None)
     else:

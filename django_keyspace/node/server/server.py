@@ -1,6 +1,6 @@
-"""A node's server: listens for clients, and shuts down in order.
+"""A node's server: listens for clients, and shuts down cleanly.
 
-Holds the store, the log and the connections together; what is said on a connection is in ``connection.py``.
+The server ties the store, the log and the connections together. ``connection.py`` implements the protocol.
 """
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ class Server:
     Arguments:
         config: the node's configuration.
         store: for reads.
-        log: for writes and for the question whether reads are current.
+        log: for writes and read barriers.
         limits: sizes that requests are checked against.
         metrics: where requests are counted.
         scripts: runs scripts; without it they are refused.
-        cluster: the cluster's id, None for a node that runs alone.
-        links: makes what takes over connections of other nodes; without it they are refused.
+        cluster: the cluster's id, None for a standalone node.
+        links: creates the link that takes over a peer's connection; without it, peers are refused.
         tls: its certificate, if it was read already.
     Raises:
         ConfigurationError: the certificate cannot be used.
@@ -130,7 +130,7 @@ class Server:
         """Open a listener for clients that speak another protocol.
 
         Arguments:
-            factory: makes what serves a connection. It is one of :attr:`connections`.
+            factory: creates the protocol object of a connection, which joins :attr:`connections`.
             address: host and port; port 0 takes a free one.
             flag: the flag that gave the address, for messages.
         Returns:
@@ -178,9 +178,9 @@ class Server:
         """Open the listener on a Unix socket as well. It has no TLS, since nothing leaves the machine.
 
         Arguments:
-            path: the socket's path; what lies there from an earlier run is replaced.
+            path: the socket's path; a file left by an earlier run is replaced.
         Returns:
-            False if this path does not allow it; the node then serves TCP alone.
+            False if this path does not allow it; the node then serves only TCP.
         """
         if len(os.fsencode(path)) > UNIX_PATH_BYTES_MAX:
             logger.warning("No Unix socket: the path %s is too long", path)

@@ -1,7 +1,7 @@
-"""Tells the leader which keys are read on this node, so that a full cluster keeps what is used on any of them.
+"""Tells the leader which keys are read on this node, so that eviction accounts for reads on all nodes.
 
 The leader alone chooses what a full store evicts (``store/retention/eviction.py``), and it sees all writes, but only
-its own reads. So every other node sends it, part by part and again and again, how often keys were used there lately.
+its own reads. So every other node keeps sending it recent access counts, one part of the table at a time.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from django_keyspace.store.retention.access_frequency import Usage
 
 INTERVAL_S: Final = 0.25
 EMPTY_INTERVALS: Final = 20
-"""While the store is far from full, nothing is noted, and the next look at its size comes after so many intervals."""
+"""While the store is far from full, accesses are not counted, and its size is rechecked after this many intervals."""
 UNKNOWN_S: Final = 60.0
-"""For so long, a leader that does not know the request is left alone: it is of an earlier release."""
+"""How long to pause after a leader of an earlier release has rejected the request as unknown."""
 
 
 class SharedUses:
-    """One node's part: it tells while it follows, and learns while it leads.
+    """Sends access counts while this node follows, and merges those of others while it leads.
 
     Arguments:
         runtime: the node's part in the log.
-        store: returns the store, which may be another one tomorrow.
-        forwarder: brings requests to the leader.
+        store: returns the current store, which a snapshot may replace.
+        forwarder: sends requests to the leader.
         interval_s: the time between two parts.
     """
 
@@ -54,16 +54,16 @@ class SharedUses:
         self._resumes_at_s = 0.0
 
     def start(self) -> None:
-        """Begin to tell."""
+        """Start sending access counts."""
         self._tell()
 
     def stop(self) -> None:
-        """Tell nothing more."""
+        """Stop sending access counts."""
         if self._timer is not None:
             self._timer.cancel()
 
     def learn(self, call: Call, done: Callable[[Any], None]) -> None:
-        """Take what another node tells: a checked ``node_uses``. Raises :class:`NotLeader`."""
+        """Merge another node's counts from a validated ``node_uses`` call. Raises :class:`NotLeader`."""
         self._runtime.require_leader()
         self._usage().learn(*call[1:])
         done(None)
@@ -80,7 +80,7 @@ class SharedUses:
         return self._store().read_transaction("uses", read_usage)
 
     def _tell(self) -> None:
-        """Send the next part to the leader, if there is something to tell."""
+        """Send the next part to the leader, if there is one."""
         self._timer = self._loop.call_later(self._interval_s, self._tell)
         if self._is_asking or self._runtime.leads or self._loop.time() < self._resumes_at_s:
             return
@@ -92,7 +92,7 @@ class SharedUses:
                 self._forwarder.forward(address, ("node_uses", *part), self._told)
 
     def _next_part(self) -> tuple[int, int, bytes] | None:
-        """Return the next part of the table; None if nothing was read here since all of it was sent."""
+        """Return the next part of the table, or None if nothing was read here since the whole table was sent."""
         usage = self._usage()
         if not usage.size:
             self._resumes_at_s = self._loop.time() + EMPTY_INTERVALS * self._interval_s
@@ -112,6 +112,6 @@ class SharedUses:
             self._resumes_at_s = self._loop.time() + UNKNOWN_S
 
     def _leader_address(self) -> str | None:
-        """Where the leader is, if one is known."""
+        """Return the leader's address, or None if it is unknown."""
         members = self._runtime.members()
         return next((node["address"] for node in members["nodes"] if node["name"] == members["leader"]), None)

@@ -35,7 +35,7 @@ class TlsServer(Protocol):
 
 
 class _Handshake:
-    """A connection until its handshake is over."""
+    """A connection whose TLS handshake is in progress."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.connection = connection
@@ -50,10 +50,10 @@ class TlsListener:
     """Accepts connections on a socket until it is closed.
 
     Arguments:
-        server: whose connections they are.
-        listening: the socket, which listens already.
+        server: the server that owns the connections.
+        listening: the listening socket.
         context: the server's TLS settings.
-        factory: makes what serves a connection after its handshake.
+        factory: creates the protocol object of a connection after its handshake.
     """
 
     def __init__(

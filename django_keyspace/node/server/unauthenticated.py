@@ -1,4 +1,4 @@
-"""Limits connections that have not authenticated yet, so that they do not use up the node's files."""
+"""Limits unauthenticated connections, so that they cannot exhaust the node's file descriptors."""
 
 from __future__ import annotations
 
@@ -18,12 +18,11 @@ class Abortable(Protocol):
 class UnauthenticatedConnections:
     """The connections that have not completed the handshake of a client or a peer.
 
-    They begin with the TLS handshake, if there is one.
-
-    When the server has as many connections as it may, the one that has been silent for longest makes room for the next.
+    A connection counts from the start of its TLS handshake, if there is one. At the connection limit, an old
+    unauthenticated connection is dropped to make room for the new one.
 
     Attributes:
-        clients: those that are not known to be nodes; the oldest first.
+        clients: the connections that have not claimed to be nodes, oldest first.
     """
 
     def __init__(self) -> None:
@@ -45,8 +44,8 @@ class UnauthenticatedConnections:
 
         Arguments:
             transport: the connection.
-            connections: how many the server has with it, without those of nodes.
-            connections_max: how many it may have.
+            connections: the server's number of connections, including this one but not those of nodes.
+            connections_max: the limit.
         Returns:
             Whether there is room for it.
         """

@@ -32,12 +32,12 @@ _TIME_BYTES_MAX: Final = 16
 
 
 class LoggedCalls(NamedTuple):
-    """An entry as the state machine takes it.
+    """A decoded entry, as the state machine applies it.
 
     Attributes:
         index: its index in the log, which is also the revision of its writes.
         log_ms: the log time of its leader when it was proposed; 0 for an entry without operations.
-        calls: the operations, already checked.
+        calls: the operations, already validated.
     """
 
     index: int  # type: ignore[assignment]  # tuple.index is not needed here
@@ -50,8 +50,8 @@ def pack_calls(log_ms: int, calls: Sequence[Call], version: int = ENTRY_VERSION,
 
     Arguments:
         log_ms: the log time.
-        calls: operations, already checked.
-        version: one that all members read, and that knows these operations.
+        calls: operations, already validated.
+        version: an entry version that all members read, and that supports these operations.
         size_bytes: their approximate size. Large values are then copied once instead of three times.
     Raises:
         InvalidArgument: an operation contains a value that cannot be encoded.
@@ -69,7 +69,7 @@ def logged_calls(entry: Entry) -> LoggedCalls:
     """Decode an entry.
 
     Raises:
-        BrokenInvariant: it is of a version that this release does not know, or damaged. The node has to stop.
+        BrokenInvariant: the entry is damaged, or this release does not know its version. The node must stop.
     """
     if entry.kind != COMMANDS:
         return LoggedCalls(entry.index, 0, ())
@@ -100,12 +100,12 @@ def version_needed(call: Call) -> int:
 
 
 def version_of_entry(entry: Entry) -> int:
-    """The version of an entry with operations, known here or not; 0 for one that is empty."""
+    """Return the version of an entry with operations, even an unsupported one; 0 if the entry is empty."""
     return entry.data[0] if entry.data else 0
 
 
 def log_time_of(entry: Entry | None) -> int:
-    """The log time of an entry, in milliseconds; 0 for none, and for one without operations. Raises as :func:`logged_calls`."""
+    """Return an entry's log time in ms; 0 for None or one without operations. Raises as :func:`logged_calls` does."""
     if entry is None or entry.kind != COMMANDS:
         return 0
     _require_known(entry)
@@ -143,7 +143,7 @@ def _unpack(data: bytes) -> Any:
     }
     if limit < LONG_BYTES:
         return msgpack.unpackb(view[1:], **options)
-    body = ArrivingBody()  # in steps: the event loop runs in between
+    body = ArrivingBody()  # decode in steps, so that the event loop's thread can run in between
     for begin in range(1, limit, LONG_BYTES):
         body.feed(view[begin : begin + LONG_BYTES])
     return body.decode(options)

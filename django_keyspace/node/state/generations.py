@@ -75,7 +75,7 @@ class Generations:
         """Return whether the current store holds everything that was written to it.
 
         Arguments:
-            boot_id: this boot of the machine; ``store.folder.boot_id()``.
+            boot_id: the id of the machine's current boot.
         """
         return bool(self.number) and is_trustworthy(self._disk, self.folder, boot_id)
 
@@ -90,9 +90,9 @@ class Generations:
         and no partial files remain.
 
         Arguments:
-            snapshots: where the snapshot is.
-            snapshot: which one.
-            boot_id: this boot of the machine.
+            snapshots: the node's snapshots.
+            snapshot: the snapshot to install.
+            boot_id: the id of the machine's current boot.
         Raises:
             DamagedSnapshot: the snapshot is corrupt.
             NoSpace, DiskFailed: a write failed.
@@ -114,7 +114,7 @@ class Generations:
             # unallocated page on a full disk kills the process.
             self._disk.create(f"{folder}/{READERS_FILE}", READERS_BYTES).close()
             self._disk.create(f"{folder}/{LOCK_FILE}").close()
-            # Not clean: the copied store's own record says that the state file needs no word before an unsynced write.
+            # Unclean, because the copied store's own record lets unsynced writes skip updating the state file.
             store_id = f"{snapshot.cluster or 'node'}-{number}"
             state = FolderState(store_id=store_id, boot_id=boot_id, clean=False, keeps_records=True, made=True)
             replace_file(self._disk, f"{folder}/{STATE_FILE}", json.dumps(asdict(state)).encode() + b"\n")
@@ -179,12 +179,12 @@ class Generations:
 
 
 def is_trustworthy(disk: Disk, folder: str, boot_id: str) -> bool:
-    """Return whether the store in a folder holds what was written to it: it was closed well, or the machine has stayed up.
+    """Return whether a store has all its writes: it was closed cleanly, or the machine has not rebooted since.
 
     Arguments:
         disk: the node's disk.
         folder: the store's folder there.
-        boot_id: this boot of the machine.
+        boot_id: the id of the machine's current boot.
     """
     name = f"{folder}/{STATE_FILE}"
     if not disk.exists(name):

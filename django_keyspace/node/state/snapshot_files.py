@@ -48,7 +48,7 @@ class Snapshot(NamedTuple):
         last_index: the index of the last entry that it covers.
         term: that entry's term.
         membership: the members at that index.
-        log_ms: the log clock there.
+        log_ms: the log clock at that index.
         cluster: the cluster's id.
     """
 
@@ -69,7 +69,7 @@ class Snapshot(NamedTuple):
         return f"{self.last_index:020d}-{self.term:020d}.snapshot"
 
     def pack(self) -> bytes:
-        """The head's bytes."""
+        """Return the encoded header."""
         fields = (self.last_index, self.term, self.membership.to_bytes(), self.log_ms, self.cluster)
         packed: bytes = msgpack.packb(fields)
         return packed
@@ -87,11 +87,11 @@ class SnapshotWriter:
     """Writes one snapshot in chunks, under a temporary name.
 
     Arguments:
-        disk: where.
+        disk: the disk to write to.
         name: the file's final name.
-        snapshot: its head.
+        snapshot: its header.
     Raises:
-        NoSpace, DiskFailed: here and in all methods; call :meth:`abort` then.
+        NoSpace, DiskFailed: from the constructor or any method. After a method fails, call :meth:`abort`.
     """
 
     def __init__(self, disk: Disk, name: str, snapshot: Snapshot) -> None:
@@ -108,7 +108,7 @@ class SnapshotWriter:
         except BaseException:
             self.abort()
             raise
-        self._total = 0  # of the store's bytes
+        self._total = 0  # count only the store's bytes
 
     def write(self, data: bytes) -> None:
         """Add a piece of the store, of any size."""
@@ -116,12 +116,12 @@ class SnapshotWriter:
             self._put_chunk(data[begin : begin + CHUNK_BYTES])
 
     def finish(self) -> str:
-        """Write the end, make it durable, and read everything back.
+        """Write the trailer, sync the file, and verify it by reading it back.
 
         Returns:
             The name of the file, which still has to be renamed.
         Raises:
-            DamagedSnapshot: what is on the disk is not what was written.
+            DamagedSnapshot: the file differs from what was written.
         """
         self._put(_LENGTH.pack(0) + _digest(self._digest, _TOTAL.pack(self._total)) + _TOTAL.pack(self._total))
         self._file.sync()
@@ -148,17 +148,17 @@ class SnapshotWriter:
 
 
 class SnapshotReader:
-    """Reads a snapshot and checks it on the way: an iterator over the pieces of the store.
+    """Iterates over the pieces of the store in a snapshot, and verifies each one.
 
     Arguments:
-        disk: where.
+        disk: the disk to read from.
         name: the file.
     Raises:
         DamagedSnapshot: the file is corrupt. Raised here or during iteration.
         DiskFailed: it cannot be read.
 
     Attributes:
-        snapshot: what the head says.
+        snapshot: the file's header.
     """
 
     def __init__(self, disk: Disk, name: str) -> None:
@@ -242,7 +242,7 @@ class SnapshotStore:
         folder: their folder on it.
 
     Attributes:
-        kept: those that are there, the newest last.
+        kept: the existing snapshots, oldest first.
     """
 
     def __init__(self, disk: Disk, folder: str = FOLDER) -> None:
@@ -269,12 +269,12 @@ class SnapshotStore:
             self._set_aside(name, error)
 
     def path(self, name: str) -> str:
-        """The name on the disk of a file of the folder."""
+        """Return the name on the disk of a file in the snapshot folder."""
         return f"{self.folder}/{name}"
 
     @property
     def latest(self) -> Snapshot | None:
-        """The newest one."""
+        """The newest snapshot, or None."""
         return self.kept[-1] if self.kept else None
 
     @property
@@ -335,10 +335,10 @@ class SnapshotStore:
         return self.disk.open(self.path(snapshot.file_name))
 
     def newest_sound(self) -> Snapshot | None:
-        """Read the newest one to its end; if it is damaged, set it aside and try the one before.
+        """Verify the newest snapshot. If it is damaged, set it aside and try the previous one.
 
         Returns:
-            The newest one that is whole; None if there is none.
+            The newest intact snapshot; None if there is none.
         """
         while self.kept:
             snapshot = self.kept[-1]

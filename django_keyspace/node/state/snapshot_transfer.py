@@ -51,8 +51,8 @@ class SnapshotAck(NamedTuple):
 
     Attributes:
         transfer: the transfer's number.
-        offset: the byte that is wanted next; everything before it is there.
-        state: :data:`MORE`; :data:`DONE`: it is durable and whole; :data:`REFUSED`: it is not wanted, or cannot be taken.
+        offset: the next byte that is needed; everything before it has arrived.
+        state: :data:`MORE`, :data:`DONE` once the file is complete and durable, or :data:`REFUSED`.
         reason: why it was refused.
     """
 
@@ -68,16 +68,17 @@ class SnapshotSender:
     Arguments:
         snapshots: the leader's snapshots.
         snapshot: the one to be sent.
-        transfer: a number that grows with each transfer to this peer, also of other leaders: its upper half is the term.
+        transfer: a number that grows with each transfer to this peer, even across leaders, since its upper half is the
+            term.
         chunk_bytes: bytes in one message.
-        window_bytes: bytes that may be under way.
+        window_bytes: bytes that may be in flight.
         retries_max: how often :meth:`retry` may be called without progress.
     Raises:
-        DiskFailed: here and in :meth:`messages`: it cannot be read.
+        DiskFailed: the file cannot be read, here or in :meth:`messages`.
 
     Attributes:
-        state: :data:`MORE` while it goes on, then :data:`DONE` or :data:`REFUSED`.
-        reason: why it ended so.
+        state: :data:`MORE` during the transfer, then :data:`DONE` or :data:`REFUSED`.
+        reason: why it was refused.
         acknowledged: bytes that the peer has.
     """
 
@@ -102,7 +103,7 @@ class SnapshotSender:
         self._window_bytes = max(window_bytes, chunk_bytes)
         self._retries_max = retries_max
         self._retries = 0
-        self._sent = -1  # bytes that were sent; -1: not even the beginning
+        self._sent = -1  # bytes sent; -1 until SnapshotBegin is sent
 
     def messages(self) -> list[SnapshotBegin | SnapshotChunk]:
         """Return the messages that may be sent now, reading at most one window from the file."""
@@ -120,7 +121,7 @@ class SnapshotSender:
         return found
 
     def step(self, ack: SnapshotAck) -> None:
-        """Take an answer of the peer; those of other transfers are ignored."""
+        """Process an acknowledgement. Those of other transfers are ignored."""
         if ack.transfer != self.transfer or self.state != MORE:
             return
         if ack.state == MORE:
@@ -152,13 +153,13 @@ class SnapshotReceiver:
     """The follower's side: at most one transfer at a time.
 
     Arguments:
-        snapshots: the follower's snapshots; a transfer that is done is the newest of them.
+        snapshots: the follower's snapshots; a completed transfer becomes the newest.
         cluster: this node's cluster.
 
     A completed transfer refers to the newest kept snapshot, which may be later than the one announced.
 
     Attributes:
-        short_at: what this node had applied when a snapshot found no room; None if the last one did not.
+        short_at: the applied index at which a snapshot was refused for lack of room; None if the last one had room.
     """
 
     def __init__(self, snapshots: SnapshotStore, cluster: str = "") -> None:
@@ -173,18 +174,18 @@ class SnapshotReceiver:
         self.short_at: int | None = None
 
     def step(self, message: SnapshotBegin | SnapshotChunk, applied_index: int) -> SnapshotAck | None:
-        """Take a message.
+        """Process a message from the sender.
 
         Arguments:
             message: the received message.
-            applied_index: what this node has applied: an older snapshot is refused.
+            applied_index: this node's applied index. A snapshot that is not newer is refused.
         Returns:
-            The answer; None if there is nothing to say.
+            The reply, or None if the message is ignored.
         Raises:
-            DiskFailed: the process has to end.
+            DiskFailed: the process must exit.
         """
         if self._last is not None and message.transfer == self._last.transfer:
-            return self._last  # it has ended, and the answer was lost
+            return self._last  # the transfer has ended, but the final reply was lost
         try:
             if isinstance(message, SnapshotBegin):
                 return self._take_beginning(message, applied_index)
@@ -214,7 +215,7 @@ class SnapshotReceiver:
             )
         kept = self._snapshots.latest
         if kept is not None and kept.last_index >= begin.last_index:
-            # It came for an earlier leader, and was not installed. A later one holds all that this one does, if it is sound.
+            # An earlier leader sent a snapshot that was never installed. If intact, it covers the offered one.
             kept = self._snapshots.newest_sound()
             if kept is not None and kept.last_index >= begin.last_index:
                 self.cancel()
@@ -239,7 +240,7 @@ class SnapshotReceiver:
         self.short_at = None
 
     def _require_room_to_install(self, size_bytes: int) -> None:
-        """On a nearly full disk, the node's own snapshots make room: the older before the transfer, the newest after it."""
+        """Check for room. On a nearly full disk, the older local snapshot is removed now, and the newest later."""
         snapshots = self._snapshots
         if 2 * size_bytes > snapshots.disk.free_bytes():
             snapshots.keep_newest()
@@ -258,7 +259,7 @@ class SnapshotReceiver:
         return self._more() if self._offset < begin.size_bytes else self._finish(begin, file)
 
     def _finish(self, begin: SnapshotBegin, file: DiskFile) -> SnapshotAck:
-        """Make it durable and read it back, all of it."""
+        """Sync the received file, verify it by reading it back, and adopt it."""
         file.sync()
         try:
             with SnapshotReader(self._snapshots.disk, self._name) as reader:
@@ -275,7 +276,7 @@ class SnapshotReceiver:
         self._begin = self._file = None
         self._snapshots.adopt(self._name, snapshot)
         if begin.size_bytes > self._snapshots.disk.free_bytes():
-            self._snapshots.keep_newest()  # it is whole, so that a store can be made from it after any crash
+            self._snapshots.keep_newest()  # safe: after a crash, the store can be built from the new one
         self._last = SnapshotAck(begin.transfer, self._offset, DONE)
         return self._last
 

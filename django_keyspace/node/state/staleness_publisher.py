@@ -90,7 +90,7 @@ class FreshnessFile:
 
 
 def group_id(name: str | None) -> int | None:
-    """The number of a group of users; None for none. Raises :class:`ConfigurationError` if there is no such group."""
+    """Return the gid of a Unix group, if one is named. Raises :class:`ConfigurationError` if it does not exist."""
     if name is None:
         return None
     require_local_reads()
@@ -104,12 +104,12 @@ def group_id(name: str | None) -> int | None:
 
 
 def share(folder: Path, store: Path, group: int) -> None:
-    """Let a group read a node's store. By path only: LMDB's files must not be opened. Raises OSError.
+    """Let a group read a node's store. Uses only paths, since LMDB's files must not be opened. Raises OSError.
 
     Arguments:
-        folder: the node's data folder; the group may pass, and not list it.
+        folder: the node's data folder; the group may traverse it, but not list it.
         store: the store's folder in it.
-        group: the group's number.
+        group: the gid.
     """
     for path, mode in (
         (folder, 0o710),
@@ -130,7 +130,7 @@ class StorePosition(NamedTuple):
         generation: the number of the current store folder.
         applied: the last entry that was applied.
         log_ms: the log clock.
-        age_ms: how long ago, at most, the store was known to be current; None if that is unknown.
+        age_ms: an upper bound on the store's staleness; None if it is unknown.
     """
 
     generation: int
@@ -145,10 +145,10 @@ class StalenessPublisher:
     Arguments:
         folder: the node's data folder.
         position: returns the store's position, or None while the store must not be read. Called on the loop's thread.
-        scheduler: the node's.
+        scheduler: the node's scheduler.
         interval_ms: how often to write.
         facts: returns the rest of the reply to ``node_store``, including the generation and the store's folder.
-        group: number of a group of users who may read the store as well.
+        group: the gid of a group that may read the store as well.
         boot_ms: the host's monotonic clock.
     """
 
@@ -177,7 +177,7 @@ class StalenessPublisher:
         self._trouble = ""
 
     def answer(self) -> dict[str, Any]:
-        """Return what the request ``node_store`` answers."""
+        """Return the reply to the request ``node_store``."""
         return {
             "folder": str(self._folder),
             "boot_id": boot_id(),
@@ -189,7 +189,7 @@ class StalenessPublisher:
         }
 
     def begin(self) -> bool:
-        """Write for the first time, on this thread.
+        """Write the first record, on the calling thread.
 
         Returns:
             Whether an earlier run had left a file. If so, the node must wait :data:`FORGET_MS` before it changes anything, so
@@ -219,7 +219,7 @@ class StalenessPublisher:
             ) from error
 
     def start(self) -> None:
-        """Write now, and from now on."""
+        """Write a record now, and then at every interval."""
         if self._is_over:
             return
         self._next = self._scheduler.call_later(self._interval_ms, self.start)
@@ -238,7 +238,7 @@ class StalenessPublisher:
     def _write(self, record: Freshness, store: str | None) -> None:
         self._file.write(record)
         if self._group is not None and store is not None:
-            with contextlib.suppress(FileNotFoundError):  # the socket comes last, or the store is being replaced
+            with contextlib.suppress(FileNotFoundError):  # the socket may not exist yet, or the store is being replaced
                 share(self._folder, Path(store), self._group)
                 self._shared = record.generation
 
@@ -302,7 +302,7 @@ def standalone_publisher(
         store: the store.
         scheduler: the loop and its threads.
     Raises:
-        ConfigurationError: there is no group of the name that ``--replica-group`` has.
+        ConfigurationError: the group of ``--replica-group`` does not exist.
     """
     options = config.store_options()
 

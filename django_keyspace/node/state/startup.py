@@ -73,7 +73,7 @@ def _bring_together(machine: Machine, journal: Journal, snapshots: SnapshotStore
 
 
 def _take_over(applied_index: int, journal: Journal, snapshots: SnapshotStore) -> None:
-    """Finish the installation of a snapshot that a crash has interrupted between store and journal."""
+    """Finish installing a snapshot if a crash came after the store was replaced, but before the journal was."""
     if applied_index <= journal.hard_state().commit:
         return
     installed = next((snapshot for snapshot in snapshots.kept if snapshot.last_index == applied_index), None)

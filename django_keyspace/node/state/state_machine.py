@@ -44,7 +44,7 @@ class EvictionPlan(NamedTuple):
 
     Attributes:
         evict: the records to evict before the operations; may be empty.
-        refusal: the error of those that :meth:`Machine.growing` names; None if there is room.
+        refusal: the error for the operations that :meth:`Machine.growing` selects; None if there is room.
     """
 
     evict: list[Address]
@@ -52,11 +52,11 @@ class EvictionPlan(NamedTuple):
 
 
 class MachineCopy:
-    """A copy of the store at one index, in a ``with``; iterating gives its bytes. Errors as of ``StoreCopy``.
+    """A context manager that yields the bytes of the store at one index when iterated. Raises as ``StoreCopy`` does.
 
     Attributes:
         index: the last entry that it holds.
-        log_ms: the log clock there.
+        log_ms: the log clock at that entry.
     """
 
     def __init__(self, copy: StoreCopy) -> None:
@@ -82,7 +82,7 @@ class Machine:
     """The state machine. Get one from :meth:`open`.
 
     Attributes:
-        is_trustworthy: whether there is a store that holds what was written to it. If not: :meth:`begin` or :meth:`install`.
+        is_trustworthy: whether there is a store that has all its writes. If not, call :meth:`begin` or :meth:`install`.
     """
 
     def __init__(
@@ -118,12 +118,12 @@ class Machine:
         """Open the current store, if there is one that can be trusted.
 
         Arguments:
-            disk: the node's.
-            options: of its stores; durability is ``none`` in any case, since the journal is what is durable.
-            boot_id: this boot of the machine.
-            generator: draws samples of what may be evicted.
+            disk: the node's disk.
+            options: the options of its stores. Durability is always ``none``, since the journal provides it.
+            boot_id: the id of the machine's current boot.
+            generator: the random source for sampling eviction candidates.
             upkeep: whether a thread may look for dead readers of other processes.
-            boot_ms: the host's monotonic clock, for processes that read the store beside the node.
+            boot_ms: the host's monotonic clock, for local replicas.
         Raises:
             StorageError: the store cannot be opened, for a reason that rebuilding it would not fix.
         """
@@ -184,7 +184,7 @@ class Machine:
         return self.store.apply_entries(entries)
 
     def read(self, now_ms: int, name: str, *arguments: Any) -> Any:
-        """Do a reading operation at a log time: see :meth:`ReplicatedStore.read_at`."""
+        """Run a read operation at a log time: see :meth:`ReplicatedStore.read_at`."""
         store = self.store
         try:
             return store.read_at(now_ms, name, *arguments)
@@ -194,19 +194,19 @@ class Machine:
             return self.store.read_at(now_ms, name, *arguments)  # the store was replaced during the read
 
     def plan(self, calls: Sequence[Call], log_ms: int) -> EvictionPlan:
-        """Return what a leader has to log with operations: see :meth:`ReplicatedStore.plan`."""
+        """Return the evictions and refusal for a group of operations: see :meth:`ReplicatedStore.plan`."""
         return EvictionPlan(*self.store.plan(calls, log_ms, self._random))
 
     def settle_culls(self, calls: Sequence[Call], log_ms: int) -> Sequence[Call]:
-        """Operations with the keys that they cull: see :meth:`ReplicatedStore.settle_culls`."""
+        """Return the operations with the keys that they cull filled in: see :meth:`ReplicatedStore.settle_culls`."""
         return self.store.settle_culls(calls, log_ms)
 
     def growing(self, calls: Sequence[Call]) -> list[bool]:
-        """Return which operations a refusal of :meth:`plan` is for: see :meth:`ReplicatedStore.growing`."""
+        """Return which operations a refusal of :meth:`plan` applies to: see :meth:`ReplicatedStore.growing`."""
         return self.store.growing(calls)
 
     def due(self, log_ms: int) -> list[Call]:
-        """Upkeep that has to be logged: see :meth:`ReplicatedStore.due`."""
+        """Return the maintenance operations that are due: see :meth:`ReplicatedStore.due`."""
         return self.store.due(log_ms)
 
     def digest(self) -> bytes:
@@ -239,8 +239,8 @@ class Machine:
         """Replace the current store with a snapshot's. Other threads may read meanwhile, but must not apply entries.
 
         Arguments:
-            snapshots: where the snapshot is.
-            snapshot: which one.
+            snapshots: the node's snapshots.
+            snapshot: the snapshot to install.
         Raises:
             DamagedSnapshot: the content does not match the header. If the file itself was intact, its store is now current.
             NoSpace, DiskFailed: a write failed. The old store remains current.
@@ -258,7 +258,7 @@ class Machine:
         """Close the store.
 
         Arguments:
-            clean: whether to sync it first and to note that it can be trusted after a reboot; False leaves it as a kill does.
+            clean: whether to sync it and mark it as trustworthy after a reboot. False leaves it as a kill would.
         """
         store, self._store = self._store, None
         if store is not None:

@@ -1,7 +1,7 @@
 """Serves /healthz, /readyz, /metrics and /status over plain HTTP, on a separate address.
 
-Four fixed pages that are only read, and the smallest HTTP that probes, Prometheus and browsers understand: GET and HEAD, one
-request per connection, bounded in size and time.
+The four pages are read-only. The server implements the minimum of HTTP that probes, Prometheus and browsers need: GET
+and HEAD, one request per connection, bounded in size and time.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ class Pages:
     """Functions that produce the content of the pages.
 
     Attributes:
-        not_ready: why the node takes no requests, or None if it does.
-        metrics: the figures in Prometheus's text format.
-        status: the same and more, as what JSON can hold.
+        not_ready: returns why the node is not ready, or None if it is.
+        metrics: returns the metrics in Prometheus's text format.
+        status: returns the node's status as data for JSON.
     """
 
     not_ready: Callable[[], str | None]
@@ -52,7 +52,7 @@ class HttpServer:
 
     Arguments:
         config: the address, and the token.
-        pages: what they show.
+        pages: the content of the pages.
     """
 
     def __init__(self, config: NodeConfig, pages: Pages) -> None:
@@ -112,7 +112,7 @@ class HttpServer:
                 await writer.wait_closed()
 
     def _answer_to(self, request: bytes) -> bytes:
-        """Return the whole answer to a request's head."""
+        """Return the complete response, given a request's head."""
         head = parse_head(request)
         if head is None:
             return _answer(HTTPStatus.BAD_REQUEST, _TEXT, "This is not HTTP.\n")

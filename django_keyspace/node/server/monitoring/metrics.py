@@ -1,6 +1,6 @@
 """A node's counters, in Prometheus's text format.
 
-Counting is on the way of every request, so it is plain additions; everything else is read when somebody asks.
+Every request updates counters, so these are plain additions. All other values are read on demand.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from django_keyspace.store.stats.slow_calls import SLOW_S
 BUCKETS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
 """Upper bounds of the histograms."""
 DURATIONS_S: Final = (0.00001, 0.000025, 0.00005, *BUCKETS_S)
-"""The same for single calls, which are short."""
+"""The bounds for single calls, which are shorter."""
 GETS_PER_TIMED_ONE: Final = 64
-"""Of the gets that a node answers at once, one in so many is timed, and stands for the others. A power of two."""
+"""One in this many gets that need not wait is timed, and represents the others. Must be a power of two."""
 Sample = tuple[Mapping[str, str], float]
 """Labels and value."""
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class Histogram:
-    """How many observations there were up to each bound.
+    """Counts observed durations in buckets.
 
     Arguments:
         bounds: upper bounds of the buckets, in seconds.
@@ -44,13 +44,13 @@ class Histogram:
         self.total_s = 0.0
 
     def observe(self, seconds: float, times: int = 1) -> None:
-        """Count one, or several of the same length."""
+        """Record a duration, one or more times."""
         self.counts[bisect_left(self.bounds, seconds)] += times
         self.total_s += seconds * times
 
     @property
     def observations(self) -> int:
-        """Return how many there were."""
+        """The number of observations."""
         return sum(self.counts)
 
 
@@ -68,13 +68,13 @@ class Metrics:
     Attributes:
         requests: by operation.
         errors: answers that were not "ok", by code.
-        connections: clients that came.
-        refused: connections that were ended by the node, by code.
-        writes: writes that were done.
-        groups: how long each group of writes took, from the log's hand to its answers.
+        connections: accepted connections.
+        refused: connections that the node closed, by code.
+        writes: completed writes.
+        groups: how long each group of writes took, from leaving the queue to its results.
         loop_lag: how late the event loop was for a timer.
         durations: by operation, how long calls took from their arrival to their answer.
-        slow_calls: the latest ones that took long.
+        slow_calls: the latest slow calls.
     """
 
     def __init__(self) -> None:
@@ -99,14 +99,14 @@ class Metrics:
         groups.total_s += seconds
 
     def took(self, call: Call, seconds: float, client: Client) -> None:
-        """Count how long a call took.
+        """Record a call's duration.
 
         Arguments:
-            call: the operation as it came.
+            call: the operation as it was received.
             seconds: from its arrival to its answer.
-            client: who has called.
+            client: the caller.
         """
-        call = call[5] if call[0] == "once" else unwrap(call)  # Fast path: saves a write two calls
+        call = call[5] if call[0] == "once" else unwrap(call)  # Fast path: saves two calls per write
         name = call[0]
         if name in CONTROLS:
             return
@@ -117,7 +117,7 @@ class Metrics:
             self.slow_calls.note(call, seconds, client)
 
     def took_sampled_get(self, call: Call, seconds: float, client: Client) -> None:
-        """Count how long a ``get`` took that stands for those since the last one that was timed."""
+        """Record the duration of a sampled ``get``, once for each ``get`` since the previous sample."""
         number = self.requests["get"]
         self.durations["get"].observe(seconds, number - self._timed_gets)
         self._timed_gets = number
@@ -136,13 +136,13 @@ class Metrics:
         counters: Mapping[str, int],
         cluster: Mapping[str, Any] | None = None,
     ) -> str:
-        """Everything in Prometheus's text format.
+        """Return all metrics in Prometheus's text format.
 
         Arguments:
-            gauges: figures of the moment, by name and help text: see :data:`GAUGES`.
-            store: what the operation ``status`` answers.
+            gauges: the current values, by name: see :data:`GAUGES`.
+            store: the result of the operation ``status``.
             counters: the store's own counters.
-            cluster: what ``LogDriver.describe`` says; None for a node that runs alone.
+            cluster: the result of ``LogDriver.describe``; None for a standalone node.
         """
         lines = _family("info", "gauge", "The node's release.", [({"release": __version__}, 1)])
         lines += _family("uptime_seconds", "gauge", "Seconds since the node started.", [({}, round(self.uptime_s, 3))])
@@ -174,7 +174,7 @@ class Metrics:
         return "\n".join(lines) + "\n"
 
     def _settle_gets(self) -> None:
-        """Count the gets since the last one that was timed as long as the average."""
+        """Record the gets since the last sample, each with the average duration."""
         gets, number = self.durations.get("get"), self.requests["get"]
         if gets is not None and 0 < self._timed_gets < number:
             gets.observe(gets.total_s / self._timed_gets, number - self._timed_gets)
@@ -190,7 +190,7 @@ GAUGES: Final = {
     "resident_bytes": "Memory of the process.",
     "cpu_seconds": "Processor time of the process. See process_cpu_seconds_total, which is a counter.",
 }
-"""Figures of the moment."""
+"""The help text of each gauge."""
 
 STORE_FIGURES: Final = {
     "records": "Records in the numbered databases.",
@@ -201,7 +201,7 @@ STORE_FIGURES: Final = {
     "readers": "The most reader slots that were ever taken at a time.",
     "revision": "Number of the last write transaction.",
 }
-"""Figures of the store that are worth a line of their own."""
+"""The store's statistics that are exported as gauges."""
 
 DATABASE_FIGURES: Final = {
     "records": "Records by database.",
@@ -211,14 +211,14 @@ DATABASE_FIGURES: Final = {
 """Figures of each database."""
 
 SHARED_COUNTERS: Final = ("hits", "misses", "evicted")
-"""Those that the store counts for all its processes, where it does."""
+"""The counters that a store may keep across all its processes."""
 
 MORE_GAUGES: Final = {
     "disk_free_bytes": "Free space on the disk of the data folder.",
     "store_reader_slots": "Reader slots that are taken now.",
     "certificate_expiry_timestamp_seconds": "When the node's certificate expires, in seconds since the epoch.",
 }
-"""Figures of the moment that not every node has."""
+"""The gauges that only some nodes have."""
 
 
 CLUSTER_FIGURES: Final = {
@@ -232,7 +232,7 @@ CLUSTER_FIGURES: Final = {
 
 
 class Family(NamedTuple):
-    """A metric with its samples; the name is without ``keyspace_``."""
+    """A metric with its samples. The name lacks the prefix ``keyspace_``."""
 
     name: str
     kind: str
@@ -241,11 +241,11 @@ class Family(NamedTuple):
 
 
 def store_families(store: Mapping[str, Any], counters: Mapping[str, int] = MappingProxyType({})) -> Iterator[Family]:
-    """Return what there is to say about a store.
+    """Yield the metrics of a store.
 
     Arguments:
-        store: what the operation ``status`` answers.
-        counters: what a process counts about it.
+        store: the result of the operation ``status``.
+        counters: a process's own counters for the store.
     """
     for name, help_text in STORE_FIGURES.items():
         yield Family(f"store_{name}", "gauge", help_text, [({}, store[name])])
@@ -304,7 +304,7 @@ def process_figures() -> dict[str, float]:
 
 
 def _process_lines(gauges: Mapping[str, float], started_at_s: float) -> list[str]:
-    """Return what every program that Prometheus watches says of its process, by the names that all of them use."""
+    """Return Prometheus's standard process metrics."""
     found: list[tuple[str, str, str, float]] = [
         ("process_cpu_seconds_total", "counter", "Processor time, in seconds.", gauges["cpu_seconds"]),
         ("process_resident_memory_bytes", "gauge", "Resident memory, in bytes.", gauges["resident_bytes"]),

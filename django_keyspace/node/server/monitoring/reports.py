@@ -30,7 +30,7 @@ class Reports:
 
     Arguments:
         service: the node's server.
-        current: gives the store that counts now.
+        current: returns the current store.
     """
 
     def __init__(self, service: Service, current: Callable[[], Store]) -> None:
@@ -117,6 +117,6 @@ def describe_client(client: Client, now_s: float, calls_per_s: float | None) -> 
 
 
 def count_keys(counts: Counts, message: Any) -> None:
-    """Count the keys of a client's request, which begins with its number."""
+    """Count the keys in a client's request, whose first item is its id."""
     if isinstance(message, list | tuple):
         count_call(counts, message[1:])

@@ -22,8 +22,8 @@ class SlowCalls:
     """Keeps the latest slow calls.
 
     Attributes:
-        latest: they, the last one at the end.
-        number: how many there were.
+        latest: the calls, oldest first.
+        number: the total number of slow calls.
     """
 
     def __init__(self) -> None:

@@ -1,7 +1,7 @@
 """Answers health probes while a node starts.
 
-A thread of its own does that, because the node's event loop stands still while files are opened. Once the node serves, its loop
-takes over the listening socket.
+A separate thread answers them, because the node's event loop blocks while files are opened. Once the node serves, its
+loop takes over the listening socket.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ class StartingPages:
         ConfigurationError: the address cannot be listened on.
 
     Attributes:
-        socket: the listening socket; another server may go on with it.
-        reason: returns the reason for which the node is not ready, or an empty text.
+        socket: the listening socket; another server may take it over.
+        reason: returns why the node is not ready, or an empty string.
     """
 
     def __init__(self, config: NodeConfig) -> None:

@@ -24,12 +24,12 @@ _LAG_INTERVAL_S: Final = 0.5
 
 
 def pages_of(server: Server, current: Callable[[], Store], cluster: ServedMember | None = None) -> Pages:
-    """The pages of a node.
+    """Return the pages of a node.
 
     Arguments:
         server: the node's server.
-        current: gives the store that counts now.
-        cluster: the node's part in a cluster, None if it runs alone.
+        current: returns the current store.
+        cluster: the node's part in a cluster, None for a standalone node.
     """
     copies = Copies(current)
     reports = Reports(server, current)
@@ -62,7 +62,7 @@ def pages_of(server: Server, current: Callable[[], Store], cluster: ServedMember
         }
 
     def figures() -> dict[str, Any] | None:
-        """Of its part in the cluster."""
+        """Return the node's cluster status, or None for a standalone node."""
         return cluster.describe() if cluster is not None else None
 
     def metrics() -> str:
@@ -91,19 +91,19 @@ def pages_of(server: Server, current: Callable[[], Store], cluster: ServedMember
 
 
 def certificate_figures(tls: ServerTls | None) -> dict[str, float]:
-    """Return when the node's certificate ends; nothing without one."""
+    """Return the gauge for the certificate's expiry, or no gauge without a certificate."""
     ends_in_s = tls.ends_in_s if tls is not None else None
     return {} if ends_in_s is None else {"certificate_expiry_timestamp_seconds": round(time_ns() / 1e9 + ends_in_s)}
 
 
 def reader_slots(store: Store) -> int:
-    """Return how many slots of the table of readers are taken now."""
+    """Return the number of slots in use in LMDB's reader table."""
     lines = store.reader_table()[0].splitlines()
     return sum(line.split()[:1] != [] and line.split()[0].isdigit() for line in lines)
 
 
 async def watch_lag(metrics: Metrics) -> None:
-    """Measure for ever how late the event loop is: whatever holds it up holds up every client."""
+    """Measure the event loop's lag until cancelled. Anything that blocks the loop delays every client."""
     loop = asyncio.get_running_loop()
     while True:
         due_s = loop.time() + _LAG_INTERVAL_S
