@@ -1,7 +1,8 @@
 """A connection of an event loop to a node, shared by all tasks of the loop.
 
-Requests that are made in one turn of the loop leave in one system call, answers are matched by id. A connection that is silent
-while calls wait is asked whether it still stands, as in ``sync_connection.py``; it is given up once another one stands.
+Requests made in one iteration of the loop are sent in one system call, and replies are matched by id. A connection that
+stays silent while calls wait is probed, as in ``sync_connection.py``. It is dropped once a new connection is
+established.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ class LoopConnection(asyncio.Protocol):
     """The connection of one event loop to a node.
 
     Arguments:
-        link: what is said on it.
+        link: the connection's protocol state.
         loop: the loop; all methods are called on its thread, except :meth:`discard`.
-        raw_socket: the socket, connected.
+        raw_socket: the connected socket.
         timeout_ms: how long a call may wait for the node.
-        replace: begins to make another connection, since this one is silent; :meth:`replaced_by` follows.
+        replace: starts opening another connection because this one is silent; :meth:`replaced_by` follows.
     """
 
     def __init__(
@@ -53,7 +54,7 @@ class LoopConnection(asyncio.Protocol):
         self._sent_id = 0
         self._flush_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
-        self._patience_s = patience_s(timeout_ms) / 2  # the listener may come right after an answer
+        self._patience_s = patience_s(timeout_ms) / 2  # halved, because the check may run right after a reply
         self._listener: asyncio.TimerHandle | None = None
         self._has_heard = self._has_answered = self._is_asked = False
         self._heavy_id = self._unsent_bytes = 0
@@ -61,27 +62,27 @@ class LoopConnection(asyncio.Protocol):
         self._closer: AsyncGenerator[None] | None = None
 
     async def greet(self) -> None:
-        """Say hello and wait for the node's. Raises KeyspaceError."""
+        """Send the hello and wait for the node's. Raises KeyspaceError."""
         if self._transport is not None:
             self._transport.write(self.link.hello())
         await self._greeted
         self._closer = _close_at_the_end(weakref.ref(self))
         await anext(self._closer)
 
-    # What the event loop calls
+    # Event loop callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The connection stands."""
+        """Called when the connection is established."""
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        """Answers have come: hand them to whom they belong."""
+        """Hand each received reply to the call that waits for it."""
         waiting = self._waiting
         self._has_heard = True
         try:
             for answer in self.link.receive(data):
                 entry = waiting.pop(answer[0], None)
-                # None: that call's time was over before.
+                # None means that the call has already timed out.
                 if entry is not None and not entry[0].done():
                     entry[0].set_result(answer)
         except KeyspaceError as error:
@@ -96,7 +97,7 @@ class LoopConnection(asyncio.Protocol):
             self._greeted.set_result(None)
 
     def connection_lost(self, error: Exception | None) -> None:
-        """The connection is gone."""
+        """Called when the connection is lost."""
         if isinstance(error, ConnectionError | None) and self.link.node is None and self._transport is not None:
             uses_tls = self._transport.get_extra_info("ssl_object") is not None
             self._end(closed_before_hello(self.link.endpoint, uses_tls=uses_tls))
@@ -105,12 +106,12 @@ class LoopConnection(asyncio.Protocol):
         self._end(connection_broke(self.link.endpoint, reason))
 
     def pause_writing(self) -> None:
-        """The node takes no more for now: new calls wait."""
+        """Make new calls wait, because the send buffer is full."""
         if self._writable is None:
             self._writable = asyncio.Event()
 
     def resume_writing(self) -> None:
-        """The node takes requests again."""
+        """Let calls send again."""
         if self._writable is not None:
             self._writable.set()
             self._writable = None
@@ -123,9 +124,9 @@ class LoopConnection(asyncio.Protocol):
         Arguments:
             name: the operation.
             arguments: its arguments.
-            deadline_at_s: when its time is over, on the loop's clock.
+            deadline_at_s: the call's deadline, on the loop's clock.
         Returns:
-            A future with the answer, or with the :class:`Failure` that came instead.
+            A future with the reply, or with a :class:`Failure`.
         Raises:
             LocalError: the arguments cannot be sent.
         """
@@ -150,7 +151,7 @@ class LoopConnection(asyncio.Protocol):
         return future
 
     async def until_writable(self, deadline_at_s: float) -> None:
-        """Wait while the node takes no more requests. Raises DeadlineExceeded."""
+        """Wait while the node accepts no more requests. Raises DeadlineExceeded."""
         while self._writable is not None and self.usable:
             try:
                 async with asyncio.timeout_at(deadline_at_s):
@@ -171,7 +172,7 @@ class LoopConnection(asyncio.Protocol):
             self._transport.write(output[0] if len(output) == 1 else b"".join(output))
 
     def _listen(self) -> None:
-        """Look for another connection if nothing comes although calls wait, not even the answer to a small question."""
+        """Probe a connection that is silent while calls wait, and open another one if the probe fails."""
         self._listener = None
         if not self._waiting or self._transport is None:
             return
@@ -189,8 +190,8 @@ class LoopConnection(asyncio.Protocol):
         self._listener = self.loop.call_later(self._patience_s, self._listen)
 
     def replaced_by(self, other: LoopConnection) -> LoopConnection:
-        """Decide between this connection and one that was made because this one was silent. The other one ends."""
-        if self.usable and (self._has_heard or not self._is_asked):  # the node was busy, and is no more
+        """Choose between this connection and its replacement, and close the one that is not chosen."""
+        if self.usable and (self._has_heard or not self._is_asked):  # the node was only busy, and has replied meanwhile
             other.close()
             return self
         if self.usable:
@@ -199,7 +200,7 @@ class LoopConnection(asyncio.Protocol):
         return other
 
     def _end_overdue(self) -> None:
-        """Give up the calls whose time is over. Their answers are ignored if they still come."""
+        """Fail the calls that have timed out. Late replies to them are ignored."""
         self._timer = None
         # A timer may run a clock tick early.
         now_s = self.loop.time() + 0.001
@@ -214,9 +215,9 @@ class LoopConnection(asyncio.Protocol):
             self._timer = self.loop.call_at(next_at_s, self._end_overdue)
 
     def _end(self, error: KeyspaceError) -> None:
-        """The connection is of no more use: say so to everyone who waits."""
+        """Mark the connection as unusable, and fail all waiting calls."""
         self.usable = False
-        # A goodbye says that what was not answered before it was not done.
+        # A goodbye from the node means that it has not applied the requests that it did not answer.
         undone = error is self.link.ended_by and isinstance(error, NoConnection | Overloaded)
         waiting, self._waiting = self._waiting, {}
         for request_id, (future, _) in waiting.items():
@@ -224,7 +225,7 @@ class LoopConnection(asyncio.Protocol):
                 future.set_result(Failure(error, request_id <= self._sent_id and not undone, reached=True))
         if not self._greeted.done():
             self._greeted.set_exception(error)
-            # Nobody may be waiting for it any more, and that is nothing to complain about.
+            # Retrieve the exception, so that asyncio does not log it if no task is waiting.
             self._greeted.exception()
         if self._timer is not None:
             self._timer.cancel()
@@ -236,14 +237,14 @@ class LoopConnection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    # The end
+    # Closing
 
     def close(self) -> None:
         """Close, on the loop's thread."""
         self._end(NoConnection(f"The connection to {self.link.endpoint} was closed by this program."))
 
     def discard(self) -> None:
-        """Let go of the socket of a loop that runs no more, or that is another process's: nothing else can be done."""
+        """Release the socket of a loop that has stopped or belongs to another process."""
         self.usable = False
         self._raw_socket.close()
 
@@ -256,19 +257,22 @@ async def _close_at_the_end(reference: weakref.ref[LoopConnection]) -> AsyncGene
         connection = reference()
         if connection is not None:
             connection.close()
-            # The transport closes its socket in the next turn.
+            # The transport closes its socket in the next iteration of the loop.
             await asyncio.sleep(0)
 
 
 async def connected_socket(loop: asyncio.AbstractEventLoop, endpoint: Endpoint) -> socket.socket:
-    """A connected socket that this module keeps hold of, so that it can be closed when the loop no longer can."""
+    """Return a connected socket.
+
+    This module keeps a reference, so that it can close the socket after the loop has stopped.
+    """
     if endpoint.path:
         require_unix_sockets()
         return await _connect_one(loop, socket.AF_UNIX, endpoint.path)
     addresses: list[tuple[socket.AddressFamily, Any]] = []
     for family in (socket.AF_INET, socket.AF_INET6):
         with contextlib.suppress(OSError):
-            # A number needs no look-up, and no thread for it.
+            # A numeric address needs no DNS lookup, and so no thread.
             socket.inet_pton(family, endpoint.host)
             addresses.append((family, (endpoint.host, endpoint.port)))
     if not addresses:

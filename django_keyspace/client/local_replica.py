@@ -1,10 +1,10 @@
 """Reads from the store of a node on this host, without a network: the option ``replica``.
 
-A :class:`Replica` finds the node and opens its store, on a thread beside the callers; a :class:`LocalCopy` is the store once it
-is open. No read ever waits for either. Whatever is wrong with the copy (too old for the read, replaced by another, its node
-gone, of another cluster, broken), the read goes over the network, as if there were no replica, and is counted.
+A :class:`Replica` finds the node and opens its store on a background thread; a :class:`LocalCopy` is the open store.
+Reads never wait for either. If the copy is unusable (too stale, replaced, damaged, from another cluster, or its node
+has stopped), the read falls back to the network and is counted.
 
-The engines that read there are in ``replica_engine.py``.
+The engines that use it are in ``replica_engine.py``.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ logger = logging.getLogger("django_keyspace.replica")
 
 AUTO: Final = "auto"
 STALE_MS: Final = 2_000
-"""A node that has not updated its status for so long is taken to be gone."""
+"""A node that has not updated its status for this long is considered down."""
 ASK_TIMEOUT_MS: Final = 1_000
 CLOCKS_APART_MS: Final = 50
-"""A node whose clock is further away than this, beyond the time that asking took, has another clock than this process."""
+"""A node whose clock differs by more than this, plus the round-trip time, does not share this process's clock."""
 SEEK_S_LEAST: Final = 0.25
 SEEK_S_MOST: Final = 15.0
 _CHECKS_MAX: Final = 4
@@ -59,19 +59,19 @@ class LocalCopy:
 
     Arguments:
         facts: what the node answered to ``node_store``.
-        is_foreign: whether a cluster is another one than this process talks to.
+        is_foreign: tells whether a cluster differs from the one that this process talks to.
         boot_ns: the host's monotonic clock, in nanoseconds.
     Raises:
-        KeyspaceError, OSError: it cannot be read here.
+        KeyspaceError, OSError: this process cannot read the store.
 
     Attributes:
-        alone: whether the node runs alone: then its store has all that was answered, and every read here is a safe one.
+        alone: whether it is a single node. Its store then has every acknowledged write, so every local read is safe.
         node: the node's name.
-        cluster: its cluster's id; empty for a node that runs alone.
+        cluster: its cluster's id; empty for a single node.
         store: the store.
-        fresh: what :meth:`refresh` answered last.
+        fresh: the last result of :meth:`refresh`.
         noted: the last index that was noted as seen.
-        from_ms, until_ms: by the wall clock, for how long what :meth:`refresh_standalone` has found holds.
+        from_ms, until_ms: the wall-clock interval in which the result of :meth:`refresh_standalone` is valid.
     """
 
     __slots__ = (
@@ -131,18 +131,18 @@ class LocalCopy:
     def read(
         self, min_index: int, max_staleness_ms: int | None, name: str, arguments: Sequence[Any]
     ) -> tuple[Any, int, int, str]:
-        """Do a reading operation.
+        """Run a read operation.
 
         Arguments:
-            min_index: how much of the log the store has to hold.
-            max_staleness_ms: how old it may be; None: of any age.
-            name: an operation of ``store.visitor.READABLE_HERE``.
+            min_index: the lowest applied index that the caller accepts.
+            max_staleness_ms: the maximum age of the data; None for no limit.
+            name: an operation of ``store.read_only.READABLE_HERE``.
             arguments: its arguments.
         Returns:
-            As the operation ``at``: result, index, age in milliseconds, the node's name.
+            Like the operation ``at``: result, index, age in milliseconds, the node's name.
         Raises:
             TooStale: the store is too old for this read, or its node is catching up.
-            StorageError: this copy is of no use any more.
+            StorageError: this copy can no longer be used.
         """
         if self.alone:
             return *self.read_now(min_index, name, arguments), 0, self.node
@@ -157,19 +157,19 @@ class LocalCopy:
         return answer, index, age_ms if age_ms > 0 else 1, self.node
 
     def read_now(self, min_index: int, name: str, arguments: Sequence[Any]) -> tuple[Any, int]:
-        """Do a reading operation on the store of a node that runs alone. Arguments and errors as those of :meth:`read`.
+        """Run a read operation on a single node's store. Arguments and errors are those of :meth:`read`.
 
         Returns:
-            Its result and the index of the last write that it takes into account.
+            The result, and the index of the last write that it reflects.
         """
-        # The node's time is this host's wall clock, too: what has expired for one of both has expired for the other.
+        # The node uses this host's wall clock too, so both agree on what has expired.
         now_ms = time_ns() // 1_000_000
         if not self.from_ms <= now_ms < self.until_ms:
             self.refresh_standalone(now_ms)
         return self.store.visit(min_index, now_ms, name, arguments)
 
     def refresh_standalone(self, now_ms: int) -> None:
-        """Look at what a node that runs alone says. Errors as those of :meth:`read`.
+        """Check the status that a single node publishes. Raises the same errors as :meth:`read`.
 
         Arguments:
             now_ms: the wall clock.
@@ -178,14 +178,15 @@ class LocalCopy:
         self.from_ms, self.until_ms = now_ms, now_ms + REFRESH_MS  # the wall clock may be set back
 
     def too_old(self, age_ms: int) -> TooStale:
-        """The error of a read that allows less than this age."""
+        """Return the error for a read whose staleness limit is below this age."""
         return TooStale(f"The store of node {self.node} may be {age_ms:,} ms old.")
 
     def refresh(self, boot_ms: int) -> tuple[int, int, int]:
-        """Look at what the node says. Arguments and errors as those of :meth:`read`.
+        """Check the status that the node publishes. Arguments and errors are those of :meth:`read`.
 
         Returns:
-            Until when that holds; and what has to be added to the clock to have the store's age, and the log clock.
+            The time until which the result is valid, and the offsets from the clock to the store's age and to the log
+            clock.
         """
         fresh = self._checked(boot_ms)
         self.fresh = found = boot_ms + REFRESH_MS, fresh.age_ms - fresh.boot_ms, fresh.log_ms - fresh.boot_ms
@@ -208,7 +209,7 @@ class LocalCopy:
         return fresh
 
     def _check_file(self) -> None:
-        """Raise :class:`StorageError` if another life of the node has begun, or the folder was removed."""
+        """Raise :class:`StorageError` if the node has restarted, or the folder was removed."""
         try:
             found = os.stat(self._path)
         except OSError as error:
@@ -219,12 +220,12 @@ class LocalCopy:
     def _freshness(self) -> Freshness:
         for _ in range(_CHECKS_MAX):
             fresh = unpack(self._map[:])
-            if fresh is not None:  # otherwise it was being written just then
+            if fresh is not None:  # otherwise the record was being written at that moment
                 return fresh
         raise TooStale(f"The status file of node {self.node} cannot be read.")
 
     def end(self) -> None:
-        """Close the store. Waits for reads that are under way."""
+        """Close the store. Waits for reads in progress."""
         self.store.end(f"This process no longer reads the store {self.store.path}.")
         forget_store(self.store)
         self._map.close()
@@ -241,7 +242,7 @@ def _store_of(facts: Mapping[str, Any]) -> ReadOnlyStore:
         store = open_store(facts["store"], options, ReadOnlyStore)
     except ConfigurationError:
         other = open_store(facts["store"])
-        if isinstance(other, ReadOnlyStore):  # another alias has it open as an earlier life of the node had it
+        if isinstance(other, ReadOnlyStore):  # another alias opened it before the node restarted
             other.end(f"The node of {other.path} was started again, with other options.")
             forget_store(other)
         raise
@@ -251,19 +252,19 @@ def _store_of(facts: Mapping[str, Any]) -> ReadOnlyStore:
 
 
 class Replica:
-    """The node on this host that a process reads beside, wherever and whenever there is one.
+    """Finds and tracks the node on this host whose store this process reads, whenever there is one.
 
     Arguments:
-        engine: the way to the cluster.
+        engine: the engine for calls over the network.
         place: the node's data folder, the Unix socket in it, or :data:`AUTO`.
-        security: what to show to nodes, and to want of them.
-        quiet: nobody has asked for it: whatever keeps reads from being answered here is not worth a warning.
+        security: the credentials to present to nodes, and to require of them.
+        quiet: True if the site did not ask for a replica, so that fallbacks log no warning.
 
     Attributes:
         copy: its open store; None while there is none that can be used.
         reads: how many reads were answered here.
-        fallbacks: how many could have been, and went over the network.
-        last_error: why the last ones did; None while all is well.
+        fallbacks: how many eligible reads went over the network instead.
+        last_error: the reason for the latest fallback; None while local reads work.
     """
 
     def __init__(self, engine: RemoteEngine, place: str, security: Security, quiet: bool = False) -> None:
@@ -281,12 +282,12 @@ class Replica:
         self.after_fork()
 
     def after_fork(self) -> None:
-        """In a forked child: no thread of the parent's is there. An open store is opened anew by itself."""
+        """Reset in a forked child, which has none of the parent's threads. An open store reopens automatically."""
         self._seeking = threading.Lock()
         """Held by the thread that looks for the node. Calls never wait for it."""
 
     def figures(self) -> dict[str, Any]:
-        """For ``cache.status()``."""
+        """Return the statistics for ``cache.status()``."""
         copy = self.copy
         return {
             "node": copy.node if copy else None,
@@ -301,24 +302,24 @@ class Replica:
         now_s = monotonic()
         if now_s < self._seek_at_s or self._seeking.locked() or self.copy is not None:
             return
-        self._seek_at_s = now_s + SEEK_S_LEAST  # other calls need not start a thread for it, too
+        self._seek_at_s = now_s + SEEK_S_LEAST  # so that other calls do not start a thread too
         with contextlib.suppress(RuntimeError):  # no more threads, or the process is ending
             threading.Thread(target=self._seek, name="keyspace-replica", daemon=True).start()
 
     def missed(self) -> None:
-        """There was no copy for a read."""
+        """Record that no copy was available for a read."""
         self.fallbacks += 1
         self.seek()
 
     def trouble(self, copy: LocalCopy, error: Exception) -> None:
-        """A read was not answered by the copy, and goes over the network."""
+        """Record that the copy could not answer a read, which falls back to the network."""
         self.fallbacks += 1
         if isinstance(error, TooStale):
             return
         reraise_interrupt(error)
         self._log(error)
         if not isinstance(error, StorageError):
-            return  # something about this call, of which a node will have its own words
+            return  # the problem is with this call, and the node will report it
         if self.copy is not copy:
             return
         self._left, self.copy = copy, None
@@ -349,7 +350,7 @@ class Replica:
             self._delay_s, self.last_error = SEEK_S_LEAST, None
         except Exception as error:
             self._log(error)
-            # A fleet must not look at the same moment.
+            # Add jitter, so that many processes do not search at the same moment.
             self._seek_at_s = monotonic() + self._delay_s * (0.5 + random.random())
             self._delay_s = min(2 * self._delay_s, SEEK_S_MOST)
         finally:
@@ -359,7 +360,7 @@ class Replica:
         """Find the node and open its store. Waits for the node's answer.
 
         Raises:
-            KeyspaceError, OSError: there is none that can be used; the error is that of the last one that was looked at.
+            KeyspaceError, OSError: no usable node was found; the error is that of the last candidate.
         """
         last: Exception = NoConnection("No node of the location is on this host.")
         for path in self._sockets():
@@ -413,7 +414,7 @@ class Replica:
             return
         cluster = self._engine.cluster
         endpoints = self._engine.endpoints if cluster is None else cluster.endpoints
-        # Learners come last there, and are what a host has for its own reads.
+        # Learners are listed last, and are the nodes that a host runs for its own reads.
         for endpoint in reversed(endpoints):
             if endpoint.path:
                 yield endpoint.path
@@ -441,7 +442,7 @@ def is_on_this_host(endpoint: Endpoint) -> bool:
     for family, kind, protocol, _, address in found:
         try:
             with socket.socket(family, kind, protocol) as probe:
-                probe.bind(address)  # only to an address of one's own
+                probe.bind(address)  # binding succeeds only for a local address
             return True
         except OSError:
             continue
@@ -452,7 +453,7 @@ _replicas: dict[tuple[RemoteEngine, str, Security, bool], Replica] = {}
 
 
 def replica_of(engine: RemoteEngine, place: str, security: Security, quiet: bool) -> Replica:
-    """The replica that all aliases of a location and a place share in this process. Arguments as those of :class:`Replica`."""
+    """Return the replica that this process's aliases share for a location and place. See :class:`Replica`."""
     key = (engine, place, security, quiet)
     return _replicas.get(key) or _replicas.setdefault(key, Replica(*key))
 

@@ -1,8 +1,8 @@
-"""A blocking connection to a node: how a request goes out on a socket, and how its answer is waited for.
+"""A blocking connection to a node: sends a request on a socket, and waits for its reply.
 
-A network may forget a connection without telling either side: firewalls, address translation and load balancers do. A call
-that hears nothing for a while therefore asks a second, small question on the same connection. A node answers that at once,
-however long the call takes; if it stays silent, too, the connection is given up and the call goes on with another one.
+Firewalls, NAT and load balancers may drop a connection without telling either side. So a call that receives nothing for
+a while sends a small probe on the same connection. A node answers the probe at once, however long the call takes. If
+the probe gets no reply either, the call continues on a new connection.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from django_keyspace.protocol.security import Security
 RECEIVE_BYTES: Final = 64 * 1024
 SMALL_FRAME_BYTES: Final = 64 * 1024
 HEAVY_FRAME_BYTES: Final = 8 * 1024 * 1024
-"""While a node works on a request of this size, it may read nothing more from the connection: silence means nothing then."""
+"""A node may stop reading while it works on a request of this size, so silence is not a sign of failure."""
 PATIENCE_S_MOST: Final = 1.0
 
 _sockets: WeakValueDictionary[int, socket.socket] = WeakValueDictionary()
@@ -45,7 +45,7 @@ def patience_s(timeout_ms: int) -> float:
     """Return how long a connection may stay silent during a call before it is probed.
 
     Arguments:
-        timeout_ms: how long the call may take in all: two such times, and another connection, have to fit in.
+        timeout_ms: the call's total timeout, which must cover two such waits and a reconnect.
     """
     return min(timeout_ms / 4000, PATIENCE_S_MOST)
 
@@ -60,17 +60,17 @@ class BlockingConnection:
     """One connection of this process to a node.
 
     Arguments:
-        link: what is said on it.
-        security: what to show and to want.
-        deadline_at_s: when it has to stand, on the monotonic clock.
+        link: the connection's protocol state.
+        security: the credentials to present to the node, and to require of it.
+        deadline_at_s: the deadline for connecting, on the monotonic clock.
         timeout_ms: how long a call may wait for the node.
     Raises:
-        KeyspaceError: it could not be made.
+        KeyspaceError: the connection could not be established.
 
     Attributes:
-        usable: whether another call may use it, because nothing is under way on it.
-        is_hurried: whether it waits for a shorter time than new ones do.
-        is_silent: whether the network seems to have forgotten it.
+        usable: whether another call may use it, because no request is in flight.
+        is_hurried: whether its socket timeout is shorter than the default.
+        is_silent: whether the network seems to have dropped it.
     """
 
     __slots__ = (
@@ -123,11 +123,11 @@ class BlockingConnection:
             prepare_socket(plain)
             if tls is None:
                 return plain
-            with plain:  # its descriptor is the secured one's from here on
+            with plain:  # the TLS socket owns the descriptor from here on
                 return tls.wrap_socket(plain, server_hostname=endpoint.host)
 
     def _greet(self, deadline_at_s: float) -> None:
-        """Say hello, and wait for the node's. Raises KeyspaceError or OSError."""
+        """Send the hello, and wait for the node's. Raises KeyspaceError or OSError."""
         try:
             self._socket.sendall(self.link.hello())
             while self.link.node is None:
@@ -151,12 +151,12 @@ class BlockingConnection:
         Arguments:
             name: the operation.
             arguments: its arguments.
-            deadline_at_s: when the call's time is over.
+            deadline_at_s: the call's deadline.
         Returns:
-            Id, status, and result or sentence.
+            The id, the status, and the result or error message.
         Raises:
-            LocalError: the arguments cannot be sent; the connection is as good as before.
-            KeyspaceError, OSError: see :meth:`failure`. The connection is not to be used again.
+            LocalError: the arguments cannot be sent; the connection remains usable.
+            KeyspaceError, OSError: see :meth:`failure`. The connection must not be used again.
         """
         link = self.link
         self.sent = False
@@ -175,7 +175,7 @@ class BlockingConnection:
         if size == HEADER_BYTES + length_at(self._buffer)[0]:
             message = link.decode(self._buffer[HEADER_BYTES:size])
             if type(message) is tuple and len(message) == 3 and message[0] == link.last_id and message[1] == OK:
-                self.usable = True  # what nearly always comes
+                self.usable = True  # the usual case
                 return message
             answer = link.understand(message)
             if answer is not None and answer[0] == link.last_id:
@@ -197,7 +197,7 @@ class BlockingConnection:
         return answer
 
     def _wait_as_ever(self) -> None:
-        """Undo another limit of waiting. Until that is done, the connection is of no use to other calls."""
+        """Restore the default socket timeout. Until then, other calls must not use the connection."""
         self._socket.settimeout(self._own_timeout_s)
         self.is_hurried = False
 
@@ -220,13 +220,13 @@ class BlockingConnection:
         """Receive an answer that comes in pieces, or late.
 
         Arguments:
-            data: what has come of it.
-            deadline_at_s: when the call's time is over.
+            data: the bytes received so far.
+            deadline_at_s: the call's deadline.
             may_be_silent: whether silence can mean that the connection is gone.
         """
         link = self.link
         awaited = link.last_id
-        # Nothing forgets a socket within this host, and the hello has just shown that a new connection stands.
+        # Unix sockets are never dropped silently, and a new connection has just proved itself with the hello.
         may_be_silent = may_be_silent and awaited > 1 and not link.endpoint.path
         questions, is_asked, found = 0, False, None
         self.is_hurried = True
@@ -267,11 +267,14 @@ class BlockingConnection:
         return connection_broke(self.link.endpoint, "it has gone silent; the network may have dropped it")
 
     def failure(self, error: BaseException) -> Failure:
-        """Convert an error of :meth:`exchange` to a failure of the call. Raises anything but KeyspaceError and OSError again."""
+        """Convert an error of :meth:`exchange` to a failure of the call.
+
+        Re-raises anything but KeyspaceError and OSError.
+        """
         if isinstance(error, LocalError) and not self.sent:
             raise error
         if error is self.link.ended_by:
-            # The node's goodbye: it has not done what it has not answered.
+            # A goodbye from the node means that it has not applied the unanswered request.
             sent = self.sent and not isinstance(error, NoConnection | Overloaded)
             return Failure(self.link.ended_by, sent, reached=True)
         if isinstance(error, ProtocolError):
@@ -321,13 +324,13 @@ def _connect_path(path: str, timeout_s: float) -> socket.socket:
 
 
 def _limit_waiting(connected: socket.socket, timeout_s: float) -> float | None:
-    """Let no system call on the socket wait for longer than this.
+    """Set a timeout for every system call on the socket.
 
-    The system's own limit saves the poll() before each call that Python's ``settimeout`` costs. Where the socket is not
-    the standard library's (gevent has patched it), or the system refuses, ``settimeout`` it is.
+    The kernel's timeout saves the poll() that Python's ``settimeout`` adds to each call. ``settimeout`` is the fallback
+    if gevent has patched the socket, or the system refuses.
 
     Returns:
-        What ``settimeout`` has to be called with.
+        The value to pass to ``settimeout``.
     """
     if type(connected) is not socket.socket or socket.socket.__module__ != "socket":
         return timeout_s

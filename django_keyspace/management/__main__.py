@@ -1,6 +1,6 @@
-"""The commands about nodes without a Django project: ``python -m django_keyspace.management keyspace_status ...``.
+"""Runs the node commands without a Django project: ``python -m django_keyspace.management keyspace_status ...``.
 
-They are the same as with ``manage.py``, with settings that have nothing in them but this package, unless ``--settings`` is given.
+They work as with ``manage.py``. Unless ``--settings`` is given, the settings contain only this package.
 """
 
 from __future__ import annotations

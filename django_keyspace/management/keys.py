@@ -59,7 +59,7 @@ class Keys:
     """Keys and values of one database.
 
     Arguments:
-        target: where they are.
+        target: the store or nodes that hold them.
         cache: the site's alias, None for stored keys.
         database: the number of the database; None: the one that the alias or the location names.
     """
@@ -103,7 +103,7 @@ class Keys:
         return "" if name == text else f"The alias adds its own prefix and version: write {name!r} instead of {text!r}."
 
     def encode(self, value: Any) -> Value:
-        """A value's record: as the site would store it, or one that is never evicted."""
+        """Encode a value as the site would store it, or without an alias as a non-evictable one."""
         if self._cache is not None:
             return self._cache._encode(value)
         return Codec(_STORED).encode(value)
@@ -157,7 +157,7 @@ class Keys:
             return NOT_READ
 
     def invalidate(self, tags: Sequence[str], key_prefix: str = "") -> set[str]:
-        """Invalidate tags, and return those that were in use. An alias brings its own ``key_prefix``.
+        """Invalidate tags, and return those that were in use. An alias supplies its own ``key_prefix``.
 
         Unlike the cache's method, this raises during an outage, since a command cannot retry later.
         """
@@ -206,7 +206,7 @@ _STORED: Final[Config] = make_config(os.devnull, {"evictable": False, "serialize
 
 
 def _encoded(text: str) -> bytes:
-    """The bytes of an argument of the command line, also of one that is no text."""
+    """Return the bytes of a command-line argument, even if it is not valid text."""
     try:
         return text.encode("utf-8", "surrogateescape")
     except UnicodeEncodeError as error:
@@ -219,7 +219,7 @@ def invalidation_sentence(tag: str, *, was_used: bool) -> str:
 
 
 def add_database_argument(parser: ArgumentParser) -> None:
-    """The flag that names a database of the store."""
+    """Add the flag that selects a database of the store."""
     parser.add_argument(
         "--database", type=int, metavar="N", help="Database number (default: that of the alias or the location)."
     )
@@ -229,7 +229,7 @@ def keys_from(options: Mapping[str, Any], *, may_be_new: bool = False) -> Keys:
     """The keys of a command with the flags of ``add_target_arguments`` and :func:`add_database_argument`.
 
     Raises:
-        CommandError: there is no such place.
+        CommandError: the target does not exist.
         InvalidArgument: it has no such database.
     """
     target = target_from(options, may_be_new=may_be_new)

@@ -32,7 +32,7 @@ def check_alias(using: str) -> None:
     """Refuse an alias that is not in ``CACHES``, before anything is done.
 
     Raises:
-        CommandError: there is no such alias, or another cache has it.
+        CommandError: there is no such alias, or it uses another backend.
     """
     try:
         keyspace_cache(using)
@@ -41,7 +41,7 @@ def check_alias(using: str) -> None:
 
 
 def key_text(storage: Storage, key_bytes: bytes) -> str:
-    """An object's key for people."""
+    """Return an object's key for display."""
     try:
         values, _ = read_ordered_all(key_bytes, len(storage.meta.key_fields))
     except (ValueError, IndexError, KeyspaceError):

@@ -47,7 +47,7 @@ class SignatureCounts:
 
 
 def count_signatures(alias: str, limit_s: float = math.inf) -> SignatureCounts:
-    """Count among the non-evictable records of an alias. A pure cache is not scanned."""
+    """Count the outdated signatures among an alias's non-evictable records. A pure cache is not scanned."""
     counts, end_s = SignatureCounts(), monotonic() + limit_s
     database = _database_of(alias)
     if database is None or not any(database.execute("status")["kept_records_by_database"][database.number :][:1]):

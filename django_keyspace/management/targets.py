@@ -36,7 +36,7 @@ from django_keyspace.store.files.folder import STATE_FILE, Folder
 TIMEOUT_MS: Final = 10_000
 """How long an operation of a command may take, retries included."""
 _NO_LIMIT_BYTES: Final = 2**62
-"""A command knows no ``max_bytes`` of the site: it must not evict what the site would keep."""
+"""A command does not know the site's ``max_bytes``, and must not evict what the site would keep."""
 
 
 class UnusedStore(CommandError):
@@ -51,12 +51,12 @@ class Target:
     """The store, node or cluster on which a command works.
 
     Attributes:
-        name: what the user calls it.
-        engine: carries operations out.
+        name: the name that the user gave.
+        engine: runs the operations.
         database: number of the database that the location or the alias names.
         nodes: the nodes; None for a folder.
         store: the folder's store; None for nodes.
-        max_bytes: the limit of a folder's store, if a site's settings say it.
+        max_bytes: the limit of a folder's store, if a site's settings give it.
         alias: the alias that named it, if any.
         names_database: False for a folder or a URL without a number, which stand for the whole store.
     """
@@ -71,12 +71,12 @@ class Target:
     names_database: bool = False
 
     def status(self) -> dict[str, Any]:
-        """Return the store's figures."""
+        """Return the store's statistics."""
         figures: dict[str, Any] = self.engine.execute("status")
         return figures
 
     def folder_status(self) -> dict[str, Any]:
-        """Return the figures of a folder's store, with the site's limit and the free disk space."""
+        """Return the statistics of a folder's store, with the site's limit and the free disk space."""
         figures = self.status()
         return figures | {"max_bytes": self.max_bytes, "disk_free_bytes": free_disk_bytes(figures["path"])}
 
@@ -125,12 +125,12 @@ def target_from(options: Mapping[str, Any], *, may_be_new: bool = False, makes_f
     """The target of a command with the flags of :func:`add_target_arguments`.
 
     Arguments:
-        options: the command's.
-        may_be_new: whether the folder of an alias may be made, as the site would make it.
+        options: the command's options.
+        may_be_new: whether the folder of an alias may be created, as the site would create it.
         makes_folder: whether a folder that does not exist, or is empty, becomes a store.
 
     Raises:
-        CommandError: there is none, or a flag is not legal.
+        CommandError: the target does not exist, or a flag is invalid.
     """
     try:
         location = options.get("location")
@@ -252,7 +252,7 @@ def _options(databases: int) -> StoreOptions:
 
 def _count_databases(transaction: Any, environment: Environment) -> int:
     number = 0
-    # LMDB 1.0 keeps a name with the zero at its end, and 0.9 without.
+    # LMDB 1.0 stores a name with its trailing zero byte, and 0.9 without.
     while any(transaction.get(b"database%d%s" % (number, end)) is not None for end in (b"\0", b"")):
         number += 1
     return max(number, 1)

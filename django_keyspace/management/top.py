@@ -21,9 +21,9 @@ from django_keyspace.store.stats.slow_calls import read_folder
 from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 SHORT_IDLE_S: Final = 3_600
-"""Records that are evicted after so short a time are worth a hint."""
+"""Evicting records that were idle for less than this triggers a hint."""
 NOTICED_MS: Final = 2_200
-"""After so long, the processes that use a folder have noticed that they are watched."""
+"""After this time, the processes that use a folder have noticed that they are watched."""
 _PAUSE_S: Final = 0.001
 _SURVEY_MOST_S: Final = 300
 _NOT_COUNTED: Final[dict[str, float | None]] = {"reads_per_s": None, "writes_per_s": None}
@@ -46,10 +46,10 @@ class Top:
     """The figures that ``keyspace_top`` shows.
 
     Attributes:
-        figures: the store's.
+        figures: the store's statistics.
         groups: by database and prefix: keys, bytes, the largest record, reads and writes a second; most bytes first.
         keys: the keys with most calls, with reads and writes a second.
-        silent: sentences about nodes that told nothing.
+        silent: sentences about the nodes that did not report.
     """
 
     figures: dict[str, Any]
@@ -66,7 +66,7 @@ class Top:
         return " ".join([f"{'; '.join(parts)}.", *cache_sentences(figures)])
 
     def as_json(self) -> dict[str, Any]:
-        """For ``--json``."""
+        """Return the result for ``--json``."""
         return {"store": self.figures, "prefixes": self.groups, "keys": self.keys}
 
 
@@ -78,7 +78,7 @@ def window_of(seconds: float) -> int:
 
 
 def slow_calls(target: Target) -> tuple[list[dict[str, Any]], list[str]]:
-    """The slow calls of a place, the latest first, and sentences about nodes that told none.
+    """Return a target's slow calls, latest first, and sentences about the nodes that did not report.
 
     Raises:
         KeyspaceError: no node reports.
@@ -96,7 +96,7 @@ def measure_top(target: Target, window_ms: int) -> Top:
     """Survey a store, and count its calls for a while.
 
     Arguments:
-        window_ms: for how long; 0 for a folder: the calls are not counted.
+        window_ms: how long to count. For a folder, 0 skips counting.
     Raises:
         KeyspaceError: it cannot be read.
     """
@@ -131,7 +131,7 @@ def _text(key: bytes) -> str:
 
 
 def _merge(figures: dict[str, Any], reports: list[list[dict[str, Any]]], window_ms: int, silent: list[str]) -> Top:
-    """Add up what the nodes have counted: all hold the same, and each knows its own clients' calls."""
+    """Add up the nodes' reports. All nodes hold the same records, but each counts only its own clients' calls."""
 
     def rates(counted: list[list[int]]) -> dict[str, float | None]:
         reads, writes = map(sum, zip(*counted, strict=True))

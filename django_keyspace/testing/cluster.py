@@ -71,7 +71,7 @@ class RunningCluster:
             wait(waits, return_when=FIRST_EXCEPTION)
             failed = next((error for one in waits if one.done() and (error := one.exception()) is not None), None)
             if failed is not None:
-                # The others may wait for it for ever.
+                # The other nodes might wait for it forever.
                 for node in launched:
                     node.send_signal(KILL_SIGNAL)
                 raise failed
@@ -132,7 +132,7 @@ def ask_node(node: RunningNode, name: str, *arguments: Any, timeout_s: float = A
     """Execute an operation on a node, over a new connection to its Unix socket, or to its port on Windows.
 
     Arguments:
-        node: a node that runs.
+        node: a running node.
         name: the operation.
         arguments: its arguments.
         timeout_s: how long that may take.

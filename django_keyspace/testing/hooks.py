@@ -133,7 +133,7 @@ def _wrap_methods(module: ModuleType) -> None:
     for path, wrapper in _WRAPPERS[module.__name__].items():
         class_name, _, name = path.partition(".")
         cls: Any = getattr(module, class_name, object)
-        if name in vars(cls):  # if Django moves one, the site must still start; the others isolate its tests
+        if name in vars(cls):  # if Django moves a method, the site must still start; the other hooks isolate its tests
             _wrap(cls, name, wrapper)
 
 

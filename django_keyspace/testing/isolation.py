@@ -37,7 +37,7 @@ def isolated_caches(folder: Path | str | None = None) -> Iterator[dict[str, dict
     Returns:
         A context manager that yields the overridden ``CACHES``.
     Raises:
-        ConfigurationError: an alias has wrong settings.
+        ConfigurationError: an alias has invalid settings.
         NodeDidNotStart: a node is needed and does not start.
     """
     with contextlib.ExitStack() as nodes:

@@ -83,7 +83,7 @@ class Sandbox:
             if self._site is None and (site := site_settings()) is not None:
                 keyspace = getattr(site, "KEYSPACE", {})
                 is_off = isinstance(keyspace, Mapping) and keyspace.get("ISOLATE_TESTS") is False
-                self._site = {}  # finding a subclass's location creates its cache, which comes back here
+                self._site = {}  # finding a subclass's location creates its cache, which reenters this method
                 try:
                     self._site = {} if is_off else aliases_by_address(site.CACHES)
                 except BaseException:

@@ -1,6 +1,6 @@
 """Diagnoses a cluster from its nodes' answers: the leader, why there is none, and other problems.
 
-Everything here is worked out from what ``node_status`` answered, without asking anybody.
+Everything here is derived from the replies to ``node_status``, without further requests.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.protocol.addresses import Endpoint
 
 LAG_ENTRIES_MAX: Final = 10_000
-"""A member that is further behind is worth a warning."""
+"""A member that is further behind gets a warning."""
 DISK_FREE_BYTES_MIN: Final = 256 * 1024 * 1024
 
 
@@ -21,11 +21,11 @@ class Answer:
     """The answer of a node, or the reason why there is none.
 
     Attributes:
-        endpoint: where it was asked.
-        status: what ``node_status`` said; None if it did not answer.
-        error: why it did not.
+        endpoint: the address that was asked.
+        status: the reply to ``node_status``; None if there was none.
+        error: why there was no reply.
         name: its name, empty if unknown.
-        member_id: its id in the cluster, as far as anybody knows it.
+        member_id: its id in the cluster, if any node knows it.
     """
 
     endpoint: Endpoint
@@ -36,13 +36,13 @@ class Answer:
 
     @property
     def facts(self) -> dict[str, Any]:
-        """Return the node's figures; empty if it did not answer."""
+        """Return the node's status; empty if it did not answer."""
         return self.status or {}
 
 
 @dataclass(slots=True)
 class Answers:
-    """The answers of all nodes of a place.
+    """The answers of all nodes in a group.
 
     Attributes:
         answers: one for each node.
@@ -52,18 +52,18 @@ class Answers:
 
     @property
     def statuses(self) -> list[dict[str, Any]]:
-        """Return the figures of the nodes that answered."""
+        """Return the statuses of the nodes that answered."""
         return [answer.status for answer in self.answers if answer.status is not None]
 
     @property
     def leader(self) -> Answer | None:
-        """The one that leads: of several that think so, the one with the highest term."""
+        """The leader's answer. If several nodes claim to lead, the one with the highest term wins."""
         leading = [answer for answer in self.answers if answer.facts.get("role") == "leader"]
         return max(leading, key=lambda answer: int(answer.facts["term"]), default=None)
 
     @property
     def freshest(self) -> dict[str, Any] | None:
-        """The status that knows the members best: the leader's, or that of the longest log."""
+        """The status with the most recent member list: the leader's, or that of the node with the longest log."""
         if self.leader is not None:
             return self.leader.status
         return max(
@@ -204,7 +204,7 @@ def _about_clusters(statuses: list[dict[str, Any]]) -> list[str]:
 
 
 def _about_doubles(statuses: list[dict[str, Any]]) -> list[str]:
-    """Members whose identity two processes have."""
+    """Return warnings about members whose identity two processes claim."""
     seen = {
         (member["name"], member["address"], member["second_place"])
         for status in statuses

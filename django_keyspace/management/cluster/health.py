@@ -19,7 +19,10 @@ from django_keyspace.management.cluster.diagnosis import (
 from django_keyspace.management.output.tables import counted, size
 
 HEARD_MS_MAX: Final = 3_000
-"""A voter that the leader has not heard for so long does not count: it may be stopped while its connection stands."""
+"""A voter that the leader has not heard from for this long does not count.
+
+It may be frozen with its connection open.
+"""
 
 
 class Health(IntEnum):
@@ -29,7 +32,7 @@ class Health(IntEnum):
     WARNING = 1
     """It works, but needs attention."""
     CRITICAL = 2
-    """No node leads: nothing is written."""
+    """There is no leader, so writes fail."""
     UNKNOWN = 3
     """It is unreachable or unreadable."""
 
@@ -42,7 +45,7 @@ class Verdict(NamedTuple):
 
     @property
     def line(self) -> str:
-        """The one line of a check."""
+        """The output line of a check."""
         return f"{self.health.name}: {' '.join(self.sentence.split())}"
 
 
@@ -50,7 +53,7 @@ def health_of_nodes(answers: Answers) -> Verdict:
     """Return the health of a node or a cluster.
 
     Arguments:
-        answers: what its nodes say.
+        answers: the nodes' replies.
     """
     if not answers.statuses:
         return Verdict(Health.UNKNOWN, " ".join(why_no_leader(answers)))
@@ -97,7 +100,10 @@ def _alone(status: dict[str, Any]) -> Verdict:
 
 
 def health_of_store(name: str, records: int, free_bytes: int) -> Verdict:
-    """Return the health of a store without a cluster. It could be read, so only a full disk can end its writes."""
+    """Return the health of a store without a cluster.
+
+    It could be read, so only a full disk can make its writes fail.
+    """
     sentence = f"{name}; {counted(records, 'record')}; {size(free_bytes)} free on disk"
     if free_bytes < DISK_FREE_BYTES_MIN:
         return Verdict(Health.WARNING, f"{sentence}: a full disk stops writes.")

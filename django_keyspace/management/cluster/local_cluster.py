@@ -1,4 +1,4 @@
-"""The nodes of a cluster on this machine, as processes of this one: for development."""
+"""Runs the nodes of a development cluster on this machine, as child processes."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class ClusterLayout:
 
     Attributes:
         folder: where the data is: a folder for each node, and its log.
-        addresses: by name.
+        addresses: the nodes' addresses, by name.
         is_new: whether it was made just now.
     """
 
@@ -53,14 +53,14 @@ class ClusterLayout:
 
 
 def make_plan(folder: Path, nodes: int | None, port: int | None) -> ClusterLayout:
-    """The plan that lies in a folder, or a new one.
+    """Return the plan that is stored in a folder, or a new one.
 
     Arguments:
         folder: made if it does not exist.
-        nodes: how many; None: as many as there are, or three.
-        port: of the first node, the others follow; 0: free ones; None: those of the plan, or 7080.
+        nodes: the number of nodes; None for the stored number, or three.
+        port: the first node's port; the others follow it. 0 picks free ports; None uses the stored ones, or 7080.
     Raises:
-        ConfigurationError: the folder's plan is another one, or none of ours. Nothing was changed.
+        ConfigurationError: the folder has a different or invalid plan. Nothing was changed.
     """
     require_cluster_members()
     file = folder / PLAN_FILE
@@ -122,7 +122,7 @@ class LocalNode(NodeProcess):
             self._spawn(self._command, node_environment(), log, log, new_session=True)
 
     def last_words(self) -> str:
-        """The end of its log."""
+        """Return the end of the node's log."""
         with contextlib.suppress(OSError):
             lines = self.log_file.read_text(encoding="utf-8", errors="replace").splitlines()
             return "\n".join(f"    {line}" for line in lines[-LOG_LINES_SHOWN:])
@@ -133,12 +133,12 @@ class LocalCluster:
     """All nodes of a plan.
 
     Arguments:
-        plan: which.
-        flags: more flags of the nodes.
+        plan: the nodes and their addresses.
+        flags: extra flags for the nodes.
 
     Attributes:
         nodes: its nodes.
-        group: where they are asked.
+        group: the addresses and credentials for contacting the nodes.
     """
 
     def __init__(self, plan: ClusterLayout, flags: Sequence[str] = ()) -> None:
@@ -153,7 +153,7 @@ class LocalCluster:
         return f"keyspace://{','.join(self.plan.addresses.values())}/0"
 
     def start(self) -> None:
-        """Write the plan down, and start all nodes."""
+        """Save the plan, and start all nodes."""
         folder = self.plan.folder
         try:
             make_folders(str(folder))
@@ -166,16 +166,16 @@ class LocalCluster:
             node.start()
 
     def await_leader(self, timeout_s: float = START_TIMEOUT_S) -> Answers:
-        """Return what the nodes say as soon as all of its own answer and one leads.
+        """Wait until all of this cluster's nodes answer and one is the leader, and return their answers.
 
         Raises:
-            CommandError: a node has ended, or it took too long.
+            CommandError: a node has exited, or the wait timed out.
         """
         give_up_s = monotonic() + timeout_s
         while True:
             answers = ask_all(self.group, ASK_TIMEOUT_MS)
             self.require_running()
-            # Not those of another cluster of the same folder, which has the same addresses; ours will end by themselves then.
+            # Ignore the nodes of another cluster in the same folder, which has the same addresses. Ours will then exit.
             answering = {status["process"] for status in answers.statuses}
             all_answer = all(node.pid in answering for node in self.nodes)
             # A single node holds no election.
@@ -187,7 +187,7 @@ class LocalCluster:
             sleep(POLL_INTERVAL_S)
 
     def require_running(self) -> None:
-        """Raise :class:`CommandError` if a node has ended."""
+        """Raise :class:`CommandError` if a node has exited."""
         for node in self.nodes:
             if node.exit_code is not None:
                 words = f"The last lines of {node.log_file}:\n{node.last_words()}"

@@ -41,7 +41,7 @@ class NodeGroup:
     Attributes:
         endpoints: their addresses.
         security: the secret and TLS.
-        location: what the user calls them.
+        location: the location as the user gave it.
     """
 
     endpoints: tuple[Endpoint, ...]
@@ -50,7 +50,7 @@ class NodeGroup:
 
 
 def add_node_arguments(parser: ArgumentParser) -> None:
-    """The flags that say which nodes are meant."""
+    """Add the flags that select nodes."""
     parser.add_argument(
         "--using", "--alias", dest="using", metavar="ALIAS", help='Alias in CACHES to use (default: "default").'
     )
@@ -87,10 +87,10 @@ def add_timeout_argument(parser: ArgumentParser) -> None:
 
 
 def node_group_from(options: dict[str, Any]) -> NodeGroup:
-    """The nodes that are meant.
+    """Return the nodes that the flags select.
 
     Raises:
-        CommandError: there is no such alias, it is not of nodes, or a flag is not legal.
+        CommandError: the alias does not exist or does not use nodes, or a flag is invalid.
     """
     try:
         if options.get("location"):
@@ -142,7 +142,7 @@ def _place_of_alias(options: Mapping[str, Any]) -> NodeGroup:
 
 
 def ask_all(nodes: NodeGroup, timeout_ms: int = ASK_TIMEOUT_MS) -> Answers:
-    """Ask every node of a place for its status, also those that the location does not list and the others know.
+    """Ask every node of a group for its status, including members that the location does not list.
 
     Arguments:
         nodes: the nodes.
@@ -184,7 +184,7 @@ def _ask(nodes: NodeGroup, endpoint: Endpoint, timeout_ms: int) -> Answer:
 
 
 def _name_the_silent(found: Answers, members: Iterable[dict[str, Any]]) -> None:
-    """Name silent nodes by what the others say of their addresses."""
+    """Name the nodes that did not answer, from the other nodes' member lists."""
     met = {answer.member_id for answer in found.answers if answer.member_id}
     by_address = {member["address"]: member for member in members if member["id"] not in met}
     for answer in found.answers:
@@ -201,14 +201,14 @@ def ask_leader(nodes: NodeGroup, name: str, *arguments: Any, timeout_ms: int, pa
         name: a request of ``operations.CONTROLS``.
         *arguments: its arguments.
         timeout_ms: how long the leader may take.
-        patience_ms: how long there may be none.
+        patience_ms: how long to wait while there is no leader.
     Raises:
         KeyspaceError: there is no leader, or it refused.
     """
     give_up_s = monotonic() + patience_ms / 1000
     while True:
         found = ask_all(nodes)
-        # A node that runs alone says itself what it cannot do.
+        # A single node reports itself what it cannot do.
         chosen = found.leader or next((answer for answer in found.answers if answer.facts.get("role") == "alone"), None)
         error: KeyspaceError = NoLeader(" ".join(why_no_leader(found)))
         if chosen is not None:

@@ -1,4 +1,4 @@
-"""Reports of nodes, gathered from all nodes of a place."""
+"""Gathers reports from all nodes of a group."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from django_keyspace.management.cluster.diagnosis import Answer
 from django_keyspace.management.cluster.node_client import NodeGroup, ask_all
 
 PATIENCE_MS: Final = 120_000
-"""A survey of a large store takes its time."""
+"""Surveying a large store takes a long time."""
 
 
 def older_node(name: str) -> NotSupported:
-    """The error for a node that does not know a request of this release."""
+    """Return the error for an older node that does not support a request."""
     return NotSupported(f"Node {name} runs an older release that cannot do this. Upgrade the node, and try again.")
 
 
 def ask_reports(nodes: NodeGroup, subject: str, window_ms: int = 0) -> tuple[dict[str, list[Any]], list[str]]:
-    """Have each node of a place report, all at the same time.
+    """Request a report from each node of a group, concurrently.
 
     Arguments:
         nodes: the nodes; members that the location does not list are asked as well.
         subject: one of ``operations.REPORTS``.
-        window_ms: for how long they watch.
+        window_ms: how long the nodes count calls.
     Returns:
         The reports by node, and a sentence about each node that gave none.
     Raises:

@@ -19,7 +19,7 @@ class Command(shadowed("dumpdata")):  # type: ignore[misc]
         excluded = {label.lower() for label in options["exclude"]}
         left_out = []
         for meta in (model._meta for model in defined_models()):
-            # Django's command would take its database alias for an alias of CACHES.
+            # Django's command would mistake its database alias for an alias of CACHES.
             if meta.label_lower in map(str.lower, labels) and apps.get_model(meta.label) not in apps.get_models():
                 raise CommandError(
                     f"{meta.label} is a key-value model. Use manage.py keyspace_dump_models {meta.label}."

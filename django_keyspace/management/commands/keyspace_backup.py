@@ -119,7 +119,7 @@ def sentences(backup: Backup) -> list[str]:
 
 
 def as_json(backup: Backup) -> dict[str, Any]:
-    """For ``--json``."""
+    """Return the result for ``--json``."""
     return {
         "file": backup.path,
         "size_bytes": backup.size_bytes,

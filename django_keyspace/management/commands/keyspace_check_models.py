@@ -1,4 +1,4 @@
-"""``manage.py keyspace_check_models``: whether the index entries of models are what they should be, and mending them."""
+"""``manage.py keyspace_check_models``: checks and repairs the index entries of models."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _NAMED_MAX: Final = 10
 
 
 class Command(KeyspaceCommand):
-    """Looks at every record and at every index entry; what looks wrong is looked at again in one consistent view."""
+    """Checks every record and index entry. Each suspected fault is checked again in one consistent view."""
 
     help = (
         "Check that the objects of key-value models can be read and match their index entries. The site can keep running. "
@@ -33,7 +33,7 @@ class Command(KeyspaceCommand):
     requires_system_checks = "__all__"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         parser.add_argument("models", nargs="*", metavar="app.Model", help="Models or apps (default: all models).")
         parser.add_argument("--using", "--alias", metavar="ALIAS", help="Alias in CACHES (default: each model's own).")
         parser.add_argument(
@@ -41,7 +41,7 @@ class Command(KeyspaceCommand):
         )
 
     def run(self, options: Options) -> None:
-        """Check, model by model."""
+        """Check each model."""
         reports = []
         for storage in storages(options["models"], options["using"]):
             try:
@@ -101,13 +101,13 @@ class _Report:
     """The findings of one model.
 
     Arguments:
-        storage: the model's.
+        storage: the model's storage.
 
     Attributes:
-        records, entries: how many were looked at.
-        found: what is not as it should be, in the order in which it was found.
-        left: how much of it is not mended.
-        not_ready: names of indexes that are being built: that entries are missing there is no drift.
+        records, entries: how many were checked.
+        found: the inconsistencies, in the order in which they were found.
+        left: how many of them are not repaired.
+        not_ready: names of indexes that are being built, where missing entries are expected.
     """
 
     def __init__(self, storage: Storage) -> None:
@@ -125,7 +125,7 @@ class _Report:
         return Counter(drift.kind for drift in self.found)
 
     def note_records(self, page: Page, fix: bool) -> None:
-        """Take in a page of records, and mend it."""
+        """Record the findings of a page of records, and repair them with ``fix``."""
         storage = self.storage
         self.records += page.examined
         drifts = [drift for drift in page.found if not (drift.kind == MISSING and drift.index_name in self.not_ready)]
@@ -144,12 +144,12 @@ class _Report:
         for drift in page.found:
             if fix:
                 storage._run(index_repair.drop_orphan(storage, drift))
-            if drift.entry not in self._seen:  # a wrong entry of one object is one too many of another
+            if drift.entry not in self._seen:  # one object's wrong entry is also another object's extra entry
                 self.found.append(drift)
                 self.left += not fix
 
     def as_json(self) -> dict[str, Any]:
-        """For ``--json``."""
+        """Return the result for ``--json``."""
         return {
             "model": self.storage.meta.label,
             "using": self.storage.alias,

@@ -1,4 +1,4 @@
-"""``manage.py keyspace_clients``: who uses a store."""
+"""``manage.py keyspace_clients``: lists the clients of a store."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ COMMAND_CHARACTERS: Final = 60
 
 
 class Command(KeyspaceCommand):
-    """Asks each node who is connected, or the system who has a folder open."""
+    """Lists each node's connections, or the processes that have a folder open."""
 
     help = (
         "List the clients connected to the nodes, with their address, process, settings module and call rate. "
@@ -41,7 +41,7 @@ class Command(KeyspaceCommand):
         )
 
     def run(self, options: Options) -> None:
-        """Watch, and show."""
+        """Collect and print the clients."""
         window_ms = window_of(options["seconds"])
         target = target_from(options)
         if target.nodes is None:
@@ -53,7 +53,7 @@ class Command(KeyspaceCommand):
             {"node": node, **client}
             for node, report in sorted(reports.items())
             for client in report
-            if client["process"] != own or client["calls_per_s"]  # not the connections that ask this
+            if client["process"] != own or client["calls_per_s"]  # leave out this command's own connections
         ]
         clients.sort(key=lambda client: -(client["calls_per_s"] or 0))
         if options["json"]:

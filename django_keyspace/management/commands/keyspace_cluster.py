@@ -23,7 +23,7 @@ INTERVAL_S: Final = 1.0
 
 
 class Command(KeyspaceCommand):
-    """Starts the nodes as processes of its own; they end with it."""
+    """Starts the nodes as child processes, which stop when the command does."""
 
     help = (
         "Run a development cluster on this machine and show each node's role, term, lag and call rate. Ctrl-C "
@@ -54,7 +54,7 @@ class Command(KeyspaceCommand):
         parser.add_argument("flags", nargs="*", metavar="-- FLAG", help="Flags after -- are passed to every node.")
 
     def run(self, options: Options) -> None:
-        """Start, show, and stop."""
+        """Start the nodes, show their status, and stop them."""
         plan = make_plan(Path(options["data"]).absolute(), options["nodes"], options["port"])
         cluster = LocalCluster(plan, options["flags"])
         with _ended_by_signals(), contextlib.suppress(KeyboardInterrupt):
@@ -96,14 +96,14 @@ class Command(KeyspaceCommand):
     def _stop(self, cluster: LocalCluster, options: Options) -> None:
         if options["verbosity"] >= 1 and not options["json"] and not options["once"]:
             self.stderr.write("Stopping the nodes ...")
-        # A second Ctrl-C must not leave half of them running: they get their time, and no more.
+        # A second Ctrl-C must not leave some nodes running. The shutdown has its own time limit.
         with _deaf():
             cluster.stop()
 
 
 @contextlib.contextmanager
 def _ended_by_signals() -> Iterator[None]:
-    """SIGTERM ends the block as Ctrl-C does, and SIGINT also where a shell has it ignored for what runs in the background."""
+    """Make SIGTERM end the block as Ctrl-C does. Also restore SIGINT, which shells ignore for background jobs."""
 
     def end(number: int, frame: FrameType | None) -> None:
         raise KeyboardInterrupt

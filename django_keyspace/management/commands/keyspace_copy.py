@@ -1,4 +1,4 @@
-"""``manage.py keyspace_copy``: records from one folder, node or cluster to another, while both are used."""
+"""``manage.py keyspace_copy``: copies records from one folder, node or cluster to another, while both are in use."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from django_keyspace.management.transfer.record_copy import MarkFile, RecordCopy
 
 
 class Command(KeyspaceCommand):
-    """Reads from one place and writes to another, page by page."""
+    """Copies records from one store to another, page by page."""
 
     help = (
         "Copy records between folders, nodes and clusters, with their types, timeouts and models. Both sides may "

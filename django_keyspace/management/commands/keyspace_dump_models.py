@@ -18,7 +18,7 @@ from django_keyspace.management.output.progress import Progress
 
 
 class Command(KeyspaceCommand):
-    """Writes a line per object; a file is there only once it is complete."""
+    """Writes a line per object. The file appears only once it is complete."""
 
     help = (
         "Write the objects of key-value models as JSON lines, in Django's serialization convention. keyspace_load_models reads "
@@ -28,7 +28,7 @@ class Command(KeyspaceCommand):
     requires_system_checks = "__all__"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         parser.add_argument("models", nargs="*", metavar="app.Model", help="Models or apps (default: all models).")
         parser.add_argument("--using", "--alias", metavar="ALIAS", help="Alias in CACHES (default: each model's own).")
         parser.add_argument(
@@ -36,7 +36,7 @@ class Command(KeyspaceCommand):
         )
 
     def run(self, options: Options) -> None:
-        """Write, model by model."""
+        """Dump each model."""
         chosen = storages(options["models"], options["using"])
         number = 0
         try:

@@ -28,7 +28,7 @@ class Command(KeyspaceCommand):
         add_database_argument(parser)
 
     def run(self, options: Options) -> None:
-        """Read, and show."""
+        """Read the key, and print its record."""
         key = options["key"]
         keys = keys_from(options)
         found = keys.get(key)

@@ -1,4 +1,4 @@
-"""``manage.py keyspace_import``: take over the records of a Redis, memcached, Kyoto Tycoon or Tokyo Tyrant that is running."""
+"""``manage.py keyspace_import``: imports from a running Redis, memcached, Kyoto Tycoon or Tokyo Tyrant."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _FLAGS: Final = {
 
 
 class Command(KeyspaceCommand):
-    """Reads page by page; each page is written in one go, and then the mark is noted."""
+    """Imports page by page, and saves the resume mark after each page."""
 
     help = (
         "Import records from a running server into a cache alias: redis://host:6379/0, rediss://..., "
@@ -106,7 +106,7 @@ class Command(KeyspaceCommand):
             source.close()
 
     def _choices(self, pages: Iterator[Page], marks: _Mark, options: Options) -> tuple[Iterator[Page], ImportOptions]:
-        """Return the pages, and how to write them. Asks about a prefix that most keys have."""
+        """Return the pages and the import options. Asks the user about a prefix that most keys have."""
         choices = ImportOptions(
             strip=marks.strip,
             key_version=options["key_version"],
@@ -166,7 +166,7 @@ class Command(KeyspaceCommand):
             self.stdout.write(f"  and {unnamed:,} more")
 
     def _copy(self, options: Options) -> None:
-        """Hand over to the command that copies between stores of this package."""
+        """Delegate to the command that copies between stores of this package."""
         for name in ("strip", "key_version", "raw", "trust_pickles", "dry_run"):
             if options[name]:
                 raise CommandError(
@@ -204,8 +204,8 @@ class _Mark:
     Attributes:
         last: where the source resumes; None at the beginning.
         done: how many keys were read before.
-        strip: the prefix that is taken off.
-        says: what the user should know about it.
+        strip: the prefix to remove from keys.
+        says: a message about the mark for the user.
     """
 
     def __init__(self, source: Source, options: Options) -> None:
@@ -244,7 +244,7 @@ class _Mark:
         self.says = f"Resuming after the first {done:,} keys, from {self._notes.path}."
 
     def note(self, mark: str | None, done: int) -> None:
-        """Write down how far it is; after the last page the file is deleted."""
+        """Save the progress. After the last page, the file is deleted."""
         if mark is None:
             self._notes.remove()
         elif self._notes:

@@ -1,4 +1,4 @@
-"""``manage.py keyspace_keys``: keys in order, with what is under them."""
+"""``manage.py keyspace_keys``: lists keys in order, with their records."""
 
 from __future__ import annotations
 
@@ -80,5 +80,5 @@ class Command(KeyspaceCommand):
 
 
 def _expires_s(row: Row) -> str:
-    """Seconds, for a spreadsheet."""
+    """Return the seconds until expiry, for CSV output."""
     return "" if row.shown.expires_ms is None else f"{row.shown.expires_ms / 1000:.0f}"

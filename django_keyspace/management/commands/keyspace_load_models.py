@@ -34,7 +34,7 @@ class Command(KeyspaceCommand):
     requires_system_checks = "__all__"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         parser.add_argument("files", nargs="+", metavar="FILE", help="Files to read, or - for standard input.")
         parser.add_argument(
             "--using", "--alias", metavar="ALIAS", help="Alias in CACHES to write to (default: each model's own)."
@@ -49,7 +49,7 @@ class Command(KeyspaceCommand):
         parser.add_argument("--mark", metavar="FILE", help="Save progress in this file, and resume from it.")
 
     def run(self, options: Options) -> None:
-        """Load, file by file."""
+        """Load each file."""
         if options["using"] is not None:
             check_alias(options["using"])
         loader = Loader(
@@ -95,7 +95,7 @@ class Command(KeyspaceCommand):
 
 
 class _Marks:
-    """The last entry that is stored, by file. A file that has changed its size is read from its beginning."""
+    """The last stored entry of each file. A file whose size has changed is read from the beginning."""
 
     def __init__(self, notes: NoteFile) -> None:
         self.notes = notes

@@ -39,15 +39,18 @@ from django_keyspace.node.suggested_commands import adding_command, joining_comm
 
 CHANGE_TIMEOUT_MS: Final = 15_000
 CREATE_TIMEOUT_MS: Final = 3_600_000
-"""Copying a large store takes its time."""
+"""Copying a large store takes a long time."""
 WAIT_S: Final = 600
 POLL_INTERVAL_S: Final = 0.2
 REFUSALS_S: Final = 10.0
-"""How long to retry while the leader is new, or another change is under way."""
+"""How long to retry while the leader is new, or another change is in progress."""
 
 
 class Command(KeyspaceCommand):
-    """Changes are done by the leader, one at a time; this command finds it, and returns when the change is committed."""
+    """The leader makes changes one at a time.
+
+    This command finds the leader, and returns when the change is committed.
+    """
 
     help = (
         "List, add, promote, move and remove cluster members, or transfer leadership. A node started with --join "
@@ -89,17 +92,17 @@ class Command(KeyspaceCommand):
             add_node_arguments(action)
 
     def run(self, options: Options) -> None:
-        """Do what was asked."""
+        """Run the subcommand."""
         if options.get("data"):
             self._move_folder(options)
             return
         nodes = node_group_from(options)
         ACTIONS[options["action"]][1](self, nodes, options)
 
-    # --- What it does -------------------------------------------------------------------------------------------------
+    # --- Subcommands --------------------------------------------------------------------------------------------------
 
     def list(self, nodes: NodeGroup, options: Options) -> None:
-        """Show the members as the leader knows them, or as the longest log does."""
+        """Show the members as the leader knows them, or else as the node with the longest log does."""
         answers = ask_all(nodes, options["timeout"])
         if answers.freshest is None:
             raise CommandError(" ".join(why_no_leader(answers)) or _alone(answers))
@@ -113,7 +116,7 @@ class Command(KeyspaceCommand):
             self.stdout.write(self.style.WARNING("! There is no leader. Run keyspace_status to see why."))
 
     def create(self, nodes: NodeGroup, options: Options) -> None:
-        """Make a node that runs alone the first member of a cluster."""
+        """Make a single node the first member of a cluster."""
         answers = ask_all(nodes, options["timeout"])
         if answers.freshest is not None:
             raise CommandError(f"The node is in cluster {answers.freshest['cluster']} already. Nothing was changed.")
@@ -157,7 +160,7 @@ class Command(KeyspaceCommand):
             self.promote(nodes, options)
 
     def promote(self, nodes: NodeGroup, options: Options) -> None:
-        """Wait until a learner has caught up, and make a voter of it."""
+        """Wait until a learner has caught up, and promote it to voter."""
         name, give_up_s = options["member"], monotonic() + options["wait"]
         refused_since_s: float | None = None
         self._wait_until_caught_up(nodes, options, give_up_s)
@@ -166,7 +169,7 @@ class Command(KeyspaceCommand):
                 self._ask(nodes, "change_member", "promote", name)
                 break
             except ChangeRefused:
-                # It is new, or another change is under way, or the learner fell behind again.
+                # The leader is new, another change is in progress, or the learner has fallen behind again.
                 refused_since_s = refused_since_s or monotonic()
                 member = find(_of_leader(ask_all(nodes, options["timeout"])), name)
                 if member is None or member["role"] == "voter" or monotonic() - refused_since_s >= REFUSALS_S:
@@ -181,7 +184,7 @@ class Command(KeyspaceCommand):
         self._changed(nodes, options, f"{name} is no longer a member. Stop it; its data folder cannot be reused.")
 
     def move(self, nodes: NodeGroup, options: Options) -> None:
-        """Write down the new address of a member."""
+        """Record a member's new address."""
         name, address = options["member"], options["address"]
         try:
             self._ask(nodes, "move_member", name, address)
@@ -231,7 +234,7 @@ class Command(KeyspaceCommand):
         quiet = options["verbosity"] < 1
         first = find(_of_leader(ask_all(nodes, options["timeout"])), name)
         if first is None or first["role"] == "voter":
-            return  # the leader says what is wrong
+            return  # let the leader report what is wrong
         lag = first["lag"] or 0
         with Progress(self.stderr, "Sent", f"entries to {name}", total=lag or None, quiet=quiet) as progress:
             while True:
@@ -261,7 +264,7 @@ class Command(KeyspaceCommand):
 
 
 def _needs(nodes: NodeGroup, options: Options) -> str:
-    """Return what a new node has to be given besides its command."""
+    """Return what a new node needs besides its command line."""
     needs = (
         ["the cluster's secret in KEYSPACE_SECRET_FILE"] if nodes.security.secret and not options["secret_file"] else []
     )
@@ -282,7 +285,7 @@ ACTIONS: Final[dict[str, tuple[str, Callable[[Command, NodeGroup, dict[str, Any]
 
 
 def open_folder(path: str, name: str) -> DataFolder:
-    """Hold the data folder of a member that does not run. Raises :class:`KeyspaceError`."""
+    """Lock the data folder of a stopped member. Raises :class:`KeyspaceError`."""
     identity = read_identity(HostDisk(path)) if os.path.isdir(path) else None
     if identity is None or not identity.cluster:
         raise ConfigurationError(f"{path} is not the data folder of a cluster member. Nothing was changed.")
@@ -290,7 +293,7 @@ def open_folder(path: str, name: str) -> DataFolder:
 
 
 def find(known: dict[str, Any], name: str) -> dict[str, Any] | None:
-    """A member by its name or id: of several with that name, a learner, who is the newer one."""
+    """Return a member by name or id. If several have the name, prefer the learner, which is the newer one."""
     found = [member for member in known["members"] if name in (member["name"], member["id"])]
     return min(found, key=lambda member: str(member["role"]), default=None)
 

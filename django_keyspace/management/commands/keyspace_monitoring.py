@@ -23,6 +23,6 @@ class Command(KeyspaceCommand):
         parser.add_argument("what", choices=sorted(FILES))
 
     def run(self, options: Options) -> None:
-        """Print it as it is."""
+        """Print the file unchanged."""
         file = files("django_keyspace.management") / "monitoring" / FILES[options["what"]]
         self.stdout.write(file.read_text(encoding="utf-8"), ending="")

@@ -43,7 +43,7 @@ class Command(KeyspaceCommand):
     json_help = None
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """The node's flags, with the site's defaults."""
+        """Add the node's flags, with the site's defaults."""
         try:
             add_arguments(parser, _site_values())
         except ConfigurationError as error:

@@ -40,7 +40,7 @@ from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 
 class Command(KeyspaceCommand):
-    """Reads the old folder, and makes a new one. The node must not run."""
+    """Reads the old folder, and creates a new one. The node must be stopped."""
 
     help = (
         "Create a new cluster from the data folder of one surviving node, after a majority of the voters is permanently lost. "
@@ -160,7 +160,7 @@ def _require_free(address: str, findings: Findings, answers: Sequence[Answer], *
 
 
 def _require_lost(findings: Findings, answers: Sequence[Answer]) -> None:
-    """Refuse if the voters that are there, with this node, can decide."""
+    """Refuse if the reachable voters, together with this node, form a majority."""
     voters, own = findings.membership.voters, findings.identity
     there = [
         answer
@@ -213,7 +213,7 @@ def _ask_others(findings: Findings, options: Options) -> list[Answer]:
 
 
 def sentences(findings: Findings, answers: Sequence[Answer]) -> list[str]:
-    """Return sentences that say what is there and what may be lost."""
+    """Return sentences that say what the node has and what may be lost."""
     identity, unsure = findings.identity, findings.last_index - findings.commit
     lines = [
         f"Node {identity.member_id} of cluster {identity.cluster}, whose voters were {', '.join(findings.membership.voters)}.",
@@ -240,7 +240,7 @@ def _age(log_ms: int) -> str:
 
 
 def as_json(findings: Findings, answers: Sequence[Answer]) -> dict[str, Any]:
-    """For ``--json``."""
+    """Return the result for ``--json``."""
     return {
         "node": findings.identity.node,
         "member_id": findings.identity.member_id,

@@ -37,7 +37,7 @@ class Command(KeyspaceCommand):
     requires_system_checks = "__all__"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Its flags."""
+        """Add the command's arguments."""
         parser.add_argument("models", nargs="*", metavar="app.Model", help="Models or apps (default: all models).")
         parser.add_argument("--using", "--alias", metavar="ALIAS", help="Alias in CACHES (default: each model's own).")
         parser.add_argument("--all", action="store_true", help="Also verify the indexes that seem complete.")
@@ -51,7 +51,7 @@ class Command(KeyspaceCommand):
         parser.add_argument("--mark", metavar="FILE", help="Save the progress in this file, and resume from it.")
 
     def run(self, options: Options) -> None:
-        """Build, model by model."""
+        """Reindex each model."""
         failed = []
         for storage in storages(options["models"], options["using"]):
             label = storage.meta.label
@@ -152,13 +152,16 @@ class Command(KeyspaceCommand):
         )
 
     def _drop_old_entries(self, storage: Storage) -> None:
-        """Delete the entries of indexes that the model has no more."""
+        """Delete the entries of indexes that the model no longer has."""
         for prefix in storage._run(index_repair.former_prefixes(storage)):
             while storage._run(index_repair.drop_former(storage, prefix)):
                 pass
 
     def _drop_orphans(self, storage: Storage) -> None:
-        """Delete entries that older code has left behind, which did not know the index: in a unique one they take values."""
+        """Delete entries left behind by older code that did not know the index.
+
+        In a unique index, they block their values.
+        """
         for index in storage.meta.indexes.values():
             last: bytes | None = None
             while True:
@@ -184,8 +187,8 @@ class _Mark:
     """The command's progress with a model, in a file.
 
     Arguments:
-        path: the file, None for none.
-        storage: the model's.
+        path: the file, or None to save nothing.
+        storage: the model's storage.
     """
 
     def __init__(self, path: str | None, storage: Storage) -> None:
@@ -193,14 +196,14 @@ class _Mark:
         self._name = f"{storage.alias}/{storage.meta.label_lower}"
 
     def read(self, revision: int) -> tuple[bytes | None, int]:
-        """``(last key, objects done)``; from the beginning if the schema is another one than it was."""
+        """Return ``(last key, objects done)``. Starts from the beginning if the schema has changed."""
         noted = self._noted().get(self._name)
         if noted is None or noted["revision"] != revision:
             return None, 0
         return bytes.fromhex(noted["last"]), noted["done"]
 
     def note(self, revision: int, last: bytes, done: int) -> None:
-        """After a page."""
+        """Save the progress after a page."""
         if self._file:
             self._file.write(self._noted() | {self._name: {"revision": revision, "last": last.hex(), "done": done}})
 

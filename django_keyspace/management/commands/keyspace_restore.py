@@ -84,7 +84,7 @@ class Command(KeyspaceCommand):
         add_yes_argument(parser)
 
     def run(self, options: Options) -> None:
-        """Restore, and say what is there now."""
+        """Restore, and print what the store now holds."""
         goes_into = bool(options["location"] or options["using"])
         if [bool(options["data"]), goes_into, options["all"], options["check"]].count(True) != 1:
             raise CommandError("Give exactly one of --data DIR, --alias, --location, --all or --check.")

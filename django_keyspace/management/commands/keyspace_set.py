@@ -34,7 +34,7 @@ class Command(KeyspaceCommand):
         add_yes_argument(parser)
 
     def run(self, options: Options) -> None:
-        """Write, and say what was there."""
+        """Store the value, and report what it replaced."""
         key, kind, timeout = options["key"], options["type"], options["timeout"]
         try:
             value = TYPES[kind](options["value"])

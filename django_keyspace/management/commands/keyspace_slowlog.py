@@ -32,7 +32,7 @@ class Command(KeyspaceCommand):
         parser.add_argument("--limit", type=int, default=20, metavar="N", help="Maximum number of calls (default: 20).")
 
     def run(self, options: Options) -> None:
-        """Ask, and show the latest first."""
+        """Fetch the slow calls, and print the latest first."""
         if options["limit"] < 1:
             raise CommandError("--limit must be at least 1.")
         target = target_from(options)

@@ -41,7 +41,7 @@ SIGNATURE_SCAN_S: Final = 2.0
 
 
 class Command(KeyspaceCommand):
-    """Asks every node itself, or reads a folder's figures."""
+    """Asks each node directly, or reads a folder's statistics."""
 
     help = (
         "Report the health of a store. For a folder, show its records, size and limits. For a cluster, ask every "
@@ -104,7 +104,7 @@ class Command(KeyspaceCommand):
 
 
 def verdict_of(options: Options) -> Verdict:
-    """Return the health of the place that the flags name. An error while asking it is a verdict, too."""
+    """Return the health of the store or nodes that the flags name. An error in reaching them is a verdict too."""
     try:
         target = target_from(options)
         if target.nodes is not None:
@@ -136,7 +136,7 @@ def _with_signatures(verdict: Verdict, named: str | None) -> Verdict:
 
 
 def store_lines(figures: dict[str, Any]) -> list[str]:
-    """The figures of a folder's store, and a table of its databases."""
+    """Return lines with the statistics of a folder's store, and a table of its databases."""
     limit = f" of {size(figures['max_bytes'])}" if figures["max_bytes"] else ""
     lines = [
         f"Store {plain(figures['path'])}: {counted(figures['records'], 'record')}, {size(figures['used_bytes'])}{limit} used.",
@@ -200,7 +200,7 @@ def _row(answer: Answer, answers: Answers) -> list[str]:
 
 
 def as_json(answers: Answers) -> dict[str, Any]:
-    """For ``--json``."""
+    """Return the result for ``--json``."""
     known, leader = answers.freshest or {}, answers.leader
     return {
         "cluster": known.get("cluster"),

@@ -18,7 +18,7 @@ KEY_CHARACTERS: Final = 48
 
 
 class Command(KeyspaceCommand):
-    """Surveys a store in short steps, and has its calls counted for a moment."""
+    """Surveys a store in short steps, and counts its calls for a short time."""
 
     help = (
         "Show the size and call rate of each key prefix, the most used keys, the hit ratio and evictions. Calls "

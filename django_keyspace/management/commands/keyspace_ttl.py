@@ -1,4 +1,4 @@
-"""``manage.py keyspace_ttl``: how long a key still lives, and a way to change that."""
+"""``manage.py keyspace_ttl``: shows or changes the time until a key expires."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Command(KeyspaceCommand):
         add_database_argument(parser)
 
     def run(self, options: Options) -> None:
-        """Change it if asked to, and show it."""
+        """Change the timeout if asked to, and print it."""
         key, seconds = options["key"], options["set"]
         if seconds is not None and not 0 < seconds < 10**11:
             raise CommandError(f"--set must be a positive number of seconds, not {seconds}. Nothing was changed.")

@@ -14,7 +14,7 @@ from django_keyspace.exceptions import ConfigurationError, KeyspaceError, Transp
 
 PAGE_KEYS: Final = 500
 PAGE_BYTES: Final = 4 * 1024 * 1024
-"""A page ends with the value that brings it to so many bytes."""
+"""A page ends with the value that brings it to this many bytes."""
 CONNECT_TIMEOUT_S: Final = 10
 READ_TIMEOUT_S: Final = 60
 
@@ -26,9 +26,9 @@ class Row:
     Attributes:
         key, value: bytes.
         deadline_ms: in milliseconds since the epoch; None if it never expires.
-        form: ``text``, ``bytes`` or ``bool`` if the source says that the value is; otherwise empty. For a collection,
+        form: ``text``, ``bytes`` or ``bool`` if the source reports the value's type; otherwise empty. For a collection,
             its type.
-        words: reads a collection, as the arguments of its command for adding.
+        words: reads a collection, and returns the arguments of the command that adds its members.
     """
 
     key: bytes
@@ -45,7 +45,7 @@ class Page:
     Attributes:
         rows: records to import.
         mark: pass it to :meth:`Source.pages` to resume after this page; None after the last one.
-        examined: how many keys of the server this page stands for.
+        examined: how many of the server's keys this page covers.
         skipped: how many were left out, by reason.
     """
 
@@ -63,19 +63,19 @@ class Source(Protocol):
     """A server as the command sees it."""
 
     def identity(self) -> str | None:
-        """Return a word that stays the same for as long as marks of this server can be used; None if there is none."""
+        """Return a string that stays the same while this server's marks remain valid; None if there is none."""
 
     def warnings(self) -> list[str]:
         """Return what the user should know before the import begins."""
 
     def total(self) -> int | None:
-        """Return about how many keys there are, or None."""
+        """Return the approximate number of keys, or None."""
 
     def pages(self, mark: str | None) -> Iterator[Page]:
         """Yield every record, in pages; after ``mark`` if there is one."""
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
 
 
 @contextlib.contextmanager
@@ -85,7 +85,7 @@ def said_plainly(parts: SplitResult) -> Iterator[None]:
         yield
     except KeyspaceError:
         raise
-    except Exception as error:  # each library has a tree of its own, and lets the system's errors through
+    except Exception as error:  # each library has its own exception classes, and lets system errors through
         address = parts.netloc.rpartition("@")[2] or parts.path
         raise TransportError(
             f"{parts.scheme}://{address} could not be read: {type(error).__name__}: {printable(error, 500)}. Records "
@@ -128,7 +128,7 @@ class Stream:
         self._socket.sendall(data)
 
     def read(self, size: int) -> bytes:
-        """Return exactly so many bytes. Raises :class:`ConnectionError` if the server ends the connection before."""
+        """Return exactly ``size`` bytes. Raises :class:`ConnectionError` if the server closes the connection first."""
         data = self._file.read(size)
         if len(data) < size:
             raise ConnectionResetError("the server ended the connection in the middle of an answer")
@@ -142,7 +142,7 @@ class Stream:
         return line.rstrip(b"\r\n")
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         self._file.close()
         self._socket.close()
 
@@ -197,7 +197,7 @@ class KeyListingSource:
                     break
                 page.rows.append(row)
                 size += len(row.value)
-                if size >= PAGE_BYTES:  # until all of the request are there, an interrupted import repeats it
+                if size >= PAGE_BYTES:  # an interrupted import repeats the request unless all its keys were written
                     yield Page(page.rows, mark or "", 0, page.skipped)
                     page.rows, page.skipped, size = [], {}, 0
             mark = some[-1].hex()

@@ -83,16 +83,16 @@ class KyotoSource(KeyListingSource):
         for _ in range(unpack("!I", self._stream.read(4))[0]):
             _, key_bytes, value_bytes, expires_s = unpack("!HIIq", self._stream.read(18))
             key, value = self._stream.read(key_bytes), self._stream.read(value_bytes)
-            # A key is dead once the clock's second is greater than the one that it was given.
+            # A key expires once the clock's second is greater than its expiration time.
             yield Row(key, value, (expires_s + 1) * 1000 if expires_s < NEVER_S else None)
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         self._stream.close()
 
 
 class TokyoSource(KeyListingSource):
-    """Reads a Tokyo Tyrant, which knows no expiry."""
+    """Reads a Tokyo Tyrant, which has no expiries."""
 
     request_keys = _REQUEST_KEYS
 
@@ -122,5 +122,5 @@ class TokyoSource(KeyListingSource):
             yield Row(self._stream.read(key_bytes), self._stream.read(value_bytes))
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         self._stream.close()

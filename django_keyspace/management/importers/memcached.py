@@ -98,5 +98,5 @@ class MemcachedSource(KeyListingSource):
         return Row(key, value, self._deadlines_ms.get(key), form)
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         self._stream.close()

@@ -1,7 +1,7 @@
 """The servers that ``manage.py keyspace_import`` reads from.
 
-A source yields pages of records, each with a mark; given a mark, it resumes after that page. What a server counts as a deadline
-becomes milliseconds since the epoch.
+A source yields pages of records, each with a mark; given a mark, it resumes after that page. Each server's expiry is
+converted to milliseconds since the epoch.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def open_source(url: str) -> Source:
     Arguments:
         url: ``redis://``, ``rediss://``, ``memcached://``, ``kyoto://`` or ``tokyo://``, with host, port and database.
     Raises:
-        ConfigurationError: the URL makes no sense, or the library for it is not installed.
+        ConfigurationError: the URL is invalid, or the library for it is not installed.
         TransportError: the server can't be reached.
     """
     url = url.strip()
@@ -77,14 +77,14 @@ class RedisSource:
         library = _library("redis", "redis")
         self._parts = parts
         self._refusal = library.exceptions.ResponseError
-        # The older protocol: servers before Redis 6 know no other.
+        # Use RESP2: servers before Redis 6 support nothing else.
         self._client = library.Redis.from_url(
             url, protocol=2, socket_timeout=READ_TIMEOUT_S, socket_connect_timeout=CONNECT_TIMEOUT_S
         )
         self._client.ping()
 
     def identity(self) -> str | None:
-        """Return the run id: each start of Redis draws another order of keys, in which old cursors mean nothing."""
+        """Return the run id. Redis orders its keys differently after each restart, which invalidates old cursors."""
         try:
             found = self._client.info("server").get("run_id")
         except self._refusal:  # some hosted services hide it
@@ -189,7 +189,7 @@ class RedisSource:
                         return
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         self._client.close()
 
 

@@ -41,7 +41,7 @@ _TRUSTING: Final = Codec(Config("", is_remote=False, store=StoreOptions(value_by
 
 
 class SkippedRecord(Exception):
-    """A value that is not imported. Its text is the reason, for the count."""
+    """A value that is not imported. The message is the reason under which it is counted."""
 
 
 def as_auto(payload: bytes) -> Any:
@@ -58,7 +58,7 @@ def as_auto(payload: bytes) -> Any:
 
 
 def as_json(payload: bytes) -> Any:
-    """Return the value of JSON."""
+    """Parse JSON."""
     try:
         return json.loads(payload)
     except (ValueError, RecursionError) as error:
@@ -66,10 +66,10 @@ def as_json(payload: bytes) -> Any:
 
 
 def as_msgpack(payload: bytes) -> Any:
-    """Return the value of msgpack."""
+    """Parse msgpack."""
     try:
         return msgpack.unpackb(payload, raw=False, strict_map_key=False)
-    except Exception as error:  # the library has many
+    except Exception as error:  # the library raises many exception types
         raise InvalidArgument(f"invalid msgpack: {error}.") from error
 
 
@@ -90,7 +90,8 @@ def value_of(row: Row, values: str, *, trusts_pickles: bool, is_djangos: bool = 
         row: the record.
         values: a choice of :data:`VALUES`.
         trusts_pickles: whether pickles may be loaded.
-        is_djangos: whether a cache backend of Django wrote it. In Redis they store no plain text: text is JSON of a serializer.
+        is_djangos: whether one of Django's cache backends wrote it. They store no plain text in Redis, so text is a
+            serializer's JSON.
     Raises:
         SkippedRecord: it must not be imported, or cannot.
         InvalidArgument, UnicodeDecodeError: it is not what ``values`` says.
@@ -116,7 +117,7 @@ def value_of(row: Row, values: str, *, trusts_pickles: bool, is_djangos: bool = 
 
 
 def is_packed_pickle(data: bytes) -> bool:
-    """Return whether the bytes are a pickle, also a compressed one."""
+    """Return whether the bytes are a pickle, compressed or not."""
     return is_pickle(_unpacked(data))
 
 
@@ -147,7 +148,7 @@ def is_pickle(payload: bytes) -> bool:
         return payload[1] in _PROTOCOLS
     if b"\n" not in payload and payload not in (b"N.", b"].", b"}.", b")."):
         return False
-    try:  # the oldest protocols are text; few other texts are a program that ends with its last character
+    try:  # the oldest protocols are text; other text rarely parses as a pickle that ends at its last byte
         *_, (last, _, position) = pickletools.genops(payload)
     except Exception:
         return False
@@ -180,15 +181,15 @@ _COMPRESSORS: Final[tuple[tuple[bytes, Callable[[bytes], bytes]], ...]] = (
     (b"\x28\xb5\x2f\xfd", partial(_with_library, "zstandard")),
     (b"\x28\xb5\x2f\xfd", partial(_with_library, "pyzstd")),
 )
-"""Beginnings of compressed data, and what opens it."""
+"""The magic bytes of each compression format, with its decompressor."""
 
 
 def _unpacked(payload: bytes) -> bytes:
-    """Return what a compressor of django-redis was given, or the bytes themselves."""
+    """Decompress what a django-redis compressor has produced, or return the bytes unchanged."""
     for beginning, decompress in _COMPRESSORS:
         if payload.startswith(beginning):
             try:
                 return decompress(payload)
-            except Exception as error:  # each library has its own
+            except Exception as error:  # each library has its own exception types
                 logger.debug("Importing a value unchanged that looks compressed but cannot be decompressed: %r", error)
     return payload

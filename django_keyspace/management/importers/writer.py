@@ -31,7 +31,7 @@ _SHARE_OF_KEYS: Final = 0.9
 
 
 def common_head(keys: Iterable[bytes]) -> str:
-    """Return what Django's backends put before their keys, such as ``:1:``, if most of the keys begin with it."""
+    """Return the prefix that Django's backends add to keys, such as ``:1:``, if most of the keys begin with it."""
     heads: Counter[bytes] = Counter()
     number = 0
     for key in keys:
@@ -80,7 +80,7 @@ class Importer:
         self.named: list[str] = []
 
     def add(self, page: Page) -> None:
-        """Write a page. Raises :class:`KeyspaceError` if the store is full or out of reach."""
+        """Write a page. Raises :class:`KeyspaceError` if the store is full or unreachable."""
         self.left_out.update(page.skipped)
         for calls, rows in self._batches(page):
             if self._options.dry_run:
@@ -125,7 +125,7 @@ class Importer:
     def gone(self) -> tuple[int, bool]:
         """Return how many of the imported records were evicted meanwhile, and whether that is exact.
 
-        Of a large import, a random sample is looked at.
+        For a large import, only a random sample is checked.
         """
         missing = 0
         for start in range(0, len(self._sample), 1000):
@@ -188,7 +188,7 @@ class Importer:
         return key
 
     def _value(self, row: Row) -> Value:
-        # Clients of the raw records unpickle for themselves.
+        # Clients that read the raw records unpickle them themselves.
         values = "bytes" if self._options.raw and self._options.values == "auto" and row.value[:1] == b"\x80" else None
         value = value_of(
             row,
@@ -214,7 +214,7 @@ class Importer:
                     self._note(call[2])
 
     def _note(self, key: bytes) -> None:
-        """Keep a random sample of the keys, to see in the end what became of them."""
+        """Keep a random sample of the keys, to check at the end whether they were evicted."""
         self._lasting += 1
         if len(self._sample) < _SAMPLE_KEYS:
             self._sample.append(key)

@@ -1,4 +1,4 @@
-"""The question before a command does what cannot be undone."""
+"""Asks for confirmation before a command does something irreversible."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from django.core.management.base import CommandError
 
 
 def add_yes_argument(parser: ArgumentParser) -> None:
-    """The flag that answers the question beforehand, also by the name that Django's own commands give it."""
+    """Add ``--yes``, which skips the confirmation, with the alias that Django's own commands use."""
     parser.add_argument(
         "--yes", "--no-input", "--noinput", dest="yes", action="store_true", help="Do not ask for confirmation."
     )
 
 
 def confirm(what: str, *, yes: bool) -> None:
-    """Go on only if the user agrees.
+    """Continue only if the user agrees.
 
     Arguments:
         what: a sentence that says what will happen.
@@ -27,7 +27,7 @@ def confirm(what: str, *, yes: bool) -> None:
     if yes:
         return
     has_terminal = sys.stdin is not None and sys.stdin.isatty()
-    if has_terminal:  # not on standard output: that may be read by a program
+    if has_terminal:  # not on standard output, which a program may be reading
         sys.stderr.write(f"{what}\nType 'yes' to continue: ")
         sys.stderr.flush()
     try:

@@ -1,4 +1,4 @@
-"""Write the files that people name in a command's flags."""
+"""Writes the files that a command's flags name."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ _STREAM_FOLDERS: Final = ("/dev/", "/proc/")
 
 @contextlib.contextmanager
 def writing(path: str | os.PathLike[str]) -> Iterator[IO[str]]:
-    """Open a file for text in UTF-8 that takes the place of its content once the block has ended without an error.
+    """Open a UTF-8 text file whose content is replaced only if the block ends without an error.
 
-    A pipe or a device is written to directly. Links are followed. An existing file keeps its owner, mode and other names.
+    A pipe or a device is written to directly. Links are followed. An existing file keeps its owner, mode and hard
+    links.
 
     Raises:
         OSError: it cannot be written.
@@ -53,7 +54,10 @@ def writing(path: str | os.PathLike[str]) -> Iterator[IO[str]]:
 
 
 def _put(temporary: str, target: str, status: os.stat_result | None) -> None:
-    """Move a finished file to its name. Copy it into the file that is there if a move would lose something of that."""
+    """Move a finished file into place.
+
+    Copy it over the existing file instead if a move would lose its owner or links.
+    """
     if status is None:
         umask = os.umask(0)
         os.umask(umask)

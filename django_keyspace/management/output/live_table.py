@@ -19,13 +19,13 @@ NOTHING: Final = "-"
 
 
 class Rates:
-    """Operations per second, from the counters of two looks."""
+    """Operations per second, from two readings of the counters."""
 
     def __init__(self) -> None:
         self._before: dict[str, tuple[float, int, Mapping[str, int]]] = {}
 
     def of(self, answer: Answer, now_s: float) -> tuple[str, str]:
-        """Reads and writes of a node per second since the last look."""
+        """Return a node's reads and writes per second since the last reading."""
         counts, process = answer.facts["requests"], answer.facts["process"]
         then_s, before_process, before = self._before.get(answer.name, (now_s, process, counts))
         self._before[answer.name] = (now_s, process, counts)
@@ -40,7 +40,7 @@ class LiveTable:
 
     Arguments:
         stream: a command's output.
-        title: what stands above it.
+        title: the heading above the table.
     """
 
     def __init__(self, stream: OutputWrapper, title: str, *, no_color: bool = False) -> None:
@@ -67,7 +67,7 @@ class LiveTable:
         """Redraw it.
 
         Arguments:
-            answers: what the nodes say.
+            answers: the nodes' replies.
             processes: by name: the process, or how it ended.
             now_s: the monotonic clock.
         """
@@ -105,7 +105,7 @@ class LiveTable:
         self._stream.flush()
 
     def _say(self, answers: Answers, processes: Mapping[str, str], rows: list[list[str]], now_s: float) -> None:
-        """A line if something has changed that is worth one, or if there was none for a while."""
+        """Print a line if something notable has changed, or if none was printed for a while."""
         state: list[tuple[Any, ...]] = [
             (answer.name, answer.facts.get("role"), answer.facts.get("term"), processes.get(answer.name))
             for answer in answers.answers
@@ -126,7 +126,7 @@ def _rich_live(stack: ExitStack, stream: OutputWrapper, no_color: bool) -> Any:
         live, console = importlib.import_module("rich.live"), importlib.import_module("rich.console")
     except ImportError:
         return None
-    # Django's wrapper ends each piece with a new line.
+    # Django's wrapper ends each piece with a newline.
     file = getattr(stream, "_out", stream)
     return stack.enter_context(
         live.Live(console=console.Console(file=file, no_color=no_color or None), auto_refresh=False)

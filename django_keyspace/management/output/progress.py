@@ -20,7 +20,7 @@ class Progress:
         verb: what is being done, such as ``Imported``.
         noun: what is counted, such as ``records``.
         total: how many there will be, or None if unknown.
-        done: how many there are already, for work that resumes where it stopped.
+        done: how many are already done, for work that resumes.
         quiet: write nothing.
     """
 

@@ -1,7 +1,7 @@
-"""Tables of text for terminals, logs and spreadsheets, and figures for display.
+"""Formats tables for terminals, logs and spreadsheets, and numbers for display.
 
-What a table shows may come from anybody who can write a key. So every cell is plain text: escape sequences, line breaks and
-marks that turn the direction of writing are shown, not obeyed.
+Anyone who can write a key controls what a table shows. So every cell is plain text: escape sequences, line breaks and
+bidirectional marks are shown, not interpreted.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def plain(text: str) -> str:
 
 
 def table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """Lines with columns; those that hold only figures are set to the right."""
+    """Return the lines of a table. Columns that hold only numbers are right-aligned."""
     rows = [[plain(cell) for cell in row] for row in rows]
     columns = list(zip(heads, *rows, strict=True))
     widths = [max(map(_width, column)) for column in columns]
@@ -41,7 +41,7 @@ def table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
 
 
 def csv_line(cells: Sequence[str]) -> str:
-    """A line for spreadsheets. A text that one would calculate gets an apostrophe in front."""
+    """Return a CSV line. Text that a spreadsheet would treat as a formula gets a leading apostrophe."""
     out = io.StringIO()
     safe = [plain(cell) for cell in cells]
     csv.writer(out, lineterminator="").writerow(

@@ -1,4 +1,4 @@
-"""Records as people and programs read them: type, size, time left, and the value as text.
+"""Formats records for people and programs: type, size, time left, and the value as text.
 
 Without a site's settings nothing is unpickled, because signatures cannot be verified.
 """
@@ -39,11 +39,11 @@ _LOADERS: Final[dict[int, Callable[[bytes], Any]]] = {
 
 @dataclass(frozen=True, slots=True)
 class DisplayedValue:
-    """A record, decoded as far as it may be.
+    """A record, decoded as far as is safe.
 
     Attributes:
         kind: its type: ``text``, ``integer``, ``pickle``...
-        size_bytes: of its payload as it is stored.
+        size_bytes: the stored size of its payload.
         expires_ms: milliseconds until it expires; None if it never does.
         is_evictable: whether a full store may drop it.
         value: the value, or :data:`NOT_READ`.
@@ -75,7 +75,7 @@ class DisplayedValue:
         return f"{self.kind}{members}, {size(self.size_bytes)}, {expires}{kept}"
 
     def text(self, characters_max: int | None = None) -> str:
-        """The value for a terminal, cut to so many characters if need be."""
+        """Return the value for a terminal, truncated to ``characters_max`` characters."""
         if self.value is NOT_READ:
             return f"({INVALIDATED})" if self.kind == INVALIDATED else f"({self.kind}: not decoded)"
         value = self.value
@@ -88,7 +88,7 @@ class DisplayedValue:
         return plain(text)
 
     def as_json(self) -> dict[str, Any]:
-        """For ``--json``."""
+        """Return the value for ``--json``."""
         facts: dict[str, Any] = {
             "type": self.kind,
             "size_bytes": self.size_bytes,
@@ -117,7 +117,7 @@ def show(record: bytes, now_ms: int, decode: Callable[[bytes], Any] | None = Non
     Arguments:
         record: its bytes.
         now_ms: the time by which it expires.
-        decode: a site's codec; None: what needs no trust is decoded.
+        decode: a site's codec; None decodes only what needs no signature.
     """
     tag, flags, _, _, deadline_ms, _ = unpack_header(record)
     expires_ms = max(deadline_ms - now_ms, 0) if deadline_ms else None

@@ -129,15 +129,15 @@ def _pieces(connection: BlockingConnection, copy: int) -> Iterator[bytes]:
 
 
 def source_of(target: Target, member: str | None = None, *, may_be_stale: bool = False) -> Source:
-    """Return the store or node to copy for a backup. Of a cluster, it is a member that has caught up.
+    """Return the store or node to copy for a backup. For a cluster, this is a member that has caught up.
 
     Arguments:
         target: the folder or the nodes.
         member: name of the node to read from; None: a follower, or the leader if there is no other.
-        may_be_stale: take what that node has, also if no node leads: writes that others had acknowledged may be missing.
+        may_be_stale: accept that node's data even if there is no leader. Acknowledged writes may then be missing.
     Raises:
         ConfigurationError: there is no such node.
-        KeyspaceError: no node can be read, or no node leads.
+        KeyspaceError: no node can be read, or there is no leader.
     """
     if target.store is not None:
         if member:
@@ -151,7 +151,7 @@ def source_of(target: Target, member: str | None = None, *, may_be_stale: bool =
     if chosen.facts["role"] == ALONE:
         return NodeSource("node", chosen.name, chosen.endpoint, nodes.security)
     if not may_be_stale:
-        # All that was acknowledged up to now is in the log up to this index.
+        # Every write acknowledged so far is in the log up to this index.
         try:
             index = target.engine.execute("at", "safe", 0, None, ("exists", 0, b"backup"))[1]
         except NoLeader as error:
@@ -206,12 +206,12 @@ def make_backup(
 
     Arguments:
         source: what to copy.
-        path: the file; an earlier backup of that name is replaced once this one is whole.
+        path: the file; an earlier backup of that name is replaced once this one is complete.
         begun: called before each attempt with the estimated size; returns a callback for the size of each chunk.
         site: the part of the description that the settings supply: database and aliases.
     Raises:
         ConfigurationError: nothing can be written there.
-        KeyspaceError: there is no backup; an earlier one is still there.
+        KeyspaceError: the backup failed; an earlier one is kept.
     """
     require_target(path)
     for attempt in range(1, ATTEMPTS_MAX + 1):

@@ -1,8 +1,8 @@
-"""A backup is one file: that of a node's snapshot, with a description in front of the store's bytes.
+"""A backup is one file in the format of a node's snapshot, with a description before the store's bytes.
 
-The chunks, their chained digests and the end are those of ``node/state/snapshot_files.py``, so a file that was cut off or
-changed is never taken for a whole one. The head names no node, no address and no cluster. A snapshot out of a node's folder can
-be read like a backup; it has no description.
+The chunks, their chained digests and the end marker are those of ``node/state/snapshot_files.py``, so a truncated or
+modified file is always detected. The header names no node, address or cluster. A snapshot from a node's folder can be
+read like a backup, but has no description.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from django_keyspace.store.files.file_ownership import give_to_owner
 
 FORMAT: Final = 1
 SUFFIX: Final = ".keyspace"
-"""Ends the names of the files that ``--all`` writes and reads."""
+"""The suffix of the files that ``--all`` writes and reads."""
 _DESCRIPTION_BEGINS: Final = b"{"
 """No LMDB file begins with this byte."""
 
@@ -35,15 +35,15 @@ class Description:
 
     Attributes:
         format: version of this description.
-        release: of the package that made it.
+        release: the version of the package that made it.
         source: ``folder``, ``node`` or ``cluster``.
         made_at: when it was begun, as ISO 8601 in UTC.
-        revision: number of the last write that it has; of a cluster, the index of the log.
+        revision: number of the last write that it includes; for a cluster, the log index.
         log_ms: the store's clock then, in milliseconds since the epoch.
         records: records in the numbered databases.
-        records_by_database: the same by database.
+        records_by_database: those records by database.
         model_records_by_database: records of key-value models, by database.
-        expiries: deadlines that hang on names of keys.
+        expiries: the expiries that are set on keys themselves.
         used_bytes: bytes of the store's pages that held data.
         database: the database that the alias or URL named, if any. The backup holds all databases.
         aliases: the site's aliases that used the store, each with its database.
@@ -75,7 +75,7 @@ class Description:
         return sum(self.model_records_by_database)
 
     def to_bytes(self) -> bytes:
-        """Return the description as it stands in the file."""
+        """Return the description as it is stored in the file."""
         return json.dumps(asdict(self)).encode()
 
     @classmethod
@@ -83,8 +83,8 @@ class Description:
         """Parse a description.
 
         Raises:
-            ForeignStore: it is of a newer release.
-            DamagedSnapshot: it makes no sense.
+            ForeignStore: it is from a newer release.
+            DamagedSnapshot: it is malformed.
         """
         try:
             found: Any = json.loads(data)
@@ -119,18 +119,18 @@ class _ReadingDisk(HostDisk):
 
 
 class BackupWriter:
-    """Writes one backup. Until :meth:`finish` the name has what it had before.
+    """Writes one backup. An existing file is not replaced until :meth:`finish`.
 
     Arguments:
         path: the file.
-        description: what it is of.
+        description: the description of its content.
     Raises:
-        ConfigurationError: there is a file of that name that is no backup, or no such folder.
-        NoSpace, DiskFailed: here and in all methods; call :meth:`abort` then.
+        ConfigurationError: a file of that name exists and is not a backup, or the folder does not exist.
+        NoSpace, DiskFailed: from the constructor or any method; then call :meth:`abort`.
     """
 
     def __init__(self, path: str, description: Description) -> None:
-        folder, self._name = os.path.split(os.path.realpath(path))  # a link stays, and its file is replaced
+        folder, self._name = os.path.split(os.path.realpath(path))  # keep a symbolic link, and replace its target
         self._disk = HostDisk(folder)
         head = Snapshot(description.revision, 0, Membership(), description.log_ms)
         self._writer = SnapshotWriter(self._disk, self._name, head)
@@ -141,7 +141,7 @@ class BackupWriter:
         self._writer.write(data)
 
     def finish(self) -> int:
-        """Make it durable, read it back, and give it its name. Returns the size of the file in bytes."""
+        """Sync the backup, read it back, and rename it into place. Returns the size of the file in bytes."""
         temporary = self._writer.finish()
         give_to_owner(self._disk.path(temporary))
         self._disk.rename(temporary, self._name)
@@ -149,15 +149,15 @@ class BackupWriter:
         return os.path.getsize(self._disk.path(self._name))
 
     def abort(self) -> None:
-        """Give it up, and leave nothing behind."""
+        """Abandon the backup, and remove its temporary file."""
         self._writer.abort()
 
 
 def require_target(path: str) -> None:
-    """Refuse a name at which a backup must not be written.
+    """Refuse a path to which a backup must not be written.
 
     Raises:
-        ConfigurationError: it is a folder, lies in none, or is a file that is no backup.
+        ConfigurationError: the path is a folder, its parent does not exist, or it is a file that is not a backup.
     """
     folder = os.path.dirname(os.path.realpath(path))
     if not os.path.isdir(folder):
@@ -181,11 +181,11 @@ def require_target(path: str) -> None:
 
 @contextmanager
 def open_backup(path: str) -> Iterator[tuple[Description | None, Iterator[bytes]]]:
-    """Read a backup: its description, None for a node's snapshot, and the pieces of the store.
+    """Return a backup's description (None for a node's snapshot), and the chunks of the store.
 
     Raises:
         ConfigurationError: there is no such file.
-        DamagedSnapshot: here or while it is read: it is no backup, not a whole one, or it was changed.
+        DamagedSnapshot: now or while reading: the file is not a backup, is truncated, or was modified.
     """
     if not os.path.isfile(path):
         raise ConfigurationError(f"There is no file {path}.")

@@ -18,7 +18,7 @@ Words = Sequence[bytes]
 _PORTION_WORDS: Final = 2000
 _TEMPORARY_PREFIX: Final = b"\xffpartial:"
 _TEMPORARY_MS: Final = 600_000
-"""The rest of an interrupted copy expires this long after its last portion."""
+"""The remains of an interrupted copy expire this long after its last portion."""
 _ATTEMPTS: Final = 3
 
 
@@ -62,7 +62,7 @@ class CollectionWriter:
         self.existing = self.evicted = 0
 
     def put(self, key: bytes, type_name: str, words: Iterable[bytes], flags: int, deadline_ms: int | None) -> None:
-        """Replace a key with the collection that ``words`` make up, as the arguments of its command for adding."""
+        """Replace a key with a collection. ``words`` are the arguments of the command that adds its members."""
         database, parts = self._target.number, _split(words, 2 if type_name in ("hash", "zset") else 1)
         first, second = next(parts, None), next(parts, None)
         if first is None:

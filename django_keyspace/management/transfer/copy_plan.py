@@ -84,7 +84,7 @@ def choose_databases(
 
 
 def require_database(name: str, number: int, databases: int) -> None:
-    """Raise :class:`ConfigurationError` unless a store with so many databases has this one."""
+    """Raise :class:`ConfigurationError` unless a store with ``databases`` databases has this one."""
     if not 0 <= number < databases:
         raise ConfigurationError(f"{name} has no database {number}. Its databases are 0 to {databases - 1}.")
 

@@ -85,11 +85,11 @@ def _listed(first: bytes, stream: BinaryIO) -> Iterator[Entry]:
 
 
 class InvalidEntry(Exception):
-    """An object cannot be stored. Those before it are.
+    """An object cannot be stored. The objects before it were stored.
 
     Arguments:
-        entry: where it stands.
-        error: why.
+        entry: the object's entry in the file.
+        error: the reason.
     """
 
     def __init__(self, entry: Entry, error: KeyspaceError) -> None:
@@ -102,12 +102,12 @@ class Loader:
 
     Arguments:
         using: an alias; None for each model's own.
-        keep_existing: leave objects alone that are there already.
+        keep_existing: skip objects that already exist.
         ignore_unknown: leave out every field that a model does not have.
 
     Attributes:
-        tally: how many objects became what.
-        unknown: how many objects had a field that their model does not have, by the names of both.
+        tally: the number of objects with each outcome.
+        unknown: how many objects had a field that their model does not have, by model and field name.
         done: number of the last entry that is stored.
     """
 
@@ -120,10 +120,10 @@ class Loader:
         self.done = 0
 
     def add(self, entry: Entry) -> bool:
-        """Take an object. Returns True if a block was stored thereby.
+        """Queue an object. Returns True if that caused a block to be stored.
 
         Raises:
-            InvalidEntry: it cannot be stored, or one before it.
+            InvalidEntry: this object or an earlier one cannot be stored.
         """
         try:
             item = read_object(entry.content, using=self._using, ignore_unknown=self._ignore_unknown)
@@ -142,7 +142,7 @@ class Loader:
         return stored
 
     def flush(self) -> bool:
-        """Store what waits. Returns False if nothing did.
+        """Store the queued objects. Returns False if there were none.
 
         Raises:
             InvalidEntry: one of the objects cannot be stored.
@@ -170,7 +170,7 @@ class Loader:
         try:
             return storage._run(steps)
         except KeyspaceError:
-            return None  # one by one shows which object it is
+            return None  # storing them one by one will show which object fails
 
     def _store_one(self, entry: Entry, item: Dumped) -> None:
         if item.has_expired:

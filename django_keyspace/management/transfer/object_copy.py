@@ -182,7 +182,7 @@ class ModelCopy:
         return schema
 
     def _compare_fields(self, replaces: bool) -> None:
-        """Keep the target's field record, by which ``keyspace_reindex`` converts objects, true for what is copied."""
+        """Keep the target's field record valid for the copied objects: ``keyspace_reindex`` relies on it."""
         key = SCHEMA + self.prefix + _FIELDS
         theirs, ours = self.source.get(key), self.target.get(key)
         if ours is None or (theirs and payload_of(theirs) == payload_of(ours)):
@@ -263,7 +263,7 @@ def _plan_merge(pending: dict[bytes, _Object], present: dict[bytes, _Object]) ->
     free = set(pending)
 
     def take(keys: list[bytes], edges: dict[bytes, list[bytes]]) -> list[bytes]:
-        """Remove from ``free`` these keys and all that they lead to, and return them."""
+        """Remove from ``free`` these keys and all keys reachable from them, and return them."""
         taken = []
         while keys:
             if (key := keys.pop()) in free:

@@ -24,7 +24,7 @@ from django_keyspace.store.retention.expiry_by_name import entries
 
 FORMAT: Final = 1
 TOKEN_COUNTER_FLAGS: Final = int(Flag.EVICTABLE | Flag.LEASE)
-"""With these flags the counter is never evicted, and yet a pure cache stays one that may start empty."""
+"""With these flags the counter is never evicted, and a pure cache can still start empty after a crash."""
 
 
 @dataclass(slots=True)
@@ -33,7 +33,7 @@ class Mark:
 
     Attributes:
         part: how many of the plan's parts are done.
-        key: the last key that was copied of the next one.
+        key: the last copied key of the next part.
         records: how many records were copied.
     """
 
@@ -58,7 +58,7 @@ class MarkFile:
         """The mark of a copy that was interrupted; None if there is none.
 
         Raises:
-            CommandError: the file is something else.
+            CommandError: the file is not a resume file.
             ConfigurationError: it is the mark of another copy.
         """
         found = self._file.read()
@@ -88,13 +88,13 @@ class MarkFile:
 
 @dataclass
 class RecordCopy:
-    """Carries out a plan. ``keyspace_restore`` uses it too, with the unpacked backup as the source.
+    """Executes a plan. ``keyspace_restore`` uses it too, with the unpacked backup as the source.
 
     Attributes:
         advance: called with the number of records written.
         marks: saves the progress after each page.
         copies_locks: False for a backup, whose locks have no holders any more.
-        skip_ids: how many automatic ids the source may have handed out that it does not know of.
+        skip_ids: how many automatic ids to skip, because they may have been handed out after the source's state.
         warnings: problems that the operator has to resolve; filled by :meth:`run`.
     """
 

@@ -17,7 +17,7 @@ BATCH_BYTES_MAX: Final = 1024 * 1024
 _OVERLAID: Final = int(Flag.OVERLAID)
 
 Execute = Callable[..., Any]
-"""Carries out an operation: ``execute(name, *arguments)``."""
+"""Runs an operation: ``execute(name, *arguments)``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ def write_all(write: Execute, calls: Iterable[Call]) -> list[Any]:
     """Send writes in batches of bounded size, and return their results.
 
     Raises:
-        KeyspaceError: the first one that was refused; those before it are done.
+        KeyspaceError: the error of the first refused write; the earlier ones were applied.
     """
     results = []
     portion: list[Call] = []

@@ -39,7 +39,7 @@ _TERM: Final = 1
 _BOOT_OF_BACKUP: Final = "restored"
 """Differs from every boot id, so that the store does not compare this host's uptime with that of the backup's host."""
 SKIP_IDS_DEFAULT: Final = 1_000_000
-"""A backup does not know the ids that were handed out after it, so each model's sequence skips so many."""
+"""A backup does not know the ids that were handed out after it, so each model's sequence skips this many."""
 
 Advance = Callable[[int], None]
 
@@ -64,7 +64,7 @@ def restore_folder(path: str, data: str, advance: Advance, skip_ids: int = 0) ->
         data: the folder; it must not exist, or be empty.
         advance: called with the size of each chunk.
     Returns:
-        The figures of the new store.
+        The statistics of the new store.
     Raises:
         KeyspaceError: the folder is not empty, the backup is damaged, or the disk is full. No store was made.
     """
@@ -100,7 +100,7 @@ def restore_folder(path: str, data: str, advance: Advance, skip_ids: int = 0) ->
 
 
 def _prepare_for_use(folder: Folder, skip_ids: int) -> dict[str, Any]:
-    """Skip the ids and invalidate the tags that were used after the backup. Returns the store's figures."""
+    """Skip the ids and invalidate the tags that were used after the backup. Returns the store's statistics."""
     store = open_folder(folder.path)
     try:
         engine = EmbeddedEngine(store)
@@ -148,7 +148,7 @@ def _write_file(disk: HostDisk, name: str, pieces: Iterable[bytes], advance: Adv
 
 
 def require_empty(data: str) -> None:
-    """Refuse a folder that has something in it, unless that is what an interrupted restore has left.
+    """Refuse a folder that is not empty, unless it holds only the leftovers of an interrupted restore.
 
     Raises:
         ConfigurationError: it is not empty, or a file.
@@ -198,7 +198,7 @@ def restore_member(path: str, data: str, node: str, address: str, advance: Advan
     members = make_membership([identity.member_id], info={identity.member_id: member_info(node, address)})
     identity = identity.in_cluster(new_cluster_id(), members).begun()
     try:
-        # By way of a store, whose raised revision becomes the first index of the log.
+        # Unpack into a store first, whose raised revision becomes the first index of the log.
         with unpacked(path, advance, skip_ids, disk.root) as store, FolderSource(store).copy() as (facts, pieces):
             head = Snapshot(facts["revision"], _TERM, members, facts["log_ms"], identity.cluster)
             SnapshotStore(disk).build(head, pieces)

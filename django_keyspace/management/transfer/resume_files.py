@@ -1,4 +1,4 @@
-"""Files in which long commands note how far they came."""
+"""Files in which long commands save their progress."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ class NoteFile:
         return self.path is not None
 
     def read(self) -> dict[str, Any] | None:
-        """Return what was noted; None if there is no such file.
+        """Return the saved data; None if there is no such file.
 
         Raises:
-            CommandError: the file is something else.
+            CommandError: the file was not written by this command.
         """
         if self.path is None or not self.path.exists():
             return None
@@ -49,7 +49,7 @@ class NoteFile:
         )
 
     def write(self, noted: dict[str, Any]) -> None:
-        """Replace what was noted.
+        """Replace the saved data.
 
         Raises:
             CommandError: the file cannot be written.
