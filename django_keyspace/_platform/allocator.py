@@ -13,14 +13,14 @@ from typing import Final
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 BLOCK_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Larger blocks still go back at once."""
+"""Larger blocks are still returned to the kernel as soon as they are freed."""
 KEPT_BYTES: Final = 2 * BLOCK_BYTES_MAX
-"""So much may stay free at the end of a heap."""
+"""The free memory that glibc may keep at the end of a heap."""
 _SETTINGS: Final = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES")
 
 
 def keep_freed_memory() -> None:
-    """Tell glibc so. Other allocators are left alone, and so is one that the operator has set up."""
+    """Make glibc keep freed memory. Does nothing with another allocator, or if the operator has tuned malloc."""
     if platform.libc_ver()[0] != "glibc" or any(name in os.environ for name in _SETTINGS):
         return
     try:
@@ -28,6 +28,6 @@ def keep_freed_memory() -> None:
 
         set_option = ctypes.CDLL(None).mallopt
     except (ImportError, OSError, AttributeError):
-        return  # a Python that was built without it
+        return  # Python was built without ctypes, or libc has no mallopt
     set_option(_M_MMAP_THRESHOLD, BLOCK_BYTES_MAX)
     set_option(_M_TRIM_THRESHOLD, KEPT_BYTES)

@@ -101,7 +101,7 @@ else:
             except BlockingIOError:
                 return
             except OSError:
-                pass  # as good as closed
+                pass  # treat it as closed
             loop.remove_reader(0)
             callback()
 
