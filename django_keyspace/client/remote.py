@@ -33,7 +33,7 @@ from django_keyspace.protocol.frames import OK, NodeHello
 from django_keyspace.protocol.security import NO_SECURITY, Security, make_security
 
 TIMEOUT_MS_MOST = 24 * 3600 * 1000
-_Ways = tuple[Cluster, BlockingCluster, LoopCluster]
+_ClusterClients = tuple[Cluster, BlockingCluster, LoopCluster]
 
 
 class RemoteEngine(Steppable):
@@ -68,7 +68,7 @@ class RemoteEngine(Steppable):
         self._security = security
         self._sessions = Sessions()
         self._cluster: Cluster | None = None
-        self._ways: dict[str, _Ways] = {}
+        self._cluster_clients: dict[str, _ClusterClients] = {}
         self._hello: NodeHello | None = None
         self._blocking: BlockingSingleNode | BlockingCluster
         self._loops: LoopSingleNode | LoopCluster
@@ -89,10 +89,12 @@ class RemoteEngine(Steppable):
     def _become_cluster(self) -> None:
         """Switch to cluster mode, because there are several addresses or the only node is a cluster member."""
         # Concurrent or reentrant calls all get the same objects.
-        ways = self._ways.get("cluster") or self._ways.setdefault("cluster", self._make_ways())
-        self._cluster, self._blocking, self._loops = ways
+        clients = self._cluster_clients.get("cluster") or self._cluster_clients.setdefault(
+            "cluster", self._make_cluster_clients()
+        )
+        self._cluster, self._blocking, self._loops = clients
 
-    def _make_ways(self) -> _Ways:
+    def _make_cluster_clients(self) -> _ClusterClients:
         """Return the topology of a cluster with its sync and async clients."""
         cluster = Cluster(self.endpoints)
         security, sessions, timeout_ms = self._security, self._sessions, self.timeout_ms

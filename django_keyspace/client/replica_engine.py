@@ -60,9 +60,9 @@ class LocalReplicaEngine:
         """Async version of :meth:`execute`. Long reads run in a thread."""
         if name == "at" or self._is_read(name, arguments):
             if takes_long(name, arguments) and self.replica.copy is not None:
-                answer = await asyncio.to_thread(self._answer_here, name, arguments)
+                answer = await asyncio.to_thread(self._answer_locally, name, arguments)
             else:
-                answer = self._answer_here(name, arguments)
+                answer = self._answer_locally(name, arguments)
             if answer is not _ELSEWHERE:
                 return answer
         return await self.engine.aexecute(name, *arguments)
@@ -79,7 +79,7 @@ class LocalReplicaEngine:
                 return False  # let the node report what is wrong with the call
         return name in READABLE_HERE
 
-    def _answer_here(self, name: str, arguments: Sequence[Any]) -> Any:
+    def _answer_locally(self, name: str, arguments: Sequence[Any]) -> Any:
         if name != "at":
             return self._read_here(name, *arguments)
         answer = self.answer(*arguments)
@@ -92,7 +92,7 @@ class LocalReplicaEngine:
         """
         replica = self.replica
         copy = replica.copy
-        if call[0] not in READABLE_HERE or not _may_be_here(level, self.engine, replica):
+        if call[0] not in READABLE_HERE or not _may_read_locally(level, self.engine, replica):
             return None
         if copy is None:
             replica.missed()
@@ -145,7 +145,7 @@ def _leave(name: str, *arguments: Any) -> Any:
     return _ELSEWHERE
 
 
-def _may_be_here(level: str, engine: RemoteEngine, replica: Replica) -> bool:
+def _may_read_locally(level: str, engine: RemoteEngine, replica: Replica) -> bool:
     """Return True if a local copy may answer reads of this level."""
     if level in LOCAL_LEVELS:
         return True
@@ -199,7 +199,7 @@ def _leveled_reader(
     def read(name: str, *arguments: Any) -> Any:
         copy = replica.copy
         if copy is None or name not in READABLE_HERE or not (copy.alone or level in LOCAL_LEVELS):
-            if copy is None and _may_be_here(level, engine.engine, replica):
+            if copy is None and _may_read_locally(level, engine.engine, replica):
                 replica.missed()
             return elsewhere(name, *arguments)
         current = current_session()

@@ -56,7 +56,7 @@ class BlockingSingleNode(BlockingPool):
                 except (KeyspaceError, OSError) as error:
                     failure = self._give_up(connection, error)
                 except BaseException:
-                    self._put_away(connection)
+                    self._return_or_close(connection)
                     raise
                 else:
                     if connection.usable:

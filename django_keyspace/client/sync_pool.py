@@ -103,13 +103,13 @@ class BlockingPool:
 
     def _give_up(self, connection: BlockingConnection, error: BaseException) -> Failure:
         """Dispose of a connection whose call failed, and return the failure."""
-        self._put_away(connection)
+        self._return_or_close(connection)
         reraise_interrupt(error)
         if connection.is_silent:
             self.close()  # if the network has dropped one connection, it has dropped the others too
         return connection.failure(error)
 
-    def _put_away(self, connection: BlockingConnection) -> None:
+    def _return_or_close(self, connection: BlockingConnection) -> None:
         """Return the connection of a failed call to the pool if nothing was sent on it; otherwise close it."""
         if connection.usable and not connection.is_hurried:
             self._idle.append(connection)
@@ -146,7 +146,7 @@ class BlockingPool:
         except (KeyspaceError, OSError) as error:
             return self._give_up(connection, error)
         except BaseException:
-            self._put_away(connection)
+            self._return_or_close(connection)
             raise
         self._put_back(connection)
         return answer

@@ -27,10 +27,10 @@ UNKNOWN_AGE_MS: Final = 2**53
 GROUPS_MAX: Final = 2
 """The number of groups submitted to the store at a time: one being written, and the next one."""
 
-HERE_CALLS_MAX: Final = 128
+INLINE_CALLS_MAX: Final = 128
 """The most quick writes in a group that is written on the loop's thread, which requires that commits do not sync."""
-HERE_BYTES_MAX: Final = 64 * 1024
-HERE_MS_MAX: Final = 5
+INLINE_BYTES_MAX: Final = 64 * 1024
+INLINE_MS_MAX: Final = 5
 """After a group on the loop's thread takes longer than this, groups go to the store's thread for a back-off period."""
 AWAY_S_MIN: Final = 0.05
 AWAY_S_MAX: Final = 1.0
@@ -139,7 +139,7 @@ class ReplicatedLog(Protocol):
         """Register a callback that gets the number of calls in each commit, after their results have been delivered."""
 
     def hold(self, granted: Granted) -> Hold:
-        """Block all other writes until :meth:`let_go`, so that a script that keeps losing conflicts can finish.
+        """Block all other writes until :meth:`release_hold`, so that a script that keeps losing conflicts can finish.
 
         Arguments:
             granted: called when no write is in flight, or with the error that prevents the hold.
@@ -148,7 +148,7 @@ class ReplicatedLog(Protocol):
     def propose_held(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:
         """Like :meth:`propose`, for the owner of the hold. These writes go before all queued ones."""
 
-    def let_go(self, turn: Hold) -> None:
+    def release_hold(self, turn: Hold) -> None:
         """Release a hold, so that other writes can continue."""
 
 
@@ -177,7 +177,7 @@ class LocalLog:
         loop: the event loop whose thread calls this object.
         calls_max: the maximum number of pending writes; more are refused.
         bytes_max: their maximum total size.
-        may_write_here: whether commits skip the sync, and may run on the loop's thread.
+        may_write_inline: whether commits skip the sync, and may run on the loop's thread.
         on_group: called after each group with its number of writes and its duration in seconds.
     """
 
@@ -188,7 +188,7 @@ class LocalLog:
         *,
         calls_max: int = CALLS_MAX,
         bytes_max: int = BYTES_MAX,
-        may_write_here: bool = False,
+        may_write_inline: bool = False,
         on_group: Callable[[int, float], None] | None = None,
     ) -> None:
         self._store = store
@@ -200,7 +200,7 @@ class LocalLog:
         self._callbacks: list[Callable[[int], None]] = []
         self._note_group = on_group or (lambda calls, seconds: None)
         self._barrier = ScriptBarrier(lambda: not self._groups, self._flush)
-        self._write_here_from_s = 0.0 if may_write_here else float("inf")
+        self._write_inline_from_s = 0.0 if may_write_inline else float("inf")
         self._away_s = AWAY_S_MIN
         self._last_writer = 0
 
@@ -231,7 +231,7 @@ class LocalLog:
             return None
         if self._queue.calls or self._barrier.is_held:
             return None
-        return self._write_here((call,), size_bytes, monotonic())
+        return self._write_inline((call,), size_bytes, monotonic())
 
     def on_commit(self, callback: Callable[[int], None]) -> None:
         """See :meth:`ReplicatedLog.on_commit`."""
@@ -247,9 +247,9 @@ class LocalLog:
         self._queue.account(proposal)
         self._submit([proposal], calls, monotonic())
 
-    def let_go(self, turn: Hold) -> None:
-        """See :meth:`ReplicatedLog.let_go`."""
-        self._barrier.let_go(turn)
+    def release_hold(self, turn: Hold) -> None:
+        """See :meth:`ReplicatedLog.release_hold`."""
+        self._barrier.release_hold(turn)
 
     def _flush(self) -> None:
         """Write the queued proposals here, or submit up to :data:`GROUPS_MAX` groups to the store's thread."""
@@ -259,7 +259,7 @@ class LocalLog:
             began_s = monotonic()
             group = queue.take()
             calls = calls_of(group)
-            results = self._write_here(calls, bytes_of(group), began_s) if not self._groups else None
+            results = self._write_inline(calls, bytes_of(group), began_s) if not self._groups else None
             if results is None:
                 self._submit(group, calls, began_s)
             else:
@@ -275,9 +275,9 @@ class LocalLog:
             self._note_group(len(calls), monotonic() - began_s)
             self._deliver(group, [error] * len(calls))
 
-    def _write_here(self, calls: Sequence[Call], size_bytes: int, began_s: float) -> list[Any] | None:
+    def _write_inline(self, calls: Sequence[Call], size_bytes: int, began_s: float) -> list[Any] | None:
         """Write a group on this thread and return the results. Returns None if the store's thread should write it."""
-        if size_bytes > HERE_BYTES_MAX or began_s < self._write_here_from_s or len(calls) > HERE_CALLS_MAX:
+        if size_bytes > INLINE_BYTES_MAX or began_s < self._write_inline_from_s or len(calls) > INLINE_CALLS_MAX:
             return None
         for call in calls:
             inner = call[5] if call[0] == "once" else call
@@ -290,8 +290,8 @@ class LocalLog:
         except KeyspaceError as error:
             results = [error] * len(calls)
         took_s = monotonic() - began_s
-        if took_s > HERE_MS_MAX / 1000:
-            self._write_here_from_s = began_s + took_s + self._away_s
+        if took_s > INLINE_MS_MAX / 1000:
+            self._write_inline_from_s = began_s + took_s + self._away_s
             self._away_s = min(2 * self._away_s, AWAY_S_MAX)
         else:
             self._away_s = AWAY_S_MIN

@@ -65,7 +65,7 @@ class DataFolder:
         try:
             if not _lock(self._lock_file.fileno()):
                 raise ConfigurationError(self._held_sentence())
-            self._say({"pid": os.getpid(), "node": node_id, "address": None})
+            self._write_facts({"pid": os.getpid(), "node": node_id, "address": None})
             self.identity = self._check_identity()
         except BaseException:
             self._lock_file.close()
@@ -99,14 +99,14 @@ class DataFolder:
 
     def announce(self, address: str) -> None:
         """Write the address on which the node listens into the lock file."""
-        self._say({"pid": os.getpid(), "node": self.node_id, "address": address})
+        self._write_facts({"pid": os.getpid(), "node": self.node_id, "address": address})
 
     def release(self) -> None:
         """Release the folder's lock."""
-        self._say({})
+        self._write_facts({})
         self._lock_file.close()
 
-    def _say(self, facts: dict[str, Any]) -> None:
+    def _write_facts(self, facts: dict[str, Any]) -> None:
         text = json.dumps(facts).encode() + b"\n"
         try:
             self._lock_file.truncate(0)

@@ -102,7 +102,7 @@ class StandaloneNode(Node):
         self._store, self._metrics, self._scheduler = store, Metrics(), LoopScheduler(loop)
         store.keeps_history, store.may_lose_descriptors = True, False
         self._log = LocalLog(
-            store, loop, may_write_here=config.durability != "commit", on_group=self._metrics.group_written
+            store, loop, may_write_inline=config.durability != "commit", on_group=self._metrics.group_written
         )
         self._publisher = standalone_publisher(config, folder.path, folder.store_path, store, self._scheduler)
         self.conversion = Conversion(config, folder, store, self._log, self._scheduler, self.stopping.set)

@@ -40,13 +40,13 @@ class ScriptBarrier:
         return bool(self._turns)
 
     def hold(self, granted: Granted) -> Hold:
-        """Request exclusive access. Pass the result to :meth:`let_go`, whether or not it has been granted."""
+        """Request exclusive access. Pass the result to :meth:`release_hold`, whether or not it has been granted."""
         turn = Hold(granted)
         self._turns.append(turn)
         self.advance()
         return turn
 
-    def let_go(self, turn: Hold) -> None:
+    def release_hold(self, turn: Hold) -> None:
         """Release a hold, or cancel the request. Does nothing if it has already ended."""
         if turn in self._turns:
             self._turns.remove(turn)

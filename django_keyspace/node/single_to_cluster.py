@@ -98,7 +98,7 @@ class Conversion:
                 self._folder.become(result)
             except Exception as error:
                 turn, self._turn = self._turn, None
-                self._log.let_go(turn)
+                self._log.release_hold(turn)
                 done(error if isinstance(error, KeyspaceError) else ChangeRefused(f"It failed: {error!r:.200}"))
                 return
             logger.info("Node %s is the first member of cluster %s", result.member_id, result.cluster)
@@ -147,7 +147,7 @@ class Conversion:
         for connection in list(server.connections):
             connection.abort()
         await asyncio.sleep(0)
-        self._log.let_go(self._turn)
+        self._log.release_hold(self._turn)
         await stopping
 
 

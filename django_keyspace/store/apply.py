@@ -60,7 +60,7 @@ from django_keyspace.store.record import (
 from django_keyspace.store.replies import apply_block, dropped_reply
 from django_keyspace.store.retention import expiry, expiry_by_name
 from django_keyspace.store.retention.expiry import BUCKET_SHIFT
-from django_keyspace.store.retention.page_density import close_ranks
+from django_keyspace.store.retention.page_density import repack_pages
 
 if TYPE_CHECKING:
     from django_keyspace.store.write_transaction import WriteContext
@@ -448,7 +448,7 @@ def evict(context: WriteContext, addresses: Sequence[tuple[int, bytes]]) -> int:
         cursor.close()
         expiry.forget_many(context, database, entries)
         scores += map(usage.scorer(database), keys)
-        close_ranks(context, database, small)
+        repack_pages(context, database, small)
     context.changed = context.changed or bool(scores)
     if usage.scores is None:
         usage.begin(context.store.used_bytes(txn), context.log_time_ms)

@@ -61,7 +61,7 @@ class ReadOnlyStore(Store):
         active[ident] = name
         if self.gate.is_shut or handle.pid != process_id():
             active.pop(ident, None)
-            return self._visit_slowly(min_index, now_ms, name, arguments)
+            return self._read_at_slowly(min_index, now_ms, name, arguments)
         try:
             txn = handle.begin()
             try:
@@ -79,7 +79,7 @@ class ReadOnlyStore(Store):
                 txn.abort()
         except lmdb.Error:
             active.pop(ident, None)
-            return self._visit_slowly(min_index, now_ms, name, arguments)
+            return self._read_at_slowly(min_index, now_ms, name, arguments)
         finally:
             active.pop(ident, None)
 
@@ -111,7 +111,7 @@ class ReadOnlyStore(Store):
             return log_ms  # in a cluster, the leader sets the time
         return self._log_now(txn)  # the wall clock was set back, so advance as the node itself does
 
-    def _visit_slowly(self, min_index: int, now_ms: int, name: str, arguments: Sequence[Any]) -> tuple[Any, int]:
+    def _read_at_slowly(self, min_index: int, now_ms: int, name: str, arguments: Sequence[Any]) -> tuple[Any, int]:
         """Read when the store is not open yet, the gate was shut, or the first attempt failed."""
 
         def do(txn: Any, environment: Environment) -> tuple[Any, int]:

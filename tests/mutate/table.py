@@ -276,7 +276,7 @@ TABLE = [
     Mutation(
         "vote-after-start",
         21,
-        "state.State.is_new_here",
+        "state.State.started_recently",
         always(False),
         READS,
         "a_node_that_has_just_started_grants_no_vote",

@@ -158,7 +158,7 @@ SET: tuple[Any, ...] = ("set", 0, b"k")
 
 async def test_small_groups_are_written_inline_when_no_sync_is_needed() -> None:
     store, results, committed = QuickStore(), [], []
-    log = LocalLog(store, asyncio.get_running_loop(), may_write_here=True)
+    log = LocalLog(store, asyncio.get_running_loop(), may_write_inline=True)
     log.on_commit(committed.append)
     log.propose([SET], 10, results.append)
     log.propose([SET, SET], 10, results.append)
@@ -175,14 +175,14 @@ async def test_small_groups_are_written_inline_when_no_sync_is_needed() -> None:
 
 @pytest.fixture
 def no_group_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_keyspace.node.commit_log.HERE_MS_MAX", 3_600_000)
+    monkeypatch.setattr("django_keyspace.node.commit_log.INLINE_MS_MAX", 3_600_000)
 
 
 @pytest.mark.usefixtures("no_group_is_slow")
 async def test_single_client_writes_without_waiting_for_the_next_iteration() -> None:
     store, groups = QuickStore(), []
     log = LocalLog(
-        store, asyncio.get_running_loop(), may_write_here=True, on_group=lambda *group: groups.append(group[0])
+        store, asyncio.get_running_loop(), may_write_inline=True, on_group=lambda *group: groups.append(group[0])
     )
     assert log.write_at_once(SET, 10, 1) is None  # perhaps others write now, too
     assert log.write_at_once(SET, 10, 1) == ["did set"]
@@ -198,7 +198,7 @@ async def test_single_client_writes_without_waiting_for_the_next_iteration() -> 
 @pytest.mark.usefixtures("no_group_is_slow")
 async def test_inline_write_does_not_overtake_queued_writes() -> None:
     store, results = QuickStore(), []
-    log = LocalLog(store, asyncio.get_running_loop(), may_write_here=True)
+    log = LocalLog(store, asyncio.get_running_loop(), may_write_inline=True)
     log.write_at_once(SET, 10, 1)
     log.propose([SET], 10, results.append)
     assert log.write_at_once(SET, 10, 1) is None
@@ -206,7 +206,7 @@ async def test_inline_write_does_not_overtake_queued_writes() -> None:
     assert results == [["did set"]]
     turn_of_a_script = log.hold(lambda refusal: None)
     assert log.write_at_once(SET, 10, 1) is None
-    log.let_go(turn_of_a_script)
+    log.release_hold(turn_of_a_script)
     store.locked = True
     assert log.write_at_once(SET, 10, 1) is None
     store.locked = False
@@ -221,7 +221,7 @@ async def test_inline_write_does_not_overtake_queued_writes() -> None:
 )
 async def test_other_groups_go_to_the_stores_thread(calls: list[Any], size_bytes: int) -> None:
     store = QuickStore()
-    log = LocalLog(store, asyncio.get_running_loop(), may_write_here=True)
+    log = LocalLog(store, asyncio.get_running_loop(), may_write_inline=True)
     log.propose(calls, size_bytes, lambda results: None)
     await turn()
     assert store.here == []
@@ -230,7 +230,7 @@ async def test_other_groups_go_to_the_stores_thread(calls: list[Any], size_bytes
 
 async def test_held_lock_or_ordering_sends_groups_to_the_store_thread() -> None:
     store, results = QuickStore(), []
-    log = LocalLog(store, asyncio.get_running_loop(), may_write_here=True)
+    log = LocalLog(store, asyncio.get_running_loop(), may_write_inline=True)
     store.locked = True
     log.propose([("set", 1)], 10, results.append)
     await turn()
@@ -250,7 +250,7 @@ async def test_held_lock_or_ordering_sends_groups_to_the_store_thread() -> None:
 async def test_slow_group_moves_writes_to_the_store_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_keyspace.node.commit_log.AWAY_S_MIN", 3_600.0)
     store = QuickStore()
-    log = LocalLog(store, asyncio.get_running_loop(), may_write_here=True)
+    log = LocalLog(store, asyncio.get_running_loop(), may_write_inline=True)
     store.slow_s = 0.02
     for _ in range(2):
         log.propose([SET], 10, lambda results: None)
@@ -261,7 +261,7 @@ async def test_slow_group_moves_writes_to_the_store_thread(monkeypatch: pytest.M
 async def test_inline_writes_resume_after_the_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_keyspace.node.commit_log.AWAY_S_MIN", 0.0)
     store = QuickStore()
-    log = LocalLog(store, asyncio.get_running_loop(), may_write_here=True)
+    log = LocalLog(store, asyncio.get_running_loop(), may_write_inline=True)
     store.slow_s = 0.02
     for _ in range(2):
         log.propose([SET], 10, lambda results: None)

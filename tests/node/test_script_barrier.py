@@ -38,20 +38,20 @@ def test_turns_are_granted_in_order_once_writes_have_drained() -> None:
     turns.barrier.advance()
     turns.barrier.advance()
     assert turns.told == [("one", None)]
-    turns.barrier.let_go(one)
+    turns.barrier.release_hold(one)
     assert turns.told == [("one", None), ("two", None)] and turns.resumed == 0
-    turns.barrier.let_go(two)
-    turns.barrier.let_go(two)
+    turns.barrier.release_hold(two)
+    turns.barrier.release_hold(two)
     assert turns.resumed == 1 and not turns.barrier.is_held
 
 
 def test_cancelled_waiter_is_skipped() -> None:
     turns = Turns()
     one, two, three = turns.hold("one"), turns.hold("two"), turns.hold("three")
-    turns.barrier.let_go(two)
-    turns.barrier.let_go(one)
+    turns.barrier.release_hold(two)
+    turns.barrier.release_hold(one)
     assert turns.told == [("one", None), ("three", None)]
-    turns.barrier.let_go(three)
+    turns.barrier.release_hold(three)
     assert turns.resumed == 1
 
 
@@ -62,7 +62,7 @@ def test_step_down_fails_waiting_scripts() -> None:
     error = NotLeader("no")
     turns.barrier.refuse_all(error)
     assert turns.told == [("one", None), ("two", error)] and not turns.barrier.is_held
-    turns.barrier.let_go(one)
+    turns.barrier.release_hold(one)
     assert turns.resumed == 0
 
 
@@ -94,7 +94,7 @@ def test_no_write_lands_between_a_scripts_reads_and_writes(cluster: Cluster) -> 
     assert others == [[], [], []] and leader.here(b"n") == b"3"
     assert held_write(leader, incr(delta=10)) == [13]
     assert held_write(leader, incr(delta=10)) == [23], "as often as it likes"
-    leader.runtime.let_go(turn)
+    leader.runtime.release_hold(turn)
     cluster.until(lambda: others == [[24], [25], [26]])
     cluster.settle()
 
@@ -106,11 +106,11 @@ def test_queued_writes_run_before_the_barrier_is_held_again(cluster: Cluster) ->
     cluster.until(lambda: told == [None])
     other = leader.propose(incr())
     cluster.run(10)
-    leader.runtime.let_go(turn)
+    leader.runtime.release_hold(turn)
     turn, told = hold(leader)
     cluster.until(lambda: told == [None])
     assert other == [2]
-    leader.runtime.let_go(turn)
+    leader.runtime.release_hold(turn)
 
 
 def test_the_nodes_own_upkeep_waits_for_the_script_too(cluster: Cluster) -> None:
@@ -121,7 +121,7 @@ def test_the_nodes_own_upkeep_waits_for_the_script_too(cluster: Cluster) -> None
     index = leader.runtime.applied_index
     cluster.run(60_000)
     assert leader.runtime.applied_index == index and leader.here(b"k") == b"v"
-    leader.runtime.let_go(turn)
+    leader.runtime.release_hold(turn)
     cluster.until(lambda: leader.machine.read(0, "exists", 0, b"k") is False)
     cluster.settle()
 
@@ -140,7 +140,7 @@ def test_a_new_leader_grants_no_turn_before_it_has_committed(cluster: Cluster) -
     cluster.cut()
     cluster.until(lambda: told == [None])
     assert new.runtime.raft.has_applied_all
-    new.runtime.let_go(turn)
+    new.runtime.release_hold(turn)
 
 
 def test_a_turn_is_refused_and_its_writes_too_when_leadership_ends(cluster: Cluster) -> None:
@@ -154,8 +154,8 @@ def test_a_turn_is_refused_and_its_writes_too_when_leadership_ends(cluster: Clus
     assert told == [None] and [type(error) for error in second_told] == [NotLeader]
     with pytest.raises(NotLeader):
         leader.runtime.propose_held([incr()], 10, results.extend)
-    leader.runtime.let_go(turn)
-    leader.runtime.let_go(second)
+    leader.runtime.release_hold(turn)
+    leader.runtime.release_hold(second)
     assert results == []
     cluster.cut()
     new = cluster.leader()
@@ -175,5 +175,5 @@ def test_turn_is_granted_after_a_failed_leadership_transfer(cluster: Cluster) ->
     assert not granted, "leadership may be gone in a moment"
     cluster.until(lambda: bool(granted))
     assert granted == [None] and leader.leads and other.is_up
-    leader.runtime.let_go(turn)
+    leader.runtime.release_hold(turn)
     assert leader.write(incr()) == [1]

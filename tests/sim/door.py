@@ -95,11 +95,11 @@ class _Script:
         try:
             self.runtime.propose_held([call], _size(call), self.done)
         except KeyspaceError as refused:
-            self.runtime.let_go(self.turn)
+            self.runtime.release_hold(self.turn)
             self.reply(refused)
 
     def done(self, results: list[Any]) -> None:
-        self.runtime.let_go(self.turn)
+        self.runtime.release_hold(self.turn)
         result = results[0]
         if result is None and self.term == self.runtime.term:
             raise Violated(f"A script was overtaken, and {self.node.id} held the log for it: {self.call}")

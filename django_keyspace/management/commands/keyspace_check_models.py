@@ -51,7 +51,7 @@ class Command(KeyspaceCommand):
                 raise CommandError(f"{storage.meta.label}: {error}") from error
             reports.append(report)
             if not options["json"]:
-                self._tell(report, options["fix"])
+                self._print_report(report, options["fix"])
         left = sum(report.left for report in reports)
         if options["json"]:
             self.write_json({"models": [report.as_json() for report in reports], "left": left})
@@ -77,7 +77,7 @@ class Command(KeyspaceCommand):
                     report.note_entries(page, options["fix"])
                     bar.advance(page.examined)
 
-    def _tell(self, report: _Report, fix: bool) -> None:
+    def _print_report(self, report: _Report, fix: bool) -> None:
         storage, label = report.storage, report.storage.meta.label
         if report.not_ready:
             names = ", ".join(report.not_ready)

@@ -217,12 +217,12 @@ class _Mark:
         self.done, self.strip, self.says = 0, options["strip"] or "", ""
         noted = self._notes.read()
         if noted is not None:
-            self._go_on(noted)
+            self._resume_from(noted)
 
     def _choices(self) -> dict[str, Any]:
         return {name: self._options[name] for name in _FLAGS} | {"strip": self.strip}
 
-    def _go_on(self, noted: dict[str, Any]) -> None:
+    def _resume_from(self, noted: dict[str, Any]) -> None:
         try:
             from_source, last, done = noted["source"], str(noted["mark"]), int(noted["done"])
         except (ValueError, KeyError, TypeError) as error:

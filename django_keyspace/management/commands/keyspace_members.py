@@ -127,7 +127,7 @@ class Command(KeyspaceCommand):
         give_up_s = monotonic() + REFUSALS_S
         while (answers := ask_all(nodes, options["timeout"])).leader is None and monotonic() < give_up_s:
             sleep(POLL_INTERVAL_S)
-        self._say(
+        self._print_success(
             f"{node.name} is the first member of a cluster. To add another node, run:\n"
             f"  {adding_command([node.name], options['location'] or '', options)}"
         )
@@ -153,9 +153,9 @@ class Command(KeyspaceCommand):
                 raise CommandError(f"{name} has not joined within {options['wait']} s. Nothing was changed.")
             sleep(POLL_INTERVAL_S)
         if found["role"] == "voter":
-            self._say(f"{name} is a voter already.")
+            self._print_success(f"{name} is a voter already.")
         elif options["learner"]:
-            self._say(f"{name} is a learner.")
+            self._print_success(f"{name} is a learner.")
         else:
             self.promote(nodes, options)
 
@@ -202,7 +202,7 @@ class Command(KeyspaceCommand):
             stack.callback(folder.release)
             history = read_start_history(folder.disk) or StartHistory(address)
             write_start_history(folder.disk, replace(history, address=address, is_moved=True))
-        self._say(
+        self._print_success(
             f"{options['member']} will use {address} from its next start. Never start another copy of its folder."
         )
 
@@ -219,7 +219,7 @@ class Command(KeyspaceCommand):
             )
         if options["member"] not in (None, leader.name, leader.member_id):
             raise CommandError(f"{leader.name} leads now, not {options['member']}: it was elected first. Try again.")
-        self._say(f"{leader.name} leads now, in term {leader.facts['term']}.")
+        self._print_success(f"{leader.name} leads now, in term {leader.facts['term']}.")
 
     # --- Steps --------------------------------------------------------------------------------------------------------
 
@@ -254,12 +254,12 @@ class Command(KeyspaceCommand):
                 sleep(POLL_INTERVAL_S)
 
     def _changed(self, nodes: NodeGroup, options: Options, sentence: str) -> None:
-        self._say(sentence)
+        self._print_success(sentence)
         if options["verbosity"] >= 1:
             for warning in warnings_of(ask_all(nodes, options["timeout"])):
                 self.stdout.write(self.style.WARNING(f"! {warning}"))
 
-    def _say(self, sentence: str) -> None:
+    def _print_success(self, sentence: str) -> None:
         self.stdout.write(self.style.SUCCESS(sentence))
 
 

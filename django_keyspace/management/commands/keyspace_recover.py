@@ -113,9 +113,9 @@ class Command(KeyspaceCommand):
             }
             self.write_json(as_json(findings, answers) | {"made": made})
             return
-        self._tell(identity, address, options)
+        self._print_result(identity, address, options)
 
-    def _tell(self, identity: Identity, address: str, options: Options) -> None:
+    def _print_result(self, identity: Identity, address: str, options: Options) -> None:
         made = f"Cluster {identity.cluster} with the voter {identity.member_id} is in {options['to']}."
         self.stdout.write(self.style.SUCCESS(made))
         start = [sys.executable, "-m", "django_keyspace.node", "--id", identity.node, "--data", options["to"]]

@@ -71,7 +71,7 @@ class Command(KeyspaceCommand):
                 raise CommandError(f"{label}: {error}") from error
             if problems:
                 failed.append(label)
-                self._tell(storage, problems)
+                self._print_problems(storage, problems)
             else:
                 self.stdout.write(
                     self.style.SUCCESS(f"{label}: {', '.join(storage.meta.indexes) or 'no index'} ready.")
@@ -172,7 +172,7 @@ class Command(KeyspaceCommand):
                 if last is None:
                     break
 
-    def _tell(self, storage: Storage, problems: list[Drift]) -> None:
+    def _print_problems(self, storage: Storage, problems: list[Drift]) -> None:
         for drift in problems[:_NAMED_MAX]:
             key = key_text(storage, drift.key)
             if drift.kind == DUPLICATE:

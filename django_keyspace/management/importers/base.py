@@ -79,7 +79,7 @@ class Source(Protocol):
 
 
 @contextlib.contextmanager
-def said_plainly(parts: SplitResult) -> Iterator[None]:
+def as_transport_errors(parts: SplitResult) -> Iterator[None]:
     """Turn the errors of libraries and sockets into :class:`TransportError`."""
     try:
         yield
@@ -172,7 +172,7 @@ class KeyListingSource:
 
     def _keys(self) -> list[bytes]:
         if self._sorted is None:
-            with said_plainly(self._parts):
+            with as_transport_errors(self._parts):
                 self._sorted = sorted(self._all_keys())
         return self._sorted
 
@@ -191,7 +191,7 @@ class KeyListingSource:
             page, size = Page([], mark, 0), 0
             rows = self._rows(some, page)
             while True:
-                with said_plainly(self._parts):
+                with as_transport_errors(self._parts):
                     row = next(rows, None)
                 if row is None:
                     break

@@ -24,7 +24,7 @@ from django_keyspace.management.importers.base import (
     Row,
     Source,
     address_of,
-    said_plainly,
+    as_transport_errors,
 )
 from django_keyspace.management.importers.kyoto import KyotoSource, TokyoSource
 from django_keyspace.management.importers.memcached import MemcachedSource
@@ -56,7 +56,7 @@ def open_source(url: str) -> Source:
         raise ConfigurationError(
             f"Cannot import from {shown(url)}. Use one of {known}, followed by host, port and database."
         )
-    with said_plainly(parts):
+    with as_transport_errors(parts):
         return source(url, parts)
 
 
@@ -111,19 +111,19 @@ class RedisSource:
 
     def total(self) -> int | None:
         """Return the number of keys."""
-        with said_plainly(self._parts):
+        with as_transport_errors(self._parts):
             return int(self._client.dbsize())
 
     def pages(self, mark: str | None) -> Iterator[Page]:
         """Yield a page for each step of SCAN, or several if its values are large. The mark is the cursor."""
         cursor = int(mark or 0)
         while True:
-            with said_plainly(self._parts):
+            with as_transport_errors(self._parts):
                 following, keys = self._client.scan(cursor, count=PAGE_KEYS)
                 portions = self._portions(keys)
             for number, portion in enumerate(portions, 1):
                 is_last = number == len(portions)  # an interrupted import repeats the step
-                with said_plainly(self._parts):
+                with as_transport_errors(self._parts):
                     page = self._page(portion, (str(following) if following else None) if is_last else str(cursor))
                 yield page
             cursor = following
@@ -174,7 +174,7 @@ class RedisSource:
 
     def _words(self, key: bytes, form: str) -> Iterator[bytes]:
         client = self._client
-        with said_plainly(self._parts):
+        with as_transport_errors(self._parts):
             if form == "hash":
                 yield from chain.from_iterable(client.hscan_iter(key, count=PAGE_KEYS))
             elif form == "set":

@@ -79,7 +79,7 @@ class LiveTable:
         elif self._is_terminal:
             self._redraw([self._title, "", *table(HEADS, rows), *(f"! {reason}" for reason in reasons)])
         else:
-            self._say(answers, processes, rows, now_s)
+            self._print_changes(answers, processes, rows, now_s)
 
     def _row(self, answer: Answer, answers: Answers, processes: Mapping[str, str], now_s: float) -> list[str]:
         process = processes.get(answer.name, NOTHING)
@@ -104,7 +104,9 @@ class LiveTable:
         self._height = len(lines)
         self._stream.flush()
 
-    def _say(self, answers: Answers, processes: Mapping[str, str], rows: list[list[str]], now_s: float) -> None:
+    def _print_changes(
+        self, answers: Answers, processes: Mapping[str, str], rows: list[list[str]], now_s: float
+    ) -> None:
         """Print a line if something notable has changed, or if none was printed for a while."""
         state: list[tuple[Any, ...]] = [
             (answer.name, answer.facts.get("role"), answer.facts.get("term"), processes.get(answer.name))

@@ -315,7 +315,7 @@ class Bootstrap:
                 )
             else:
                 self._store(identity)
-                _tell_founded(identity)
+                _log_bootstrap(identity)
                 return identity
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ASK_AGAIN_S):
@@ -330,7 +330,7 @@ class Bootstrap:
             return error
 
 
-def _tell_founded(identity: Identity) -> None:
+def _log_bootstrap(identity: Identity) -> None:
     voters = identity.members.voters
     logger.info("Node %s is part of cluster %s with %s", identity.member_id, identity.cluster, ", ".join(voters))
     if len(voters) % 2 == 0:

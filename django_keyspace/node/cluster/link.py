@@ -165,8 +165,8 @@ class PeerLink(asyncio.Protocol):
         self._transport = stream = cast("asyncio.Transport", transport)
         stream.set_write_buffer_limits(high=OUTPUT_BYTES_HIGH)
         _send_little_ahead(stream)
-        self._timer = asyncio.get_running_loop().call_later(GREETING_TIMEOUT_S, self._nobody_greeted)
-        self._say(self._greeting.first())
+        self._timer = asyncio.get_running_loop().call_later(GREETING_TIMEOUT_S, self._handshake_timed_out)
+        self._send_messages(self._greeting.first())
 
     def data_received(self, data: bytes) -> None:
         """Process received bytes."""
@@ -296,7 +296,7 @@ class PeerLink(asyncio.Protocol):
             self._queued_bytes[kind] -= len(data)
         return (end - begin + 1).to_bytes(HEADER_BYTES, "big") + bytes((LAST if is_last else MORE,)) + data[begin:end]
 
-    def _say(self, messages: list[Any]) -> None:
+    def _send_messages(self, messages: list[Any]) -> None:
         if self._transport is not None and messages:
             self._transport.write(b"".join(map(self._encode, messages)))
 
@@ -311,13 +311,13 @@ class PeerLink(asyncio.Protocol):
             self._reader.one_by_one = False
             # The limit fits one piece, or a whole frame of that size.
             self._reader.frame_bytes_max = PIECE_BYTES + HEADER_BYTES
-            self._say(answers)
+            self._send_messages(answers)
             self.is_up = True
             self._owner.link_up(self)
         else:
-            self._say(answers)
+            self._send_messages(answers)
 
-    def _nobody_greeted(self) -> None:
+    def _handshake_timed_out(self) -> None:
         self.refuse(ProtocolError(f"No handshake within {GREETING_TIMEOUT_S:.0f} seconds."))
 
     def refuse(self, error: KeyspaceError) -> None:
@@ -325,7 +325,7 @@ class PeerLink(asyncio.Protocol):
         if self._transport is None:
             return
         self.refusal = self.refusal or error
-        self._say([(CONNECTION_ID, error.code, str(error))])
+        self._send_messages([(CONNECTION_ID, error.code, str(error))])
         self.close()
 
     def close(self) -> None:

@@ -115,7 +115,7 @@ class RaftMember(ServedMember):
 
     # --- Finding a cluster --------------------------------------------------------------------------------------------
 
-    def _tell(self, reason: str) -> None:
+    def _report_waiting(self, reason: str) -> None:
         self.waits_for = reason
 
     async def find_cluster(self, listening: socket.socket) -> None:
@@ -133,10 +133,10 @@ class RaftMember(ServedMember):
             return
         seeker = self._seeker()
         if config.join:
-            self._tell(f"Waiting to join the cluster through {', '.join(config.join)}.")
+            self._report_waiting(f"Waiting to join the cluster through {', '.join(config.join)}.")
             await join(seeker, config.join, folder.become)
             return
-        founding = Bootstrap(seeker, dict(config.peers), folder.become, self._tell)
+        founding = Bootstrap(seeker, dict(config.peers), folder.become, self._report_waiting)
         async with self._answering(listening, seeker.hello, founding.answer):
             await founding.run()
 
@@ -173,7 +173,7 @@ class RaftMember(ServedMember):
         """Ask the other members whether the folder was moved. Raises the errors of :meth:`settle`."""
         config, seeker = self.config, self._seeker()
         told = [*(address for _, address in config.peers), *config.join]
-        relocation = Relocation(seeker, membership, told, self._tell)
+        relocation = Relocation(seeker, membership, told, self._report_waiting)
         try:
             async with self._answering(listening, seeker.hello, relocation.answer):
                 return await relocation.run()

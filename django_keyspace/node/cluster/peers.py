@@ -425,7 +425,7 @@ class Peers:
                 error = NoConnection(f"Connecting failed: {fault!r:.100}")
             if monotonic() - began_s > IDLE_S:
                 delay_s = REDIAL_FIRST_S
-            self._tell(node, error)
+            self._log_link_state(node, error)
             is_linked = node in self._dialled or node in self._accepted
             if error is not None and isinstance(error.__cause__, ConnectionRefusedError) and not is_linked:
                 self._lost(node, is_gone=True)
@@ -441,7 +441,7 @@ class Peers:
                 # The member has just connected to this node, so it is running.
                 delay_s = REDIAL_FIRST_S
 
-    def _tell(self, node: str, error: KeyspaceError | None) -> None:
+    def _log_link_state(self, node: str, error: KeyspaceError | None) -> None:
         if error is None:
             return
         if isinstance(error, NodeRemoved):

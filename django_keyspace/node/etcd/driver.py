@@ -156,7 +156,7 @@ class EtcdDriver(LogDriver):
         self.leadership.release(lambda _: self.registration.stop(left))
         self._refuse_writes(error)
         self.reads.refuse_all(error)
-        self._tell_answered()
+        self._report_answered()
 
     def kill(self) -> None:
         """Stop at once without telling etcd or clients, as in a crash."""
@@ -280,7 +280,7 @@ class EtcdDriver(LogDriver):
         self._refuse_writes(self.not_leader())
         if not self.is_over:
             self._follower.follow()
-        self._tell_answered()
+        self._report_answered()
 
     @fail_stop
     def overtaken(self) -> None:
@@ -442,7 +442,7 @@ class EtcdDriver(LogDriver):
     def _pump(self) -> None:
         if self._appender is not None:
             self._appender.flush()
-        self._tell_answered()
+        self._report_answered()
 
     def _store_is_full(self, is_full: bool) -> None:
         if is_full:

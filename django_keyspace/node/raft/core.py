@@ -444,7 +444,7 @@ class Raft:
         """Become a follower in the message's higher term, unless the message is exempt. Returns whether to handle it."""
         if isinstance(message, PreVoteRequest):
             return True  # A pre-vote never changes the term.
-        if isinstance(message, VoteRequest) and (state.is_new_here or (state.hears_leader and not message.forced)):
+        if isinstance(message, VoteRequest) and (state.started_recently or (state.hears_leader and not message.forced)):
             return False
         leader = message.sender if isinstance(message, FROM_LEADERS) else None
         state.become_follower(message.term, leader)

@@ -98,7 +98,7 @@ def stand(state: State, forced: bool) -> None:
 
 def ignores_candidates(state: State) -> bool:
     """Return whether vote requests are ignored, because there is or may be a live leader."""
-    return state.hears_leader or state.is_new_here
+    return state.hears_leader or state.started_recently
 
 
 def on_pre_vote_request(state: State, message: PreVoteRequest) -> None:
@@ -116,7 +116,7 @@ def on_pre_vote_request(state: State, message: PreVoteRequest) -> None:
 def on_vote_request(state: State, message: VoteRequest) -> None:
     """Grant or refuse this term's single vote. The message's term equals this node's by now."""
     free = state.vote == message.sender or (not state.vote and state.leader is None)
-    granted = free and not state.is_new_here and state.log.is_up_to_date(message.last_index, message.last_term)
+    granted = free and not state.started_recently and state.log.is_up_to_date(message.last_index, message.last_term)
     if granted:
         if not state.vote:
             state.set_term(state.term, message.sender)
@@ -126,7 +126,12 @@ def on_vote_request(state: State, message: VoteRequest) -> None:
 
 def on_timeout_now(state: State, message: TimeoutNow) -> None:
     """Campaign at once, because the leader is transferring leadership to this node."""
-    if state.role is Role.FOLLOWER and state.leader == message.sender and not state.is_new_here and may_campaign(state):
+    if (
+        state.role is Role.FOLLOWER
+        and state.leader == message.sender
+        and not state.started_recently
+        and may_campaign(state)
+    ):
         campaign(state, forced=True)
 
 

@@ -166,7 +166,7 @@ class State:
         return self.log.commit if self.has_committed_in_term else self.log.last_index
 
     @property
-    def is_new_here(self) -> bool:
+    def started_recently(self) -> bool:
         """Whether this node started within an election timeout. It may have forgotten a leader, so it grants no vote."""
         return self.ticks < self.config.election_ticks
 

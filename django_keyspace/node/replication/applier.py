@@ -92,7 +92,7 @@ class Applier:
     def hurry(self) -> None:
         """Apply the queued entries now, unless the applier is busy."""
         if not self._is_busy:
-            self._go_on()
+            self._apply_queued()
 
     def _later(self) -> None:
         self._is_later = False
@@ -103,7 +103,7 @@ class Applier:
         self._queue.clear()
         self._life += 1
 
-    def _go_on(self) -> None:
+    def _apply_queued(self) -> None:
         while self._queue and not self._is_busy:
             group, size_bytes = self._take()
             if size_bytes > self._here_bytes_max:
@@ -144,7 +144,7 @@ class Applier:
                 return
             if life == self._life:
                 self._done(group, results)
-            self._go_on()
+            self._apply_queued()
 
         self._scheduler.in_thread(THREAD, lambda: self._machine.apply([logged_calls(entry) for entry in group]), done)
 
@@ -169,4 +169,4 @@ class Applier:
 
     def _retry(self) -> None:
         self._is_busy = False
-        self._go_on()
+        self._apply_queued()

@@ -310,7 +310,7 @@ class RaftDriver(LogDriver):
         finally:
             self._is_pumping = False
         self._persistence.settle()
-        self._tell_answered()
+        self._report_answered()
 
     def _carry_out(self, ready: consensus.Ready) -> None:
         if self.on_ready is not None:
@@ -353,7 +353,7 @@ class RaftDriver(LogDriver):
         else:
             self.reads.refuse_all(refusal)
         self._changes.leadership_ended()
-        self._tell_answered()
+        self._report_answered()
 
     # --- The disk -----------------------------------------------------------------------------------------------------
 

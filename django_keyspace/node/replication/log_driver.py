@@ -71,7 +71,7 @@ class LogDriver(ABC):
         self.log_time_ms = parts.machine.now_ms = self._log_clock.now_ms
         self._proposals = Proposals(parts.settings)
         self._barrier = ScriptBarrier(self._is_quiet, self._flush)
-        self.let_go = self._barrier.let_go
+        self.release_hold = self._barrier.release_hold
         self._packer = EntryBuilder(self, parts, self._proposals, self._barrier, self._log_clock)
         self._applier = Applier(
             parts.machine, parts.scheduler, parts.settings, self._applied, self.fail, self._store_is_full
@@ -261,9 +261,9 @@ class LogDriver(ABC):
         """Note that calls were answered. With ``now``, run the callbacks of :attr:`on_commit` at once."""
         self._answered += count
         if now:
-            self._tell_answered()
+            self._report_answered()
 
-    def _tell_answered(self) -> None:
+    def _report_answered(self) -> None:
         if self._answered:
             answered, self._answered = self._answered, 0
             for callback in self._callbacks:

@@ -199,7 +199,7 @@ class _LogOrderer:
             yield partial(self._propose, self._log.propose_held)
         finally:
             with contextlib.suppress(NoConnection):
-                self._call(lambda: self._log.let_go(begun.result()))
+                self._call(lambda: self._log.release_hold(begun.result()))
 
     def _call(self, function: Callable[[], None]) -> None:
         try:

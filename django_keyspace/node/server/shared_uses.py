@@ -55,7 +55,7 @@ class SharedUses:
 
     def start(self) -> None:
         """Start sending access counts."""
-        self._tell()
+        self._send_part()
 
     def stop(self) -> None:
         """Stop sending access counts."""
@@ -79,9 +79,9 @@ class SharedUses:
 
         return self._store().read_transaction("uses", read_usage)
 
-    def _tell(self) -> None:
+    def _send_part(self) -> None:
         """Send the next part to the leader, if there is one."""
-        self._timer = self._loop.call_later(self._interval_s, self._tell)
+        self._timer = self._loop.call_later(self._interval_s, self._send_part)
         if self._is_asking or self._runtime.leads or self._loop.time() < self._resumes_at_s:
             return
         address = self._leader_address()
@@ -89,7 +89,7 @@ class SharedUses:
             part = self._next_part() if address is not None else None
             if part is not None and address is not None:
                 self._is_asking = True
-                self._forwarder.forward(address, ("node_uses", *part), self._told)
+                self._forwarder.forward(address, ("node_uses", *part), self._part_sent)
 
     def _next_part(self) -> tuple[int, int, bytes] | None:
         """Return the next part of the table, or None if nothing was read here since the whole table was sent."""
@@ -106,7 +106,7 @@ class SharedUses:
         part = usage.recent(self._part)
         return part if part is not None and any(part[2]) else None
 
-    def _told(self, results: list[Any]) -> None:
+    def _part_sent(self, results: list[Any]) -> None:
         self._is_asking = False
         if isinstance(results[0], UnknownOperation):
             self._resumes_at_s = self._loop.time() + UNKNOWN_S

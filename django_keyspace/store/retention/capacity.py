@@ -181,7 +181,7 @@ class Admission:
             self._planned = {}
         # The fill already reflects records that were deleted or rewritten since.
         self._planned = {
-            address: size for address, size in self._planned.items() if self._is_on_its_way(context, address)
+            address: size for address, size in self._planned.items() if self._is_still_planned(context, address)
         }
         used -= sum(self._planned.values())
         chosen: dict[Address, int] = {}
@@ -192,7 +192,7 @@ class Admission:
             self._planned_revision = context.store.read_meta(context.txn).revision
         return list(chosen), self._judge(context, used - sum(chosen.values()), incoming, refuse_bytes, has_more)
 
-    def _is_on_its_way(self, context: WriteContext, address: Address) -> bool:
+    def _is_still_planned(self, context: WriteContext, address: Address) -> bool:
         """Return whether a record that was planned for eviction is still there, unchanged."""
         stored = context.txn.get(address[1], None, context.databases[address[0]])
         return stored is not None and unpack_header(stored)[3] <= self._planned_revision

@@ -68,7 +68,7 @@ def delete_evictable(
         The number of records deleted. None if one ``clear`` would do as well.
     """
     if not always and not store.read_transaction(
-        "clear", lambda txn, environment: _goes_in_slices(txn, environment, database)
+        "clear", lambda txn, environment: _needs_slices(txn, environment, database)
     ):
         return None
     deleted, key = 0, b""
@@ -82,7 +82,7 @@ def delete_evictable(
         key = next_key
 
 
-def _goes_in_slices(txn: Any, environment: Environment, database: int) -> bool:
+def _needs_slices(txn: Any, environment: Environment, database: int) -> bool:
     records: int = txn.stat(environment.databases[database])["entries"]
     return records > SLICE_RECORDS and environment.kept_records(txn, database) > 0
 

@@ -12,7 +12,7 @@ _NEIGHBOURS_MAX: Final = 16
 """Evicted records with more than this many others between them do not count as neighbours."""
 
 
-def close_ranks(context: WriteContext, database: int, keys: Sequence[bytes]) -> None:
+def repack_pages(context: WriteContext, database: int, keys: Sequence[bytes]) -> None:
     """Rewrite the records between evicted ones, to pack them into fewer pages.
 
     LMDB merges pages only when they are nearly empty, but records that are written in order fill their pages. The

@@ -215,7 +215,7 @@ def _limit(limits: Any, name: str, soft: int, hard: int) -> None:
         return
 
 
-def close_in(memory_bytes_max: int) -> None:
+def enter_sandbox(memory_bytes_max: int) -> None:
     """Permanently give up opening files and sockets and starting processes, and limit the process's memory.
 
     Arguments:
@@ -366,7 +366,7 @@ def main(arguments: list[str]) -> None:
         libraries = Libraries(os.path.join(here, "library"), lua54.LuaRuntime)
         run(_ORDER.pack(16 * _MIB, 60) + b"N", prelude, libraries, lua54)  # a dry run, which triggers the lazy imports
         control = load_prctl()
-        close_in(int(memory_bytes_max))
+        enter_sandbox(int(memory_bytes_max))
         is_confined = confine(control)
     except Exception as error:
         write_frame(b"E", repr(error).encode(errors="replace"))

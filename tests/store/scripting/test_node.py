@@ -114,7 +114,7 @@ def test_nothing_is_counted_twice_or_lost(node: RunningNode) -> None:
 @pytest.fixture
 async def log(store: Store) -> AsyncIterator[LocalLog]:
     """The log of a node on the store."""
-    made = LocalLog(store, asyncio.get_running_loop(), may_write_here=True)
+    made = LocalLog(store, asyncio.get_running_loop(), may_write_inline=True)
     yield made
     async with asyncio.timeout(60):
         while made.pending_calls:
@@ -180,18 +180,18 @@ async def test_writes_wait_for_who_holds_the_log(store: Store, log: LocalLog) ->
     log.propose_held([("incr", 0, b"k", 10, 0, None, 0)], 100, answered.set_result)
     assert await answered == [10]
     assert not waiting.done() and not granted
-    log.let_go(first)
+    log.release_hold(first)
     assert granted == [None]
-    log.let_go(second)
+    log.release_hold(second)
     assert await waiting == 11
 
 
 async def test_who_gives_up_waiting_holds_nothing(store: Store, log: LocalLog) -> None:
     granted: list[Any] = []
     first, second = await held(log), log.hold(granted.append)
-    log.let_go(second)
-    log.let_go(first)
-    log.let_go(first)  # it is over: nothing happens
+    log.release_hold(second)
+    log.release_hold(first)
+    log.release_hold(first)  # it is over: nothing happens
     assert not granted
     assert await proposed(log, ("incr", 0, b"k", 1, 0, None, 0)) == 1
 

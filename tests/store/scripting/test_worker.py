@@ -114,7 +114,7 @@ def test_what_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
         setrlimit=setrlimit,
     )
     monkeypatch.setitem(__import__("sys").modules, "resource", fake)
-    worker.close_in(64 * MIB)
+    worker.enter_sandbox(64 * MIB)
     assert given[resource.RLIMIT_NOFILE] == given[resource.RLIMIT_FSIZE] == given[resource.RLIMIT_NPROC] == (0, 0)
     if os.path.exists("/proc/self/statm"):
         assert given[resource.RLIMIT_AS][0] > 4 * 64 * MIB
@@ -125,7 +125,9 @@ def test_what_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_worker_says_why_it_is_not_ready(frames: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "close_in", lambda memory_bytes_max: (_ for _ in ()).throw(OSError("no limits here")))
+    monkeypatch.setattr(
+        worker, "enter_sandbox", lambda memory_bytes_max: (_ for _ in ()).throw(OSError("no limits here"))
+    )
     monkeypatch.setattr(worker.sys, "path", list(worker.sys.path))
     worker.main(["/no/such/folder", str(64 * MIB)])
     assert frames == [(b"E", b"OSError('no limits here')")]

@@ -239,7 +239,7 @@ import worker
 control = worker.load_prctl()
 if sys.argv[2] == "without a filter":
     control = None
-worker.close_in(64 << 20)
+worker.enter_sandbox(64 << 20)
 told = [str(worker.confine(control)), str(os.geteuid() == 0)]
 for attempt in (
     os.fork,

@@ -73,7 +73,7 @@ class EtcdClient:
     def watch(self, begin: bytes, end: bytes, revision: int, told: Callable[[Events | EtcdError], None]) -> Watch:
         """See :meth:`Etcd.watch`."""
         watch, request = _Watch(self._loop, told), messages.create_watch(begin, end, revision)
-        watch.task = self._begin(watch_keys(self._members, self.connection, request, watch.tell_soon), watch.tell)
+        watch.task = self._begin(watch_keys(self._members, self.connection, request, watch.notify_soon), watch.tell)
         return watch
 
     def hurry(self) -> None:
@@ -143,7 +143,7 @@ class _Watch:
         if self._told is not None:
             self._told(news)
 
-    def tell_soon(self, news: Events) -> None:
+    def notify_soon(self, news: Events) -> None:
         """Call the callback in the next loop iteration, so that its errors do not break the connection."""
         self._loop.call_soon(self.tell, news)
 

@@ -116,9 +116,9 @@ def explain(failed: CallFailed) -> Failure:
                 "etcd requires authentication. Set --etcd-user and its password, or an --etcd-cert whose common name is a user."
             ),
         )
-    if words := _certificate_trouble(details):
+    if words := _certificate_problem(details):
         return Failure(Kind.REFUSED, EtcdError(words))
-    words = "no answer in time" if failed.code == "DEADLINE_EXCEEDED" else _connection_trouble(details)
+    words = "no answer in time" if failed.code == "DEADLINE_EXCEEDED" else _connection_problem(details)
     words = words or printable(details, 300)
     if any(part in details for part in _NOT_DONE):
         return Failure(Kind.NOT_DONE, EtcdError(words))
@@ -127,7 +127,7 @@ def explain(failed: CallFailed) -> Failure:
     return Failure(Kind.REFUSED, EtcdError(f"etcd refused the request: {words}."))
 
 
-def _certificate_trouble(details: str) -> str:
+def _certificate_problem(details: str) -> str:
     """Return what is wrong with one of the certificates, or "" if nothing is."""
     if "certificate is not valid for" in details:
         return "its certificate is for another host"
@@ -141,7 +141,7 @@ def _certificate_trouble(details: str) -> str:
     return ""
 
 
-def _connection_trouble(details: str) -> str:
+def _connection_problem(details: str) -> str:
     """Return why there is no connection, or "" if there is one."""
     if "Connection refused" in details:
         return "connection refused"
