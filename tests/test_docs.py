@@ -156,7 +156,7 @@ def test_a_wrong_result_is_noticed(promise: str, loop: asyncio.AbstractEventLoop
         run_block(promise, {}, loop)
 
 
-def test_blocks_are_left_out_by_a_marker_with_a_reason_only() -> None:
+def test_blocks_are_skipped_only_by_a_marker_with_a_reason() -> None:
     text = "<!-- not run: needs a node -->\n```python\na\n```\n<!-- later -->\n```python\nb\n```\n  ```sh\n  c\n  ```\n"
     found = list(blocks(text))
     assert [block.text for block in found] == ["a", "b", "c"]
@@ -306,7 +306,7 @@ def outage_answers() -> dict[str, str]:
     return {name: cells[1] for cells in table_rows(read("docs/cache.md"), "Methods") for name in codes(cells[0])}
 
 
-def test_every_operation_says_what_an_outage_makes_of_it() -> None:
+def test_every_operation_documents_its_outage_behavior() -> None:
     internal = {"cull", "sweep", "evict", "once", "expire_sessions", "revisions_at", "changes"}
     assert set(OUTAGE_CALLS) == set(operations.OPERATIONS) - internal
     answers = outage_answers()
@@ -365,7 +365,7 @@ def test_every_option_is_documented_with_its_default() -> None:
         assert ast.literal_eval(codes(cells[3])[0]) == option_default(name), name
 
 
-def test_options_take_what_the_page_says(tmp_path: Path) -> None:
+def test_options_accept_the_documented_values(tmp_path: Path) -> None:
     for name, cells in option_rows().items():
         numbers = re.fullmatch(r"integer, (?:from )?([\d,]+)(?: to ([\d,]+))?", cells[2])
         if numbers:
@@ -432,7 +432,7 @@ def test_operations_are_documented() -> None:
         assert documented == {signature_of(row) for row in operations.OPERATIONS.values() if row.kind == kind}
 
 
-def test_what_operations_do_to_space_and_deadlines() -> None:
+def test_documented_effects_on_space_and_deadlines() -> None:
     properties = [
         ("grows", True),
         ("record_deadline", "set"),
@@ -505,7 +505,7 @@ def test_files_of_a_store_are_documented(store_folder: Path) -> None:
 
 
 @pytest.mark.skipif(IS_WINDOWS, reason="LMDB's tool cannot open a store that is in use")
-def test_a_copy_as_the_page_makes_it_opens_as_after_another_boot(store_folder: Path, tmp_path: Path) -> None:
+def test_documented_live_copy_opens_after_a_reboot(store_folder: Path, tmp_path: Path) -> None:
     """docs/files.md, "While it runs": lmdb's tool and the state file."""
     copy = tmp_path / "copy"
     options = {"durability": "commit", "evictable": False}
@@ -547,7 +547,7 @@ def broken_links(page: Path, text: str) -> list[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
-def test_links_lead_somewhere(page: Path) -> None:
+def test_links_resolve(page: Path) -> None:
     assert broken_links(page, page.read_text(encoding="utf-8")) == []
 
 

@@ -20,7 +20,7 @@ from django_keyspace.protocol.addresses import Endpoint, parse_address
 # --- Text files
 
 
-def test_text_of_any_editor(tmp_path: Path) -> None:
+def test_text_from_any_editor_is_read(tmp_path: Path) -> None:
     file = tmp_path / "some.lua"
     for data in ("é\n".encode(), b"\xef\xbb\xbf" + "é\n".encode()):
         file.write_bytes(data)
@@ -36,7 +36,7 @@ def test_text_of_any_editor(tmp_path: Path) -> None:
         (b"x" * 1_000_001, "more than 1,000,000 bytes"),
     ],
 )
-def test_text_that_is_refused_by_name(tmp_path: Path, data: bytes, words: str) -> None:
+def test_invalid_text_is_refused_by_name(tmp_path: Path, data: bytes, words: str) -> None:
     file = tmp_path / "node.toml"
     file.write_bytes(data)
     with pytest.raises(ConfigurationError, match=words) as caught:
@@ -67,7 +67,7 @@ def write(path: Path, text: str = "new") -> None:
         stream.write(text)
 
 
-def test_writing_keeps_what_stands_there(tmp_path: Path) -> None:
+def test_writing_preserves_links_and_permissions(tmp_path: Path) -> None:
     target, link, other, private = (tmp_path / name for name in ("target", "link", "other", "private"))
     target.write_text("old and longer")
     link.symlink_to(target)
@@ -135,9 +135,7 @@ def test_a_write_that_fails_changes_nothing(tmp_path: Path) -> None:
         ("/srv/10.0.0.1:7080", "/srv/10.0.0.1:7080"),
     ],
 )
-def test_locations_as_people_write_them(
-    location: Any, wanted: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_common_location_spellings(location: Any, wanted: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("HOME", "/home/anna")
     monkeypatch.chdir(tmp_path)
     assert parse_store_location(location).location == wanted

@@ -21,7 +21,7 @@ BACKEND = "django_keyspace.backend.KeyspaceCache"
 
 
 @pytest.mark.slow
-def test_places_are_others_and_shared_ones_stay_shared(settings, tmp_path: Path) -> None:
+def test_locations_are_replaced_and_shared_ones_stay_shared(settings, tmp_path: Path) -> None:
     with running_node() as site:
         settings.CACHES = {
             "default": {"BACKEND": BACKEND, "LOCATION": str(tmp_path / "site"), "OPTIONS": {"durability": "commit"}},

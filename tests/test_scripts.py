@@ -110,7 +110,7 @@ def test_venv_module_is_missing(machine: Machine) -> None:
     assert f"apt install python3-venv (or python{version}-venv)" in done.stderr
 
 
-def test_candidates_that_do_not_do_are_passed_over(machine: Machine) -> None:
+def test_unsuitable_candidates_are_skipped(machine: Machine) -> None:
     """One that does not start, one without venv and one too old are there; the one that does is asked to make it."""
     machine.add("python3.14", "exit 127")
     machine.add_stub("python3.13", "3.13", has_venv=False)
@@ -123,7 +123,7 @@ def test_candidates_that_do_not_do_are_passed_over(machine: Machine) -> None:
     assert "could not be made" in done.stderr
 
 
-def test_a_folder_of_somebody_else_is_not_overwritten(machine: Machine) -> None:
+def test_foreign_folder_is_not_overwritten(machine: Machine) -> None:
     machine.add_stub("python3", "3.12")
     machine.venv.mkdir()
     (machine.venv / "precious").write_text("keep me")
@@ -229,13 +229,13 @@ def test_wheel_check_accepts_the_package_alone() -> None:
 
 
 @pytest.mark.parametrize("extra", ["tests/settings.py", "example_project/manage.py", "django_keyspace/data.mdb"])
-def test_wheel_check_finds_what_does_not_belong(extra: str) -> None:
+def test_wheel_check_finds_unexpected_files(extra: str) -> None:
     (problem,) = ci_script("wheel_content.py")["problems"]([*SOUND_WHEEL, extra])
     assert extra in problem
 
 
 @pytest.mark.parametrize("lost", [0, 1, 3])
-def test_wheel_check_finds_what_is_missing(lost: int) -> None:
+def test_wheel_check_finds_missing_files(lost: int) -> None:
     names = [name for position, name in enumerate(SOUND_WHEEL) if position != lost]
     assert len(ci_script("wheel_content.py")["problems"](names)) == 1
 

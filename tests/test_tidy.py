@@ -119,14 +119,14 @@ def documents() -> list[Module]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", CODE_RULES, ids=lambda rule: rule.__name__.removeprefix("rule_"))
-def test_package_keeps(rule: Rule) -> None:
+def test_package_follows_the_rule(rule: Rule) -> None:
     modules = package_modules()
     assert len(modules) > 1
     findings = [finding for module in modules for finding in rule(module)]
     assert not findings, "\n".join(["", *findings])
 
 
-def test_what_is_compiled_is_listed_and_lies_elsewhere() -> None:
+def test_compiled_modules_exist_and_do_not_shadow_the_source() -> None:
     """Each module that pyproject.toml has compiled exists, and no library in the checkout is imported instead of its source."""
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     modules = settings["tool"]["hatch"]["build"]["targets"]["wheel"]["hooks"]["custom"]["modules"]

@@ -26,7 +26,7 @@ def make(folder: Path, **options: Any) -> KeyspaceCache:
     return KeyspaceCache(str(folder), {"OPTIONS": options})
 
 
-def test_ten_thousand_objects_cost_no_descriptor_and_no_thread(store_folder: Path) -> None:
+def test_ten_thousand_cache_objects_use_no_descriptors_or_threads(store_folder: Path) -> None:
     make(store_folder).set("k", 1)
     before, threads = descriptors(), set(threading.enumerate())
     objects = [make(store_folder) for _ in range(10_000)]
@@ -37,7 +37,7 @@ def test_ten_thousand_objects_cost_no_descriptor_and_no_thread(store_folder: Pat
     assert len(alias._by_identity) <= 256
 
 
-def test_making_an_object_opens_nothing(store_folder: Path) -> None:
+def test_creating_a_cache_object_opens_nothing(store_folder: Path) -> None:
     cache = make(store_folder)
     with cache.batch(), cache.atomic():
         pass
@@ -47,7 +47,7 @@ def test_making_an_object_opens_nothing(store_folder: Path) -> None:
     assert not store_folder.exists()
 
 
-def test_django_hands_out_objects_that_share(settings: Any, store_folder: Path) -> None:
+def test_cache_objects_of_an_alias_share_state(settings: Any, store_folder: Path) -> None:
     settings.CACHES = {
         "default": {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": str(store_folder)},
         "other": {
@@ -69,7 +69,7 @@ def test_django_hands_out_objects_that_share(settings: Any, store_folder: Path) 
     assert caches["default"].get("k") == 1
 
 
-def test_aliases_with_other_options_of_the_store_are_refused(store_folder: Path) -> None:
+def test_aliases_with_conflicting_store_options_are_refused(store_folder: Path) -> None:
     make(store_folder)
     with pytest.raises(ConfigurationError, match="different options"):
         make(store_folder, max_bytes=2**24)
@@ -78,7 +78,7 @@ def test_aliases_with_other_options_of_the_store_are_refused(store_folder: Path)
         make(store_folder, serialiser="json")
 
 
-def test_status_is_told_to_the_thread_that_called(store_folder: Path) -> None:
+def test_last_status_is_per_thread(store_folder: Path) -> None:
     cache = make(store_folder)
     cache.set("k", 1)
     seen: list[Any] = []
@@ -120,7 +120,7 @@ async def test_gathered_writes_are_committed_together_and_each_gets_its_answer(s
     assert (await cache.astatus())["counters"]["commits"] - commits < 20
 
 
-async def test_a_cancelled_task_disturbs_nobody(store_folder: Path) -> None:
+async def test_cancelled_task_does_not_affect_others(store_folder: Path) -> None:
     cache = make(store_folder)
     tasks = [asyncio.create_task(cache.aset(f"k{number}", number)) for number in range(10)]
     await asyncio.sleep(0)
@@ -144,7 +144,7 @@ def test_many_event_loops_leave_nothing_behind(store_folder: Path) -> None:
     assert len(cache._alias_state.engine._pending) <= 2
 
 
-async def test_long_reads_of_coroutines(store_folder: Path) -> None:
+async def test_large_async_reads(store_folder: Path) -> None:
     cache = make(store_folder)
     data = {f"k{number:04}": number for number in range(1_000)}
     assert await cache.aset_many(data) == []

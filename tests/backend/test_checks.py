@@ -36,7 +36,7 @@ def check(settings: Any, tmp_path: Path) -> Any:
     return run
 
 
-def test_good_settings_are_silent_and_nothing_is_opened(check: Any, tmp_path: Path) -> None:
+def test_valid_settings_pass_without_opening_the_store(check: Any, tmp_path: Path) -> None:
     assert check() == []
     assert check("keyspace://127.0.0.1:1/0") == []
     assert list(tmp_path.iterdir()) == []
@@ -103,9 +103,7 @@ def test_the_folder(check: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
     assert check() == ["keyspace.E004"]
 
 
-def test_a_folder_that_is_not_there_yet_stops_no_command(
-    settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_folder_blocks_no_command(settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checks.os, "access", lambda *args: False)
     settings.CACHES = {"default": {"BACKEND": BACKEND, "LOCATION": str(tmp_path / "store")}}
     (message,) = checks.check_aliases()
@@ -129,7 +127,7 @@ def test_a_folder_that_is_not_there_yet_stops_no_command(
         ({"LOCATION": "x" * 10_000_000 + "\0"}, "null byte"),
     ],
 )
-def test_wrong_settings_arrive_on_one_line(settings: Any, tmp_path: Path, alias: dict[str, Any], words: str) -> None:
+def test_error_messages_are_one_line(settings: Any, tmp_path: Path, alias: dict[str, Any], words: str) -> None:
     settings.CACHES = {"default": {"BACKEND": BACKEND, "LOCATION": str(tmp_path / "store"), **alias}}
     out = io.StringIO()
     with pytest.raises(SystemCheckError, match=words) as caught:
@@ -175,11 +173,11 @@ def test_settings_that_would_be_misread(
 
 
 @pytest.mark.parametrize("name", ["durability", "DATABASE", "TIMEOUTS", "Location", "OPTION"])
-def test_names_beside_options_that_have_no_effect(check: Any, name: str) -> None:
+def test_ineffective_keys_outside_options_get_a_warning(check: Any, name: str) -> None:
     assert check(entry={name: None}) == ["keyspace.W010"]
 
 
-def test_near_misses_of_the_setting(check: Any, settings: Any) -> None:
+def test_misspelled_keyspace_setting(check: Any, settings: Any) -> None:
     settings.KEYSPACE = {"SCRIPTS": [], "NODE": {}}
     assert check() == []
     settings.KEYSPACE = {"SCRIPT": "x"}
@@ -225,7 +223,7 @@ def test_replicas(settings: Any, tmp_path: Path, consistency: str, place: str, i
     assert [message.id for message in checks.check_aliases()] == [name for name in ids if name != "keyspace.I001"]
 
 
-def test_a_replica_that_nobody_has_asked_for(settings: Any, tmp_path: Path) -> None:
+def test_default_replica_gets_no_warning(settings: Any, tmp_path: Path) -> None:
     location = f"keyspace+unix://{tmp_path}/missing/node.sock"
     settings.CACHES = {"default": {"BACKEND": BACKEND, "LOCATION": location}}
     assert checks.check_aliases() == []
@@ -254,7 +252,7 @@ tmpfs /mnt/sharelike tmpfs rw 0 0
     [("/", "ext4"), ("/etc", "ext4"), ("/mnt/share", "nfs4"), ("/mnt/share/x/y", "nfs4"),
      ("/mnt/share/local disk/z", "xfs"), ("/mnt/sharelike/x", "tmpfs")],
 )  # fmt: skip
-def test_filesystems_are_told_by_the_longest_mount_point(path: str, wanted: str) -> None:
+def test_filesystem_is_found_by_the_longest_mount_point(path: str, wanted: str) -> None:
     assert checks.filesystem_of(Path(path), MOUNTS) == wanted
 
 

@@ -79,7 +79,7 @@ def test_an_unknown_option_names_the_nearest_known_one(name: str, meant: str) ->
         make_config("/x", {name: 1})
 
 
-def test_an_option_like_nothing_known_lists_all() -> None:
+def test_unknown_option_without_a_close_match_lists_all_options() -> None:
     with pytest.raises(ConfigurationError) as caught:
         make_config("/x", {"zzzz": 1})
     assert "Did you mean" not in str(caught.value)
@@ -118,7 +118,7 @@ def test_a_reverse_key_function_that_cannot_be_imported() -> None:
 
 
 @pytest.mark.parametrize("place", ["data/n1", "", "AUTO", 7, 0, 1, b"/data"])
-def test_a_replica_that_is_no_place(place: Any) -> None:
+def test_invalid_replica_path(place: Any) -> None:
     with pytest.raises(ConfigurationError, match="replica must be the absolute path"):
         make_config("keyspace://h:1/0", {"replica": place})
 
@@ -131,7 +131,7 @@ def test_a_replica_is_a_folder_a_path_or_auto() -> None:
     assert found == ["/n1", "/n1", "auto", "auto", None, None]
 
 
-def test_a_unix_socket_has_a_replica_unless_somebody_says_no() -> None:
+def test_unix_socket_uses_a_replica_by_default() -> None:
     socket = "keyspace+unix:///run/n1/node.sock"
     found = [make_config(socket, {"replica": place}) for place in (None, True, False, "/n1")]
     assert [(config.replica, config.replica_by_default) for config in found] == [
@@ -236,7 +236,7 @@ def test_tls_without_a_tls_location() -> None:
         make_config("keyspace://127.0.0.1:1/0", {"tls": {}})
 
 
-def test_the_secret_of_the_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_secret_from_the_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("KEYSPACE_SECRET", "a secret of the environment")
     assert make_config(REMOTE, {}).security.secret == b"a secret of the environment"
     assert make_config(REMOTE, {"secret": "a secret of the options"}).security.secret == b"a secret of the options"

@@ -35,7 +35,7 @@ def cache(request: pytest.FixtureRequest, store_folder: Path) -> Iterator[Keyspa
 
 
 @pytest.mark.slow
-def test_what_is_in_use_stays(cache: KeyspaceCache) -> None:
+def test_records_in_use_are_not_evicted(cache: KeyspaceCache) -> None:
     sessions = [f"session:{number}" for number in range(20)]
     cache.set_many(dict.fromkeys(sessions, PAGE), 3_600)
     cache.set("guesses", 0, 600)

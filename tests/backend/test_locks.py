@@ -22,7 +22,7 @@ from tests.multiprocess.fleet import Fleet
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_pauses_grow_differ_and_are_bounded() -> None:
+def test_backoff_grows_with_jitter_and_is_bounded() -> None:
     lengths_s = pauses_s()
     taken = [next(lengths_s) for _ in range(40)]
     assert 0 < taken[0] <= 0.001 and taken[0] < taken[5] < taken[10]
@@ -82,7 +82,7 @@ def test_tokens_of_4_processes_are_unique_and_grow(fleet: Fleet, location: str) 
 
 @pytest.mark.stress
 @pytest.mark.skipif(sys.platform == "win32", reason="kills a process")
-def test_the_lock_of_a_killed_process_is_free_when_its_lease_is_over(
+def test_lock_of_a_killed_process_is_free_when_its_lease_expires(
     fleet: Fleet, location: str, cache: KeyspaceCache
 ) -> None:
     actor = fleet.start("locking.die", location=location, how="lock")
@@ -110,7 +110,7 @@ def test_a_cancelled_waiter_leaves_the_lock_alone(cache: KeyspaceCache) -> None:
     asyncio.run(main())
 
 
-def test_an_acquisition_that_is_cancelled_under_way_leaves_no_lease(cache: KeyspaceCache) -> None:
+def test_cancelled_acquisition_leaves_no_lease(cache: KeyspaceCache) -> None:
     """The operation was sent, and nobody waits for its answer: whether it was done is not known, so it is undone."""
 
     async def main() -> None:
@@ -148,7 +148,7 @@ def test_a_block_that_is_cancelled_releases_its_lock(cache: KeyspaceCache) -> No
     asyncio.run(main())
 
 
-def test_waiting_tasks_do_not_hold_up_their_loop(cache: KeyspaceCache, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_tasks_do_not_block_the_loop(cache: KeyspaceCache, monkeypatch: pytest.MonkeyPatch) -> None:
     """The loop that they wait on releases the lock, which it could not do if one of them held it up."""
     monkeypatch.setattr(
         effects,
@@ -174,7 +174,7 @@ def test_waiting_tasks_do_not_hold_up_their_loop(cache: KeyspaceCache, monkeypat
 
 @pytest.mark.parametrize("on_error", ["raise", "miss"])
 @pytest.mark.parametrize("error", [StorageError("disk"), UnknownOutcome("lost")], ids=["storage", "unknown"])
-def test_nobody_wins_or_holds_a_lock_while_the_store_is_out_of_reach(
+def test_lock_cannot_be_acquired_or_held_during_an_outage(
     store_folder: Path, monkeypatch: pytest.MonkeyPatch, on_error: str, error: Exception
 ) -> None:
     cache = KeyspaceCache(str(store_folder), {"OPTIONS": {"on_error": on_error}})
@@ -202,7 +202,7 @@ def test_nobody_wins_or_holds_a_lock_while_the_store_is_out_of_reach(
     held.release()
 
 
-def test_a_failing_block_is_reported_and_not_what_became_of_its_lease(
+def test_error_in_the_block_is_not_masked_by_a_failed_release(
     store_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cache = KeyspaceCache(str(store_folder), {})
@@ -245,7 +245,7 @@ def test_ctrl_c_while_waiting_and_while_holding_leaves_nothing(
     assert cache.keys() == []
 
 
-def test_a_clear_takes_the_lock_and_the_token_still_grows(cache: KeyspaceCache) -> None:
+def test_clear_removes_the_lock_and_tokens_keep_growing(cache: KeyspaceCache) -> None:
     first, second = cache.lock("job"), cache.lock("job")
     assert first.acquire()
     cache.clear()
@@ -257,7 +257,7 @@ def test_a_clear_takes_the_lock_and_the_token_still_grows(cache: KeyspaceCache) 
         pytest.fail("entered")
 
 
-def test_locks_of_an_alias_that_keeps_its_records_are_not_cleared(store_folder: Path) -> None:
+def test_locks_of_a_non_evictable_alias_survive_clear(store_folder: Path) -> None:
     cache = KeyspaceCache(str(store_folder), {"OPTIONS": {"evictable": False}})
     with cache.lock("job") as lease:
         cache.clear()

@@ -79,7 +79,7 @@ def test_subclasses_have_their_own_results() -> None:
 
 
 @isolate_apps("django_keyspace")
-def test_djangos_types_are_arguments() -> None:
+def test_django_types_work_as_arguments() -> None:
     class User(Model):
         class Meta:
             app_label = "django_keyspace"
@@ -108,7 +108,7 @@ def test_djangos_types_are_arguments() -> None:
             function(refused)
 
 
-def test_all_results_of_one_function_can_be_forgotten() -> None:
+def test_all_results_of_one_function_can_be_invalidated() -> None:
     function, neighbour = counter("total", version=3), counter("totals", version=3)
     assert [function(1), function("with spaces"), neighbour(1)] == [1, 2, 1]
     assert function.invalidate_all() == 2

@@ -67,7 +67,7 @@ both = pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 
 
 @both
-def test_what_one_request_wrote_the_next_one_asks_for(is_async: bool) -> None:
+def test_cookie_carries_the_write_index_to_the_next_request(is_async: bool) -> None:
     first = serve(page(7), is_async=is_async)
     cookie = cookie_of(first)
     assert cookie is not None and read_token(cookie) == {"c1": 7}
@@ -79,19 +79,19 @@ def test_what_one_request_wrote_the_next_one_asks_for(is_async: bool) -> None:
 
 
 @both
-def test_visitors_do_not_ask_for_each_others_writes(is_async: bool) -> None:
+def test_visitors_have_separate_sessions(is_async: bool) -> None:
     serve(page(1000), is_async=is_async)
     assert serve(page(), is_async=is_async).content == b"0"
     assert seen_index("c1") == 1000, "outside of a request the process has one session"
 
 
 @both
-def test_a_page_that_touches_no_cluster_sets_nothing(is_async: bool) -> None:
+def test_page_that_uses_no_cluster_sets_no_cookie(is_async: bool) -> None:
     response = serve(lambda request: HttpResponse("static"), is_async=is_async)
     assert cookie_of(response) is None and not response.has_header("Vary")
 
 
-def test_the_cookie_is_small_and_not_for_scripts() -> None:
+def test_cookie_is_small_and_httponly() -> None:
     response = serve(page(2**62))
     morsel = response.cookies[COOKIE_NAME]
     assert len(morsel.value) < 120
@@ -112,7 +112,7 @@ def forged(token: str) -> str:
     ["", "c1-7", "c1-7:", "c1-7:AAAA", forged("c1-7"), make_token({"c1": 7})[:-1], make_token({"c1": 7}) + "x", "\0", "ü" * 50,
      "x" * (COOKIE_CHARACTERS_MAX + 1)],
 )  # fmt: skip
-def test_a_cookie_that_is_not_ours_counts_as_none(cookie: str) -> None:
+def test_foreign_cookie_is_ignored(cookie: str) -> None:
     assert read_token(cookie) == {}
     assert serve(page(), cookie).content == b"0"
 
@@ -122,11 +122,11 @@ def test_a_cookie_that_is_not_ours_counts_as_none(cookie: str) -> None:
     [("", {}), ("c1", {}), ("c1-", {}), ("-5", {}), ("c1-x", {}), ("c1--5", {"c1-": 5}), ("c1-5.c2-6", {"c1": 5, "c2": 6}),
      ("c1-²", {}), ("c1-" + "9" * 20, {}), ("c1-1.c1-2", {"c1": 2})],
 )  # fmt: skip
-def test_tokens_are_read_carefully_even_if_they_are_signed(token: str, indexes: dict[str, int]) -> None:
+def test_signed_tokens_are_still_validated(token: str, indexes: dict[str, int]) -> None:
     assert read_token(Signer(salt="django_keyspace.middleware").sign(token)) == indexes
 
 
-def test_a_key_that_was_replaced_is_good_for_a_while() -> None:
+def test_cookie_signed_with_a_fallback_key_is_accepted() -> None:
     with override_settings(SECRET_KEY="the old one"):
         cookie = make_token({"c1": 7})
     with override_settings(SECRET_KEY="the new one", SECRET_KEY_FALLBACKS=["the old one"]):
@@ -141,7 +141,7 @@ def test_a_token_of_many_clusters_stays_small() -> None:
     assert 0 < len(read_token(token)) < 50
 
 
-def test_an_error_in_a_view_ends_the_session_all_the_same() -> None:
+def test_session_ends_when_a_view_raises() -> None:
     def broken(request: HttpRequest) -> HttpResponse:
         note_seen("c1", 5)
         raise RuntimeError

@@ -73,7 +73,7 @@ def ask_until_answered(cache: KeyspaceCache) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["safe", "session"])
 @pytest.mark.exhaustive
-def test_deletes_are_carried_out_before_the_next_read(node: RunningNode, consistency: str) -> None:
+def test_pending_deletes_run_before_the_next_read(node: RunningNode, consistency: str) -> None:
     cache = cache_of(node, consistency=consistency)
     reader = KeyspaceCache(node.location, {"OPTIONS": {"timeout_ms": 20_000}})
     cache.set_many(dict.fromkeys([*DELETES, "other"], "old"), None)
@@ -91,7 +91,7 @@ def test_deletes_are_carried_out_before_the_next_read(node: RunningNode, consist
     assert reader.get("other") is None
 
 
-def test_deletes_are_carried_out_for_other_processes(node: RunningNode) -> None:
+def test_pending_deletes_reach_other_processes(node: RunningNode) -> None:
     """The cache that has deleted gets no further call, and its circuit breaker stays open."""
     cache = cache_of(node)
     reader = KeyspaceCache(node.location, {"OPTIONS": {"timeout_ms": 20_000}})
@@ -106,7 +106,7 @@ def test_deletes_are_carried_out_for_other_processes(node: RunningNode) -> None:
     assert cache.get("k") is None
 
 
-async def test_the_same_in_a_loop(node: RunningNode) -> None:
+async def test_pending_deletes_run_in_async_calls(node: RunningNode) -> None:
     cache = cache_of(node)
     await cache.aset("k", "old", None)
     node.stop()
@@ -117,7 +117,7 @@ async def test_the_same_in_a_loop(node: RunningNode) -> None:
     assert await cache.aget("k") is None
 
 
-def test_who_logged_out_during_an_outage_stays_logged_out(node: RunningNode, settings: Any) -> None:
+def test_logout_during_an_outage_persists(node: RunningNode, settings: Any) -> None:
     options = {"timeout_ms": 20_000, "on_error": "miss"}
     settings.CACHES = {
         "default": {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": node.location, "OPTIONS": options}
@@ -178,7 +178,7 @@ def test_other_keys_and_other_processes_locks_are_left_alone(store_folder: Path)
 
 
 @pytest.mark.usefixtures("_no_retries")
-def test_non_evictable_records_go_only_if_they_were_deleted(store_folder: Path) -> None:
+def test_non_evictable_records_are_removed_only_by_explicit_deletes(store_folder: Path) -> None:
     cache = folder_cache(store_folder, evictable=False)
     cache.set_many(dict.fromkeys(DELETES, "old"))
     with failing_writes(cache):
@@ -189,7 +189,7 @@ def test_non_evictable_records_go_only_if_they_were_deleted(store_folder: Path) 
 
 @pytest.mark.parametrize(("evictable", "left"), [(True, []), (False, ["d", "e", "f"])])
 @pytest.mark.usefixtures("_no_retries")
-def test_past_the_bound_a_cache_is_cleared(
+def test_backlog_overflow_clears_the_cache(
     store_folder: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -205,7 +205,7 @@ def test_past_the_bound_a_cache_is_cleared(
     assert cache.keys() == left
 
 
-def test_no_call_overtakes_deletes_that_are_under_way(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_call_overtakes_inflight_deletes(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cache = folder_cache(store_folder)
     cache.set_many({"a": "old", "b": "old"})
     engine, started, finish = cache._alias_state.invalidations, threading.Event(), threading.Event()
@@ -291,7 +291,7 @@ def test_failed_renewals_and_increments_keep_locks_and_counters(store_folder: Pa
 
 
 @pytest.mark.usefixtures("_no_retries")
-def test_a_backlog_holds_distinct_work_and_does_not_hold_up_other_keys(store_folder: Path) -> None:
+def test_backlog_is_deduplicated_and_does_not_block_other_keys(store_folder: Path) -> None:
     cache = folder_cache(store_folder)
     cache.set_many({f"p{number}:k": "old" for number in range(100)} | {"a:gone": 1})
     engine = cache._alias_state.invalidations

@@ -39,7 +39,7 @@ def local(store_folder: Path) -> KeyspaceCache:
 @pytest.mark.stress
 @pytest.mark.parametrize("options", [{"lock": True}, {"stale_timeout": 60}], ids=str)
 @pytest.mark.exhaustive
-def test_8_processes_make_a_slow_value_once(fleet: Fleet, location: str, options: dict[str, Any]) -> None:
+def test_8_processes_compute_a_slow_value_once(fleet: Fleet, location: str, options: dict[str, Any]) -> None:
     actors = [
         fleet.start("locking.get_or_set", location=location, name=f"p{n}", options=options, slow_s=0.5)
         for n in range(8)
@@ -56,14 +56,14 @@ def test_8_processes_make_a_slow_value_once(fleet: Fleet, location: str, options
 
 @pytest.mark.stress
 @pytest.mark.skipif(sys.platform == "win32", reason="kills a process")
-def test_a_maker_that_is_killed_is_replaced(fleet: Fleet, location: str, cache: KeyspaceCache) -> None:
+def test_killed_computation_is_taken_over(fleet: Fleet, location: str, cache: KeyspaceCache) -> None:
     actor = fleet.start("locking.die", location=location, how="value")
     assert actor.hear() == "holding"
     actor.kill()
     assert cache.get_or_set("value", "made by us", lock=60) == "made by us" == cache.get("value")
 
 
-def test_threads_and_tasks_make_a_value_once(cache: KeyspaceCache) -> None:
+def test_threads_and_tasks_compute_a_value_once(cache: KeyspaceCache) -> None:
     made: list[str] = []
 
     def slow() -> str:
@@ -87,7 +87,7 @@ def test_threads_and_tasks_make_a_value_once(cache: KeyspaceCache) -> None:
     assert len(made) == 1
 
 
-def test_while_one_makes_the_new_value_the_others_get_the_stale_one_at_once(cache: KeyspaceCache) -> None:
+def test_stale_value_is_served_while_one_caller_refreshes(cache: KeyspaceCache) -> None:
     started, finish, made = threading.Event(), threading.Event(), []
 
     def slow() -> str:
@@ -110,7 +110,7 @@ def test_while_one_makes_the_new_value_the_others_get_the_stale_one_at_once(cach
     assert cache.get_or_set("k", slow, 30, stale_timeout=60) == "new" and made == [1]
 
 
-def test_when_a_maker_fails_it_is_the_next_ones_turn(cache: KeyspaceCache) -> None:
+def test_next_waiter_computes_after_a_failure(cache: KeyspaceCache) -> None:
     turns = iter(range(100))
 
     def fail_once() -> str:
@@ -127,7 +127,7 @@ def test_when_a_maker_fails_it_is_the_next_ones_turn(cache: KeyspaceCache) -> No
     assert len(failed) == 1 and values == {"turn 1"} and next(turns) == 2
 
 
-def test_a_cancelled_waiter_goes_and_a_cancelled_maker_is_replaced(cache: KeyspaceCache) -> None:
+def test_cancelled_waiter_leaves_and_cancelled_computation_is_taken_over(cache: KeyspaceCache) -> None:
     async def main() -> None:
         making = asyncio.Event()
 
@@ -162,7 +162,7 @@ class Lazy:
         return (dict, ())
 
 
-def test_values_that_ask_the_database_are_stored_from_a_loop(local: KeyspaceCache) -> None:
+def test_values_that_query_the_database_can_be_stored_from_async_code(local: KeyspaceCache) -> None:
     asyncio.run(local.aget_or_set("k", Lazy, lock=True))
     assert local.get("k") == {} and local.keys() == ["k"]
 
@@ -205,7 +205,7 @@ def test_outages(store_folder: Path, options: dict[str, Any], operations: tuple[
 
 
 @pytest.mark.parametrize("on_error", ["raise", "miss"])
-def test_a_store_that_fails_when_the_value_is_made_gets_its_lease_back(store_folder: Path, on_error: str) -> None:
+def test_lease_is_released_when_storing_the_value_fails(store_folder: Path, on_error: str) -> None:
     cache = KeyspaceCache(str(store_folder), {"OPTIONS": {"on_error": on_error}})
 
     def make() -> str:
@@ -337,7 +337,7 @@ def test_a_record_that_cannot_be_read_is_replaced(store_folder: Path, local: Key
 # ------------------------------------------------------------------------------------------------- memoize
 
 
-def test_texts_of_arguments_are_stable() -> None:
+def test_argument_keys_are_stable() -> None:
     aware = datetime.datetime(2024, 5, 1, tzinfo=ZoneInfo("Europe/Berlin"))
     for value, text in [
         (None, "None"),
@@ -437,7 +437,7 @@ def generate() -> Iterator[int]:
     yield 1
 
 
-def test_what_cannot_be_memoized_is_refused_when_it_is_written(local: KeyspaceCache) -> None:
+def test_unsupported_functions_are_refused_at_decoration(local: KeyspaceCache) -> None:
     for function in (lambda: 1, generate, classmethod(work), 5, Report):
         with pytest.raises(InvalidArgument):
             local.memoize()(function)  # type: ignore[arg-type,type-var]

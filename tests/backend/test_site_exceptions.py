@@ -55,7 +55,7 @@ def _handler() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("interrupt", [send_signal, raises(TimeLimit)], ids=["signal", "from another thread"])
-def test_an_interrupt_is_not_taken_for_a_damaged_value(cache: KeyspaceCache, interrupt: Any) -> None:
+def test_interrupt_is_not_mistaken_for_a_damaged_value(cache: KeyspaceCache, interrupt: Any) -> None:
     cache.set("k", Fragile())
     calls = [
         lambda: cache.get("k"),

@@ -14,7 +14,7 @@ from django_keyspace.store import store as store_module
 from django_keyspace.store.stats.slow_calls import read_folder
 
 
-def test_slow_calls_are_noted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_calls_are_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     opened = open_store(tmp_path)
     engine = EmbeddedEngine(opened)
     engine.execute("set", 0, b"quick", (1, 0, b"v"), None, "always")

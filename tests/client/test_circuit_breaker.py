@@ -42,7 +42,7 @@ def is_open(breaker: Breaker, now_s: float) -> bool:
     return False
 
 
-def test_it_opens_after_some_failures_in_a_row() -> None:
+def test_opens_after_consecutive_failures() -> None:
     breaker = opened()
     with pytest.raises(
         NoConnection, match=r"last 5 calls got no answer, .* in 0.5 s\. Nothing was changed\. .*No node answers"
@@ -50,7 +50,7 @@ def test_it_opens_after_some_failures_in_a_row() -> None:
         breaker.check(OPEN_S_LEAST / 2)
 
 
-def test_a_success_in_between_begins_anew() -> None:
+def test_success_resets_the_failure_count() -> None:
     breaker = Breaker()
     for _ in range(3):
         for _ in range(FAILURES_MAX - 1):
@@ -60,7 +60,7 @@ def test_a_success_in_between_begins_anew() -> None:
 
 
 @pytest.mark.parametrize("answer", [Overloaded("full"), MissingKey("nothing there")])
-def test_a_node_that_refuses_is_there(answer: KeyspaceError) -> None:
+def test_refusal_by_a_node_is_not_a_failure(answer: KeyspaceError) -> None:
     breaker = Breaker()
     for _ in range(2 * FAILURES_MAX):
         breaker.failed(answer, 0.0)
@@ -68,14 +68,14 @@ def test_a_node_that_refuses_is_there(answer: KeyspaceError) -> None:
 
 
 @pytest.mark.parametrize("error", [DeadlineExceeded("late"), UnknownOutcome("lost")])
-def test_no_answer_counts(error: KeyspaceError) -> None:
+def test_missing_reply_counts_as_a_failure(error: KeyspaceError) -> None:
     breaker = Breaker()
     for _ in range(FAILURES_MAX):
         breaker.failed(error, 0.0)
     assert is_open(breaker, 0.1)
 
 
-def test_one_call_looks_and_closes_it() -> None:
+def test_one_successful_probe_closes_the_breaker() -> None:
     breaker = opened()
     assert not is_open(breaker, OPEN_S_LEAST)
     assert is_open(breaker, OPEN_S_LEAST)
@@ -83,7 +83,7 @@ def test_one_call_looks_and_closes_it() -> None:
     assert not is_open(breaker, OPEN_S_LEAST)
 
 
-def test_it_waits_longer_after_each_look_in_vain() -> None:
+def test_open_time_grows_after_each_failed_probe() -> None:
     breaker, now_s, waits = opened(), 0.0, []
     for _ in range(6):
         began_s = now_s
@@ -94,7 +94,7 @@ def test_it_waits_longer_after_each_look_in_vain() -> None:
     assert waits == [OPEN_S_LEAST, 2.0, 4.0, OPEN_S_MOST, OPEN_S_MOST, OPEN_S_MOST]
 
 
-def test_calls_that_were_under_way_do_not_keep_it_open_longer() -> None:
+def test_inflight_failures_do_not_extend_the_open_time() -> None:
     breaker = opened()
     for _ in range(100):
         breaker.failed(GONE, 0.5)
@@ -112,9 +112,7 @@ def call(engine: RemoteEngine, asynchronous: bool) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("asynchronous", [False, True])
-def test_calls_to_a_frozen_node_fail_at_once_after_a_while_and_go_on_when_it_is_back(
-    asynchronous: bool, tmp_path: Path
-) -> None:
+def test_calls_to_a_frozen_node_fail_fast_until_it_recovers(asynchronous: bool, tmp_path: Path) -> None:
     with running_node(data=tmp_path / "n1") as node:
         engine = RemoteEngine(parse_location(node.location).endpoints, timeout_ms=300)
         await_condition(lambda: call(engine, asynchronous) is False)  # on a busy machine, not at once
@@ -130,7 +128,7 @@ def test_calls_to_a_frozen_node_fail_at_once_after_a_while_and_go_on_when_it_is_
         engine.close()
 
 
-def test_one_engine_does_not_close_the_way_to_another(tmp_path: Path) -> None:
+def test_engines_have_separate_breakers(tmp_path: Path) -> None:
     lost = RemoteEngine([Endpoint(path=str(tmp_path / "none.sock"))])
     assert ["was not sent" in str(call(lost, False)) for _ in range(FAILURES_MAX + 1)] == [False] * FAILURES_MAX + [
         True

@@ -81,7 +81,7 @@ def test_hints_are_followed(make: Any, engine_of: Any, do: Do) -> None:
 
 
 @both_ways
-def test_one_address_of_a_cluster_becomes_the_cluster(make: Any, engine_of: Any, do: Do) -> None:
+def test_one_address_discovers_the_cluster(make: Any, engine_of: Any, do: Do) -> None:
     cluster = make()
     engine = engine_of([cluster["b"].address])
     assert engine.cluster is None
@@ -93,7 +93,7 @@ def test_one_address_of_a_cluster_becomes_the_cluster(make: Any, engine_of: Any,
 
 @both_ways
 @pytest.mark.parametrize("script", ["break", "leadership-lost", "silent"])
-def test_a_write_is_sent_again_to_the_next_leader_under_its_number(
+def test_write_is_retried_at_the_next_leader_with_the_same_sequence(
     make: Any, engine_of: Any, do: Do, script: str
 ) -> None:
     cluster = make(a=f"{script} ->b", b="->a ok" if script == "silent" else "ok", c="->b")
@@ -106,7 +106,7 @@ def test_a_write_is_sent_again_to_the_next_leader_under_its_number(
 
 
 @both_ways
-def test_a_session_that_a_node_does_not_know_begins_anew_with_a_hello(make: Any, engine_of: Any, do: Do) -> None:
+def test_expired_session_is_renewed_with_a_new_hello(make: Any, engine_of: Any, do: Do) -> None:
     cluster = make(a="session-expired ok")
     engine = engine_of(cluster.addresses)
     assert do(engine, *SET) is True
@@ -116,7 +116,7 @@ def test_a_session_that_a_node_does_not_know_begins_anew_with_a_hello(make: Any,
 
 
 @both_ways
-def test_nodes_that_are_not_there_or_say_nothing_cost_no_error(make: Any, engine_of: Any, do: Do) -> None:
+def test_unreachable_or_silent_nodes_cause_no_error(make: Any, engine_of: Any, do: Do) -> None:
     mute = FakeNode("a", greets=False)
     cluster = make(leader="c", a=mute, b="->c", c="ok")
     cluster["b"].close()
@@ -127,7 +127,7 @@ def test_nodes_that_are_not_there_or_say_nothing_cost_no_error(make: Any, engine
 
 
 @both_ways
-def test_a_lost_write_that_nobody_answers_for_has_an_unknown_outcome(make: Any, engine_of: Any, do: Do) -> None:
+def test_unanswered_write_has_an_unknown_outcome(make: Any, engine_of: Any, do: Do) -> None:
     cluster = make(a="silent")
     engine = engine_of(cluster.addresses, timeout_ms=2_500)
     with pytest.raises(UnknownOutcome, match="may or may not have been applied"):
@@ -149,14 +149,14 @@ def test_no_leader(make: Any, engine_of: Any, do: Do) -> None:
 
 
 @both_ways
-def test_what_the_leader_refuses_is_refused(make: Any, engine_of: Any, do: Do) -> None:
+def test_leaders_refusal_is_raised(make: Any, engine_of: Any, do: Do) -> None:
     engine = engine_of(make(a="missing-key").addresses)
     with pytest.raises(MissingKey):
         do(engine, "incr", 0, b"k", 1, None, None, 0)
 
 
 @both_ways
-def test_nobody_there_fails_soon_and_then_at_once(make: Any, engine_of: Any, do: Do) -> None:
+def test_unreachable_cluster_fails_soon_and_then_fast(make: Any, engine_of: Any, do: Do) -> None:
     cluster = make()
     engine = engine_of(cluster.addresses)
     cluster.close()
@@ -186,7 +186,7 @@ def test_a_node_of_another_cluster_is_left_out(make: Any, engine_of: Any, do: Do
 
 
 @both_ways
-def test_writes_and_reads_tell_the_session_their_index(make: Any, engine_of: Any, do: Do) -> None:
+def test_writes_and_reads_advance_the_session_index(make: Any, engine_of: Any, do: Do) -> None:
     cluster = make(b="ok", c="ok")
     engine = engine_of(cluster.addresses)
     with levels.session() as seen:
@@ -198,7 +198,7 @@ def test_writes_and_reads_tell_the_session_their_index(make: Any, engine_of: Any
         assert [call[2] for call in asked] == [500]
 
 
-def test_threads_and_tasks_share_what_is_known(make: Any, engine_of: Any) -> None:
+def test_threads_and_tasks_share_the_known_leader(make: Any, engine_of: Any) -> None:
     cluster = make(a="->c", b="->c", c="ok", leader=None)
     engine = engine_of(cluster.addresses)
     engine.execute(*SET)
@@ -237,7 +237,7 @@ def test_event_loops_leave_no_connections_behind(make: Any, engine_of: Any) -> N
     assert max(counts) - counts[0] < 10, "a leak would add a descriptor for each of a round's 30 loops"
 
 
-def test_a_forked_child_begins_anew(make: Any, engine_of: Any) -> None:
+def test_forked_child_starts_with_fresh_state(make: Any, engine_of: Any) -> None:
     cluster = make()
     engine = engine_of(cluster.addresses)
     engine.execute(*SET)
@@ -248,7 +248,7 @@ def test_a_forked_child_begins_anew(make: Any, engine_of: Any) -> None:
 
 
 @pytest.mark.parametrize("consistency", ["safe", "lease", "session", "dirty"])
-def test_an_alias_asks_at_its_level(make: Any, consistency: str) -> None:
+def test_alias_reads_at_its_consistency_level(make: Any, consistency: str) -> None:
     cluster = make(b="ok", c="ok")
     location = f"keyspace://{','.join(cluster.addresses)}/0"
     options = {"consistency": consistency, "max_staleness_ms": 900}

@@ -152,7 +152,7 @@ def through(request: pytest.FixtureRequest) -> Iterator[Callable[..., tuple[Prox
 
 
 @both_ways
-def test_every_write_comes_twice_and_is_done_once(
+def test_duplicated_writes_are_applied_once(
     do: Call, shared_node: RunningNode, engine: RemoteEngine, through: Any
 ) -> None:
     _, doubled = through(shared_node, copies=2)
@@ -164,9 +164,7 @@ def test_every_write_comes_twice_and_is_done_once(
 
 
 @both_ways
-def test_the_answer_is_lost_again_and_again(
-    do: Call, shared_node: RunningNode, engine: RemoteEngine, through: Any
-) -> None:
+def test_reply_is_lost_repeatedly(do: Call, shared_node: RunningNode, engine: RemoteEngine, through: Any) -> None:
     proxy, unlucky = through(shared_node)
     assert unlucky.execute("exists", 0, b"n") is False
     for number in range(1, 11):
@@ -256,7 +254,7 @@ def test_forked_children_have_sessions_of_their_own(shared_node: RunningNode, en
     assert done.stdout.strip() == "[0, 0, 0] True 20", done.stderr
 
 
-def test_a_fork_that_nobody_announced_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fork_without_hooks_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     mine = Sessions()
     mine.met(1_000)
     taken = mine.take()
@@ -273,7 +271,7 @@ def test_a_fork_that_nobody_announced_is_noticed(monkeypatch: pytest.MonkeyPatch
 
 @both_ways
 @pytest.mark.parametrize("age_s", [0.0, 2 * deduplication.FRESH_S])
-def test_a_session_that_has_ended_is_renewed_without_a_word(do: Call, age_s: float, engine: RemoteEngine) -> None:
+def test_expired_session_is_renewed_silently(do: Call, age_s: float, engine: RemoteEngine) -> None:
     assert engine.execute(*COUNT) == 1
     mine = engine._blocking._sessions
     mine._current = old = ClientSession(1_000_000)  # as if the node had forgotten it long ago
@@ -286,7 +284,7 @@ def test_a_session_that_has_ended_is_renewed_without_a_word(do: Call, age_s: flo
 # --- A client's sessions, without a node
 
 
-def test_sequences_and_the_lowest_that_is_out() -> None:
+def test_sequences_and_the_lowest_outstanding_one() -> None:
     mine = Sessions()
     assert mine.take() is None  # no node was met
     mine.met(1_700_000_000_000)
@@ -302,7 +300,7 @@ def test_sequences_and_the_lowest_that_is_out() -> None:
     assert mine.take() == (session, 6, 6)
 
 
-def test_one_write_that_takes_long_does_not_stop_the_others() -> None:
+def test_slow_write_does_not_block_the_others() -> None:
     mine = Sessions()
     mine.met(1_000)
     slow = mine.take()
@@ -314,7 +312,7 @@ def test_one_write_that_takes_long_does_not_stop_the_others() -> None:
     assert session is not slow[0] and (sequence, lowest) == (1, 1)
 
 
-def test_an_idle_session_is_not_used_again() -> None:
+def test_idle_session_is_not_reused() -> None:
     mine = Sessions()
     mine.met(1_000)
     session, sequence, _ = mine.take()
@@ -326,7 +324,7 @@ def test_an_idle_session_is_not_used_again() -> None:
     assert mine.take()[0] is not session
 
 
-def test_reads_and_nodes_without_sessions_are_asked_as_ever() -> None:
+def test_reads_and_nodes_without_sessions_get_plain_requests() -> None:
     mine = Sessions()
     mine.met(1_000)
     assert Request(mine, "get", (0, b"k")).parts() == ("get", (0, b"k"))
@@ -336,7 +334,7 @@ def test_reads_and_nodes_without_sessions_are_asked_as_ever() -> None:
     assert not request.has_session
 
 
-def test_a_requests_place_stays_until_it_ends() -> None:
+def test_request_keeps_its_sequence_until_it_ends() -> None:
     mine = Sessions()
     mine.met(1_000)
     request = Request(mine, "delete", (0, b"k"))

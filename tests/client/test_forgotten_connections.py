@@ -78,7 +78,7 @@ def test_the_next_call_succeeds_and_happens_once(call: tuple[Any, ...], proxy: F
 
 @pytest.mark.slow
 @pytest.mark.parametrize("call", CALLS[:3], ids=["read", "count", "write"])
-async def test_the_next_calls_of_a_loop_succeed_and_happen_once(call: tuple[Any, ...], proxy: ForgetfulProxy) -> None:
+async def test_next_async_calls_succeed_and_happen_once(call: tuple[Any, ...], proxy: ForgetfulProxy) -> None:
     engine = engine_at(proxy)
     before = await engine.aexecute("incr", 0, b"n", 0, 0, None, 0)
     proxy.forget()

@@ -80,7 +80,7 @@ def test_an_interrupt_at_any_line_leaves_nothing_behind(name: str, cache: Keyspa
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_a_call_within_a_call_at_any_line(name: str, cache: KeyspaceCache) -> None:
+def test_reentrant_call_at_any_line(name: str, cache: KeyspaceCache) -> None:
     counted = cache.get("count")
     for number in count(1):
         with at_line(number, lambda: (cache.incr("count"), cache.get("large"))) as line:

@@ -139,7 +139,7 @@ def site(neighbour: Neighbour, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
 # --- What is read
 
 
-def test_every_read_is_answered_as_the_node_answers_it(site: Site) -> None:
+def test_replica_reads_match_the_nodes_replies(site: Site) -> None:
     for name in (b"a", b"b", b"c1", b"c2"):
         site.neighbour.put(name, b"value of " + name)
     site.open()
@@ -163,7 +163,7 @@ def test_every_read_is_answered_as_the_node_answers_it(site: Site) -> None:
     assert (site.far.asked, site.replica.fallbacks, site.replica.reads) == ([], 0, 11)
 
 
-def test_what_is_no_read_with_a_level_goes_where_it_went(site: Site) -> None:
+def test_only_dirty_and_session_reads_use_the_replica(site: Site) -> None:
     site.open()
     for call in (
         ("get", 0, b"a"),
@@ -187,7 +187,7 @@ def test_a_read_sees_what_is_applied_meanwhile(site: Site) -> None:
     assert site.far.asked == []
 
 
-def test_a_session_reads_here_only_what_it_has_seen(site: Site) -> None:
+def test_session_reads_locally_only_if_the_replica_has_caught_up(site: Site) -> None:
     index = site.neighbour.put(b"a", b"old")
     site.open()
     with session({site.cluster: index + 1}) as seen:
@@ -204,7 +204,7 @@ def test_a_session_reads_here_only_what_it_has_seen(site: Site) -> None:
     assert site.replica.copy is not None and site.replica.fallbacks == 2, "it is not left for that"
 
 
-def test_records_expire_by_the_log_clock_moved_on_by_the_hosts(site: Site) -> None:
+def test_records_expire_by_log_time_plus_elapsed_host_time(site: Site) -> None:
     site.neighbour.put(b"a", b"v", 60_000)
     site.open()
     assert site.got(b"a") == b"v"
@@ -219,7 +219,7 @@ def test_records_expire_by_the_log_clock_moved_on_by_the_hosts(site: Site) -> No
     assert site.far.asked == []
 
 
-def test_a_read_that_allows_less_than_the_age_goes_over_the_network(site: Site) -> None:
+def test_read_goes_remote_when_the_replica_is_too_stale(site: Site) -> None:
     site.neighbour.put(b"a")
     site.open()
     site.neighbour.tell(age_ms=5_000)
@@ -246,7 +246,7 @@ LEAVING = {
 
 
 @pytest.mark.parametrize("why", LEAVING)
-def test_a_node_that_is_gone_is_left_and_found_again(site: Site, why: str) -> None:
+def test_replica_is_dropped_when_its_node_dies_and_found_again(site: Site, why: str) -> None:
     site.neighbour.put(b"a")
     site.open()
     site.later_ms = 20
@@ -259,7 +259,7 @@ def test_a_node_that_is_gone_is_left_and_found_again(site: Site, why: str) -> No
     assert site.got(b"a") == b"v"
 
 
-def test_time_without_a_word_is_enough(site: Site) -> None:
+def test_replica_is_dropped_when_its_node_stops_publishing(site: Site) -> None:
     site.neighbour.put(b"a")
     site.open()
     site.later_ms = STALE_MS // 2
@@ -270,7 +270,7 @@ def test_time_without_a_word_is_enough(site: Site) -> None:
     assert site.got(b"a") == "from afar" and site.replica.copy is None
 
 
-def test_a_node_that_catches_up_is_not_left(site: Site) -> None:
+def test_replica_is_kept_while_its_node_catches_up(site: Site) -> None:
     site.neighbour.put(b"a")
     copy = site.open()
     site.neighbour.tell(flags=0, generation=0)
@@ -280,7 +280,7 @@ def test_a_node_that_catches_up_is_not_left(site: Site) -> None:
     assert site.got(b"a") == b"v" and site.replica.copy is copy
 
 
-def test_a_store_that_was_replaced_is_left_at_the_next_read(site: Site) -> None:
+def test_replaced_store_is_dropped_at_the_next_read(site: Site) -> None:
     site.neighbour.put(b"a", b"old")
     copy = site.open()
     assert site.got(b"a") == b"old"
@@ -307,7 +307,7 @@ def test_a_store_that_was_replaced_is_left_at_the_next_read(site: Site) -> None:
         ({"databases": 5}, "fewer than 5 databases"),
     ],
 )
-def test_what_cannot_be_read_is_not_opened(site: Site, change: dict[str, Any], says: str) -> None:
+def test_unreadable_store_is_not_opened(site: Site, change: dict[str, Any], says: str) -> None:
     site.changes = change
     with pytest.raises(KeyspaceError, match=says):
         site.replica.find()
@@ -320,7 +320,7 @@ def test_a_folder_without_a_node(tmp_path: Path) -> None:
         lone.find()
 
 
-def test_before_any_node_has_answered_the_addresses_tell_whose_it_is(site: Site) -> None:
+def test_replica_is_identified_by_address_before_any_node_has_replied(site: Site) -> None:
     site.far.cluster.id = None
     site.open()
     site.replica.close()
@@ -357,7 +357,7 @@ def test_a_wiped_node(site: Site) -> None:
     assert site.got(b"a") == b"new"
 
 
-def test_a_record_that_is_torn_sends_the_read_away_and_nothing_else(site: Site) -> None:
+def test_torn_freshness_record_sends_only_that_read_remote(site: Site) -> None:
     site.neighbour.put(b"a")
     copy = site.open()
     path = site.neighbour.folder / FRESHNESS_FILE
@@ -371,7 +371,7 @@ def test_a_record_that_is_torn_sends_the_read_away_and_nothing_else(site: Site) 
     assert site.got(b"a") == b"v"
 
 
-def test_no_flipped_bit_of_a_record_goes_unnoticed() -> None:
+def test_any_flipped_bit_of_the_freshness_record_is_detected() -> None:
     record = Freshness(READABLE, 1, 2, 3, 4, 5, 6, b"l" * 16)
     data = record.pack()
     assert unpack(data) == record and len(data) == RECORD_BYTES
@@ -383,14 +383,14 @@ def test_no_flipped_bit_of_a_record_goes_unnoticed() -> None:
 
 
 @pytest.mark.parametrize("call", [("get", 0, b""), ("get", 7, b"a"), ("get", 0), ("list", 0)])
-def test_a_call_that_is_not_legal_is_the_networks_to_refuse(site: Site, call: Any) -> None:
+def test_invalid_call_is_passed_to_the_network(site: Site, call: Any) -> None:
     site.neighbour.put(b"a")
     copy = site.open()
     assert site.at("dirty", *call) == FAR
     assert site.replica.copy is copy and site.got(b"a") == b"v"
 
 
-def test_each_reason_is_logged_once_in_a_while(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+def test_each_reason_is_logged_with_a_rate_limit(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     site.open()
     with caplog.at_level(logging.WARNING, "django_keyspace.replica"):
         for _ in range(50):
@@ -418,7 +418,7 @@ def _with_small_map(init: Callable[..., None]) -> Callable[..., None]:
     return lambda self, **fields: init(self, **{**fields, "map_bytes": 2**20})
 
 
-def test_nothing_is_written_beside_the_node(site: Site) -> None:
+def test_replica_writes_nothing_to_the_nodes_folder(site: Site) -> None:
     site.neighbour.put(b"a")
     folder = site.neighbour.folder
 
@@ -435,7 +435,7 @@ def test_nothing_is_written_beside_the_node(site: Site) -> None:
     assert files() == before
 
 
-def test_slots_are_used_again(site: Site) -> None:
+def test_reader_slots_are_reused(site: Site) -> None:
     site.neighbour.put(b"a")
     most = site.neighbour.ask("readers") + 4
     site.open()
@@ -475,7 +475,7 @@ def open_folder() -> Iterator[Path]:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may become somebody else")
-def test_somebody_of_the_group_reads_and_nobody_else(site: Site, open_folder: Path) -> None:
+def test_only_members_of_the_group_can_read(site: Site, open_folder: Path) -> None:
     folder, group = open_folder / "n1", 54_321
     site.neighbour.begin(folder)
     site.neighbour.put(b"a")
@@ -545,7 +545,7 @@ def test_threads_read_while_the_store_is_replaced_again_and_again(site: Site) ->
 # --- How it is found
 
 
-def test_reads_do_not_wait_for_the_search(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_do_not_wait_for_replica_discovery(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.neighbour.put(b"a")
     searches, going_on = [], threading.Event()
     find = site.replica.find
@@ -564,7 +564,7 @@ def test_reads_do_not_wait_for_the_search(site: Site, monkeypatch: pytest.Monkey
     assert site.replica.figures()["node"] == "n1"
 
 
-def test_a_search_that_fails_is_not_begun_again_at_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_discovery_backs_off(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.changes = {"boot_id": "another"}
     now_s = 1_000.0
     monkeypatch.setattr(module, "monotonic", lambda: now_s)
@@ -600,7 +600,7 @@ def test_auto_asks_the_nodes_of_this_host(site: Site, monkeypatch: pytest.Monkey
         site.replica.find()
 
 
-def test_which_addresses_are_of_this_host() -> None:
+def test_local_addresses_are_recognized() -> None:
     assert is_on_this_host(Endpoint("127.0.0.1", 1)) and is_on_this_host(Endpoint("localhost", 1))
     assert not is_on_this_host(Endpoint("192.0.2.1", 1)) and not is_on_this_host(Endpoint("no such host.invalid", 1))
 
@@ -608,7 +608,7 @@ def test_which_addresses_are_of_this_host() -> None:
 # --- The engines
 
 
-def test_coroutines_read_in_their_loop_and_long_reads_beside_it(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_async_reads_run_inline_and_long_reads_in_a_thread(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.neighbour.put(b"a")
     site.open()
     where = []
@@ -634,7 +634,7 @@ def test_coroutines_read_in_their_loop_and_long_reads_beside_it(site: Site, monk
 
 
 @pytest.mark.parametrize("level", ["dirty", "session"])
-def test_the_short_way_of_an_alias_with_a_level(site: Site, level: str) -> None:
+def test_fast_path_of_an_alias_with_a_consistency_level(site: Site, level: str) -> None:
     index = site.neighbour.put(b"a")
     engine = leveled(site.engine, level, 1_000_000, site.last.append)
     site.replica._seek_at_s = float("inf")
@@ -662,7 +662,7 @@ def test_the_short_way_of_an_alias_with_a_level(site: Site, level: str) -> None:
     assert engine.read("get", 0, b"a") == "from afar" and site.replica.copy is None
 
 
-def test_an_alias_with_a_stronger_level_has_no_short_way(site: Site) -> None:
+def test_stronger_consistency_levels_have_no_fast_path(site: Site) -> None:
     site.open()
     engine = leveled(site.engine, "lease", None, site.last.append)
     assert engine.read("get", 0, b"a") == "from afar" and site.replica.reads == 0
@@ -677,7 +677,7 @@ def open_files() -> list[str]:
     return sorted(name for name in found if name.startswith("/") and not name.startswith("/proc"))
 
 
-def test_closing_lets_go_of_both(site: Site) -> None:
+def test_close_releases_the_replica_and_the_remote_engine(site: Site) -> None:
     folder, before = str(site.neighbour.folder), open_files()
     copy = site.open()
     site.changes = {"store": "/nowhere"}

@@ -75,7 +75,7 @@ needs_proc = pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="coun
 
 
 @both_ways
-def test_node_that_is_not_there(do: Call, nowhere: Endpoint) -> None:
+def test_unreachable_node(do: Call, nowhere: Endpoint) -> None:
     engine = RemoteEngine([nowhere], timeout_ms=600_000)  # a call that used it up would hang
     for call in (("get", 0, b"k"), ("delete", 0, b"k")):
         with pytest.raises(NoConnection, match=r"No node answers at 127\.0\.0\.1:\d+ .*manage\.py keyspace_node"):
@@ -83,13 +83,13 @@ def test_node_that_is_not_there(do: Call, nowhere: Endpoint) -> None:
 
 
 @both_ways
-def test_unix_socket_and_name_that_are_not_there(do: Call, tmp_path: Path) -> None:
+def test_missing_unix_socket_and_unknown_host(do: Call, tmp_path: Path) -> None:
     for endpoint in (Endpoint(path=str(tmp_path / "node.sock")), Endpoint("no-such-host.invalid", 7080)):
         with pytest.raises(NoConnection, match="No node answers"):
             do(RemoteEngine([endpoint]), "get", 0, b"k")
 
 
-def test_only_a_node_of_this_host_gets_the_command_that_starts_one() -> None:
+def test_start_command_is_suggested_only_for_a_local_node() -> None:
     assert "keyspace_cluster" in str(no_connection(Endpoint("127.0.0.1", 7080), "refused"))
     assert "keyspace_node" in str(no_connection(Endpoint(path="/data/node.sock"), "refused"))
     assert "keyspace_node" not in str(no_connection(Endpoint("10.0.0.1", 7080), "refused"))
@@ -136,7 +136,7 @@ class Impostor:
         (b"", NoConnection),
     ],
 )
-def test_server_that_is_no_node(do: Call, answer: bytes, error: type[Exception]) -> None:
+def test_server_that_is_not_a_node(do: Call, answer: bytes, error: type[Exception]) -> None:
     impostor = Impostor(answer)
     try:
         with pytest.raises(error, match=str(impostor.endpoint)):
@@ -146,7 +146,7 @@ def test_server_that_is_no_node(do: Call, answer: bytes, error: type[Exception])
 
 
 @both_ways
-def test_server_that_never_says_anything(do: Call) -> None:
+def test_server_that_never_replies(do: Call) -> None:
     impostor = Impostor(None)
     try:
         with pytest.raises(DeadlineExceeded, match="did not answer within 300 ms"):
@@ -209,7 +209,7 @@ async def test_node_that_is_stopped_in_mid_call(way: str, node: RunningNode) -> 
 
 
 @pytest.mark.parametrize("way", ["blocking", "on_a_loop"])
-async def test_write_to_a_node_that_dies_and_stays_away_has_an_unknown_outcome(way: str, node: RunningNode) -> None:
+async def test_write_to_a_node_that_dies_for_good_has_an_unknown_outcome(way: str, node: RunningNode) -> None:
     ask = asking(engine_for(node, timeout_ms=1_000), way)
     assert await answer_of(ask, "exists", 0, b"k") is False
     # The node is stopped with the request in its socket, then killed: nobody can know.
@@ -247,7 +247,7 @@ async def test_restart_under_one_event_loop(node: RunningNode) -> None:
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_orderly_restart_under_load_loses_and_doubles_nothing(node: RunningNode) -> None:
+def test_clean_restart_under_load_loses_and_duplicates_nothing(node: RunningNode) -> None:
     """A goodbye tells which writes were not done: they are sent to the next process, so every call succeeds once."""
     engine = engine_for(node)
     done, failed, stop = [0] * 4, [], threading.Event()
@@ -322,7 +322,7 @@ print(interrupted)
 """
 
 
-def test_interrupted_call_spoils_nothing(shared_node: RunningNode) -> None:
+def test_interrupted_call_does_not_affect_later_calls(shared_node: RunningNode) -> None:
     """What a task queue's time limit does: an exception out of a signal handler, between request and answer."""
     # Not measured: an exception within the measuring code would leave its lock taken for ever.
     environment = {name: word for name, word in os.environ.items() if not name.startswith("COVERAGE_")}
@@ -466,7 +466,7 @@ def test_uvloop_on_the_clients_side(engine: RemoteEngine) -> None:
     assert engine.execute("incr", 0, b"u", 0, 0, None, 0) == 300
 
 
-async def test_cancelled_call_spoils_nothing(engine: RemoteEngine) -> None:
+async def test_cancelled_call_does_not_affect_later_calls(engine: RemoteEngine) -> None:
     await engine.aexecute("set", 0, b"a", value(b"first"), None, "always")
     for _ in range(50):
         tasks = [asyncio.ensure_future(engine.aexecute("get", 0, b"a")) for _ in range(10)]
@@ -498,7 +498,7 @@ async def test_large_requests_of_many_tasks(engine: RemoteEngine) -> None:
     await asyncio.gather(*(work(number) for number in range(40)))
 
 
-def test_close_and_go_on(engine: RemoteEngine) -> None:
+def test_engine_is_usable_after_close(engine: RemoteEngine) -> None:
     async def work() -> None:
         assert await engine.aexecute("exists", 0, b"k") is False
         engine.close()

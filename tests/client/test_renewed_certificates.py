@@ -23,7 +23,7 @@ def test_renewed_files_are_read_for_the_next_connection(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("which", ["ca", "cert", "key"])
-def test_a_file_that_is_half_written_leaves_the_last_good_ones_in_force(
+def test_half_written_file_keeps_the_last_valid_certificates(
     which: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     files = Certificates(tmp_path)
@@ -41,6 +41,6 @@ def test_a_file_that_is_half_written_leaves_the_last_good_ones_in_force(
     assert security.context() is not first
 
 
-def test_files_that_were_never_good_are_an_error(tmp_path: Path) -> None:
+def test_files_that_were_never_valid_are_an_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match="a file cannot be used"):
         make_security(uses_tls=True, tls={"ca": str(tmp_path / "none.pem")})

@@ -48,7 +48,7 @@ def cache(request: pytest.FixtureRequest, location: str) -> KeyspaceCache:
 
 
 @pytest.mark.slow
-def test_more_bytes_than_a_request_or_an_answer_takes(cache: KeyspaceCache) -> None:
+def test_call_larger_than_a_request_or_reply_is_split(cache: KeyspaceCache) -> None:
     data = {f"k{number}": str(number) * MIB for number in range(10)} | {f"m{number}": "x" * MIB for number in range(15)}
     assert cache.set_many(data) == []
     assert cache.get_many(data) == data
@@ -62,7 +62,7 @@ def test_more_bytes_than_a_request_or_an_answer_takes(cache: KeyspaceCache) -> N
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-async def test_more_items_than_a_request_takes(cache: KeyspaceCache) -> None:
+async def test_call_with_too_many_items_is_split(cache: KeyspaceCache) -> None:
     data = {f"k{number}": number for number in range(MANY)}
     assert await cache.aset_many(data) == []
     assert len(await cache.aget_many(data)) == MANY
@@ -87,7 +87,7 @@ def test_bad_input_changes_nothing(cache: KeyspaceCache) -> None:
     assert cache.get_many(data) == {}
 
 
-def test_a_node_that_goes_away_between_two_parts() -> None:
+def test_node_fails_between_two_parts() -> None:
     pairs = [(b"%d" % number, (1, 0, b"x" * MIB)) for number in range(3 * PART_BYTES // MIB)]
     steps = in_parts(("set_many", 0, pairs, None), ValueTooLarge("too large"), HELLO)
     _, _, first, _ = next(steps)
@@ -110,6 +110,6 @@ def test_a_node_that_goes_away_between_two_parts() -> None:
     ids=lambda call: str(call[0]),
 )
 @pytest.mark.parametrize("error", [ValueTooLarge("too large"), InvalidArgument("wrong")])
-def test_what_is_not_divided(call: tuple[Any, ...], error: Exception) -> None:
+def test_calls_that_cannot_be_split_raise_the_error(call: tuple[Any, ...], error: Exception) -> None:
     with pytest.raises(type(error), match=str(error)):
         next(in_parts(call, error, HELLO))

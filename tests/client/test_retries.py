@@ -196,7 +196,7 @@ SAFE_TABLE: list[tuple[str, dict[str, str], str, int]] = [
 @pytest.mark.parametrize(
     ("script", "asked", "pauses"), [row[1:] for row in SAFE_TABLE], ids=[row[0] for row in SAFE_TABLE]
 )
-def test_whom_a_call_asks(call: tuple[Any, ...], script: dict[str, str], asked: str, pauses: int) -> None:
+def test_order_in_which_nodes_are_tried(call: tuple[Any, ...], script: dict[str, str], asked: str, pauses: int) -> None:
     world = World(**script).know()
     assert world.run(*call) == (b"record" if call is GET else True)
     assert "".join(world.asked) == asked
@@ -205,7 +205,7 @@ def test_whom_a_call_asks(call: tuple[Any, ...], script: dict[str, str], asked: 
     assert world.done == (call is SET)
 
 
-def test_a_leader_that_was_found_is_asked_first_from_then_on() -> None:
+def test_discovered_leader_is_tried_first_from_then_on() -> None:
     world = World(a="->c", b="->c", c="ok", leader=None)
     world.run(*SET)
     for _ in range(3):
@@ -214,7 +214,7 @@ def test_a_leader_that_was_found_is_asked_first_from_then_on() -> None:
         assert [ask.name for ask in world.asks] == ["once"]
 
 
-def test_a_frozen_leader_is_left_after_one_attempt() -> None:
+def test_frozen_leader_is_abandoned_after_one_attempt() -> None:
     world = World(a="frozen", b="->c", c="ok").know()
     assert world.run(*SET) is True
     assert world.asked == ["a", "b", "c"]
@@ -237,7 +237,7 @@ def test_a_slow_leader_gets_more_time_with_each_attempt() -> None:
 # --- How a call ends
 
 
-def test_no_leader_says_what_each_node_said() -> None:
+def test_no_leader_error_includes_each_nodes_reply() -> None:
     world = World(a="dead", b="->", c="no-leader")
     with pytest.raises(NoLeader, match=r"cluster c1 was found within 300 ms. Nothing was changed") as caught:
         world.run(*SET, leader_timeout_ms=300)
@@ -247,7 +247,7 @@ def test_no_leader_says_what_each_node_said() -> None:
     assert world.now_s - START_S == pytest.approx(0.3, abs=0.05)
 
 
-def test_without_a_leader_timeout_a_call_looks_for_all_of_its_time_and_not_all_the_time() -> None:
+def test_leader_search_uses_the_whole_timeout_with_backoff() -> None:
     world = World(a="->", b="->", c="->", leader=None)
     with pytest.raises(NoLeader, match="5,000 ms") as caught:
         world.run(*GET)
@@ -265,7 +265,7 @@ def test_hints_are_followed_a_few_times_only() -> None:
     assert "".join(world.asked[:3]) == "abc" and len(world.asked) > in_order
 
 
-def test_nobody_is_there() -> None:
+def test_all_nodes_unreachable() -> None:
     world = World(a="dead", b="dead", c="dead")
     with pytest.raises(NoConnection) as caught:
         world.run(*SET)
@@ -284,7 +284,7 @@ def test_nobody_is_there() -> None:
     assert world.run(*GET) == b"record"
 
 
-def test_nobody_is_there_for_a_patient_client() -> None:
+def test_all_nodes_unreachable_with_a_leader_timeout() -> None:
     world = World(a="dead", b="dead", c="dead")
     with pytest.raises(NoLeader, match="within 700 ms") as caught:
         world.run(*SET, leader_timeout_ms=700)
@@ -293,7 +293,7 @@ def test_nobody_is_there_for_a_patient_client() -> None:
 
 
 @pytest.mark.parametrize("script", ["frozen", "broken", "leadership-lost"])
-def test_a_write_that_may_be_done_is_sent_again_until_its_time_is_over(script: str) -> None:
+def test_possibly_applied_write_is_retried_until_its_timeout(script: str) -> None:
     world = World(a=script, b="->a", c="->a")
     with pytest.raises(UnknownOutcome, match="may or may not have been applied") as caught:
         world.run(*SET)
@@ -314,7 +314,7 @@ def test_a_write_that_was_lost_with_the_leader_is_done_by_the_next_one() -> None
         assert last.arguments[3] is True, "it says that it comes again"
 
 
-def test_a_session_that_has_ended_begins_anew_unless_the_write_may_be_done() -> None:
+def test_expired_session_is_renewed_unless_the_write_may_have_been_applied() -> None:
     world = World(a="session-expired ok")
     assert world.run(*SET) is True
     assert world.asked == ["a", "a"]
@@ -336,14 +336,14 @@ def test_overload_ends_a_call_after_a_few_attempts() -> None:
     assert world.asked.count("a") == 4
 
 
-def test_what_the_leader_says_no_to_is_the_answer() -> None:
+def test_leaders_refusal_is_not_retried() -> None:
     world = World(a="missing-key")
     with pytest.raises(MissingKey):
         world.run("incr", 0, b"k", 1, None, None, 0)
     assert world.asked == ["a"]
 
 
-def test_a_node_that_is_not_ours_does_not_stop_a_call_that_others_can_do() -> None:
+def test_foreign_node_does_not_fail_a_call_that_others_can_serve() -> None:
     world = World(a="stranger", b="ok")
     assert world.run(*GET) == b"record"
     world = World(a="stranger", b="dead", c="dead")
@@ -363,21 +363,21 @@ def test_dirty_reads_go_to_all_nodes_in_turn() -> None:
     assert {name: asked.count(name) for name in NAMES} == {"a": 10, "b": 10, "c": 10}
 
 
-def test_dirty_reads_that_prefer_the_leader_take_another_node_without_one() -> None:
+def test_dirty_reads_that_prefer_the_leader_fall_back_to_another_node() -> None:
     world = World(b="ok", c="ok").know()
     assert [world.run(*DIRTY, prefers_leader=True)[3] for _ in range(5)] == ["a"] * 5
     world.script["a"] = ["dead"]
     assert {world.run(*DIRTY, prefers_leader=True)[3] for _ in range(6)} == {"b", "c"}
 
 
-def test_dirty_reads_do_without_a_leader_and_without_a_node() -> None:
+def test_dirty_reads_work_without_a_leader_and_with_a_node_down() -> None:
     world = World(a="dead", b="ok", c="ok", leader=None)
     for _ in range(10):
         assert world.run(*DIRTY)[3] in ("b", "c")
     assert world.asked.count("a") == 0
 
 
-def test_a_frozen_node_costs_one_dirty_read_its_time_and_the_others_nothing() -> None:
+def test_frozen_node_delays_only_one_dirty_read() -> None:
     world = World(a="frozen", b="ok", c="ok").know()
     slow = 0
     for _ in range(20):
@@ -400,7 +400,7 @@ def test_dirty_reads_prefer_a_near_node() -> None:
     assert {cluster.next_reader((), START_S) for _ in range(10)} == set(all_near)
 
 
-def test_what_no_node_is_fresh_enough_for_the_leader_answers() -> None:
+def test_leader_answers_when_all_other_nodes_are_too_stale() -> None:
     world = World(a="too-stale ok", b="too-stale", c="too-stale")
     assert world.run("at", "dirty", 0, 100, GET)[0] == b"record"
     world = World(a="->", b="too-stale", c="too-stale")
@@ -425,7 +425,7 @@ def test_a_session_reads_what_it_wrote_and_read(own_session: consistency.Seen) -
     assert world.asks[-1].arguments[1] == 250, "what was read counts, too"
 
 
-def test_a_session_asks_the_leader_where_a_node_has_not_come_so_far() -> None:
+def test_session_read_falls_back_to_the_leader_when_a_node_lags() -> None:
     for word in ("too-stale", "->a", "no-leader"):
         world = World(b=word, c=word)
         for _ in range(4):
@@ -433,14 +433,14 @@ def test_a_session_asks_the_leader_where_a_node_has_not_come_so_far() -> None:
             assert len(world.asked) <= 2
 
 
-def test_a_session_that_has_seen_what_is_gone_ends_with_an_error() -> None:
+def test_session_ahead_of_every_node_gets_too_stale() -> None:
     world = World(a="too-stale", b="too-stale", c="too-stale")
     with pytest.raises(TooStale):
         world.run("at", "session", 10**9, None, GET)
     assert world.now_s - START_S < 1
 
 
-def test_a_new_process_with_a_token_asks_for_it_at_once() -> None:
+def test_new_process_sends_its_session_token_with_the_first_read() -> None:
     with consistency.session({"c1": 77, "another": 99}):
         world = World(b="ok", c="ok")
         world.run(*SESSION)
@@ -450,7 +450,7 @@ def test_a_new_process_with_a_token_asks_for_it_at_once() -> None:
 # --- Members
 
 
-def test_members_are_learned_first_and_again_from_time_to_time() -> None:
+def test_members_are_fetched_first_and_refreshed_periodically() -> None:
     world = World()
     world.run(*GET)
     assert [ask.name for ask in world.asks] == ["members", "at"]
@@ -469,7 +469,7 @@ def test_one_address_is_enough() -> None:
     assert set(world.cluster.endpoints) == set(AT.values())
 
 
-def test_a_hint_to_a_node_that_nobody_told_of_is_followed_and_the_members_are_asked_for() -> None:
+def test_hint_to_an_unknown_node_is_followed_and_members_are_refreshed() -> None:
     world = World(a="->c", c="ok", leader=None)
     world.cluster = Cluster([AT["a"], AT["b"]], jitter=lambda: 0.5)
     world.cluster.met(AT["a"], HELLO["a"])
@@ -481,7 +481,7 @@ def test_a_hint_to_a_node_that_nobody_told_of_is_followed_and_the_members_are_as
 
 
 @pytest.mark.parametrize("address", ["", "nowhere", "host:port", "[", "a:1,b:2", "user@host:1", "x" * 1000])
-def test_a_hint_that_is_no_address_is_none(address: str) -> None:
+def test_invalid_hint_does_not_raise(address: str) -> None:
     assert Cluster(tuple(AT.values())).hinted(address) in (None, Endpoint("nowhere", 7080), Endpoint("x" * 1000, 7080))
 
 
@@ -490,7 +490,7 @@ def test_a_hint_that_is_no_address_is_none(address: str) -> None:
     [{}, {"nodes": 5, "leader": None}, {"nodes": [{}], "leader": None}, {"nodes": []},
      {"nodes": [{"name": 5, "address": "a:1", "role": "voter"}], "leader": None}],
 )  # fmt: skip
-def test_members_that_are_none(facts: dict[str, Any]) -> None:
+def test_invalid_member_list_is_a_protocol_error(facts: dict[str, Any]) -> None:
     with pytest.raises(ProtocolError, match="members"):
         Cluster(tuple(AT.values())).learned(facts, START_S)
 
@@ -513,7 +513,7 @@ def test_learners_are_asked_last_for_the_leader() -> None:
     assert cluster.endpoints == (AT["b"], AT["c"], AT["a"])
 
 
-def test_a_single_node_and_another_cluster_are_not_taken() -> None:
+def test_standalone_node_and_other_cluster_are_rejected() -> None:
     cluster = Cluster(tuple(AT.values()))
     with pytest.raises(ConfigurationError, match="list one address only"):
         cluster.met(AT["a"], NodeHello(1, "a", None, 16, 1000, 2000))
@@ -538,7 +538,7 @@ CALLS = st.sampled_from([GET, SET, DIRTY, SESSION, ("at", "lease", 0, 50, GET), 
 @pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(SCRIPTS, SCRIPTS, SCRIPTS, st.lists(CALLS, min_size=1, max_size=4), st.sampled_from([None, 100, 2000]))
-def test_every_call_ends_in_time_with_an_answer_or_an_error_that_fits(
+def test_every_call_ends_in_time_with_a_result_or_a_fitting_error(
     a: str, b: str, c: str, calls: list[Any], leader_timeout_ms: int | None
 ) -> None:
     world = World(a, b, c, leader=None)
@@ -557,7 +557,7 @@ def test_every_call_ends_in_time_with_an_answer_or_an_error_that_fits(
 @pytest.mark.parametrize(
     ("size_bytes", "attempt_s"), [(1, 2.0), (10_000_000, 2.0), (30_000_000, 6.0), (64_000_000, 10.0)]
 )
-def test_a_large_value_is_not_sent_to_others_while_it_is_on_its_way(size_bytes: int, attempt_s: float) -> None:
+def test_large_value_is_not_resent_while_it_is_being_uploaded(size_bytes: int, attempt_s: float) -> None:
     cluster = Cluster(list(AT.values()))
     request = Request(Sessions(), "set", (0, b"k", (1, 0, bytes(size_bytes)), None, "always"))
     route = Route(cluster, request, START_S, 20_000)

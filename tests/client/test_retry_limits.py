@@ -87,7 +87,7 @@ def test_locations(location: str, endpoints: list[Endpoint], database: int) -> N
         "keyspace+unix:///node.sock?db=1",
     ],
 )
-def test_wrong_locations_say_what_a_right_one_looks_like(location: str) -> None:
+def test_invalid_locations_show_the_valid_form(location: str) -> None:
     with pytest.raises(ConfigurationError, match="Example: keyspace://127"):
         parse_location(location)
 
@@ -113,7 +113,7 @@ def test_one_engine_per_addresses_and_timeout() -> None:
 
 
 @pytest.mark.parametrize("timeout_ms", [0, -1, 1.5, True, None, 10**12])
-def test_engine_refuses_a_timeout_that_is_none(timeout_ms: object) -> None:
+def test_engine_refuses_an_invalid_timeout(timeout_ms: object) -> None:
     with pytest.raises(ConfigurationError, match="timeout"):
         RemoteEngine([HERE], timeout_ms=timeout_ms)
 
@@ -155,7 +155,7 @@ def test_link_says_hello_and_numbers_its_requests() -> None:
     assert link.receive(encode((2, "ok", True)) + encode((1, "ok", None))) == [(2, "ok", True), (1, "ok", None)]
 
 
-def test_link_refuses_to_send_more_than_the_node_takes() -> None:
+def test_link_refuses_requests_above_the_nodes_limit() -> None:
     link = met_link()
     with pytest.raises(ValueTooLarge, match=r"limit is 2,000"):
         link.request("set", (0, b"k", (1, 0, b"x" * 2000), None, "always"))
@@ -168,7 +168,7 @@ def test_link_refuses_to_send_more_than_the_node_takes() -> None:
     "message",
     [None, (), (1,), (1, "ok"), (1, "ok", 1, 2), ("1", "ok", 1), (True, "ok", 1), (1, 5, 1), (0, "ok", 5), [1] * 4],
 )
-def test_link_refuses_answers_that_are_none(message: object) -> None:
+def test_link_refuses_malformed_replies(message: object) -> None:
     with pytest.raises(ProtocolError, match=r"127\.0\.0\.1:7080"):
         met_link().receive(encode(message))
 
@@ -178,7 +178,7 @@ def test_link_refuses_a_frame_above_the_nodes_own_limit() -> None:
         met_link().receive(encode((1, "ok", b"x" * 3000)))
 
 
-def test_link_with_someone_else() -> None:
+def test_link_to_a_server_that_is_not_a_node() -> None:
     with pytest.raises(ProtocolError, match=r"^127\.0\.0\.1:7080 does not speak"):
         Link(HERE).receive(encode({"hello": "world"}))
     with pytest.raises(ProtocolError):
@@ -193,7 +193,7 @@ def test_link_keeps_the_nodes_goodbye() -> None:
     assert isinstance(link.ended_by, NoConnection)
 
 
-def test_link_lets_somebody_look_at_the_node() -> None:
+def test_link_passes_the_node_hello_to_a_callback() -> None:
     def refuse(endpoint: Endpoint, node: NodeHello) -> None:
         raise ConfigurationError(f"{endpoint} {node.node}")
 
@@ -201,7 +201,7 @@ def test_link_lets_somebody_look_at_the_node() -> None:
         Link(HERE, meet=refuse).receive(encode(NODE.message()))
 
 
-def test_a_link_that_wants_the_index_of_writes_takes_answers_with_one() -> None:
+def test_link_accepts_write_indexes_only_if_it_asked_for_them() -> None:
     link = met_link(wants_index=True)
     assert link.receive(encode((1, "ok", True, 7)) + encode((2, "ok", None))) == [(1, "ok", True, 7), (2, "ok", None)]
     for other in (met_link(), link):
@@ -220,7 +220,7 @@ UNREACHABLE = Failure(no_connection(HERE, "refused"), sent=False)
 BROKEN = Failure(connection_broke(HERE, "reset"), sent=True)
 
 
-def test_a_sent_write_is_sent_again_under_its_session_until_its_time_is_over() -> None:
+def test_sent_write_is_retried_in_its_session_until_the_timeout() -> None:
     call, now_s, tries = attempts("set"), 100.0, 0
     with pytest.raises(UnknownOutcome, match="may or may not have been applied") as caught:
         while True:
@@ -234,7 +234,7 @@ def test_a_sent_write_is_sent_again_under_its_session_until_its_time_is_over() -
 
 
 @pytest.mark.parametrize("error", [SessionExpired("over"), AuthenticationFailed("no"), ProtocolError("what")])
-def test_whatever_ends_the_attempts_of_a_write_that_was_sent_leaves_its_outcome_unknown(error: KeyspaceError) -> None:
+def test_sent_write_has_an_unknown_outcome_however_its_retries_end(error: KeyspaceError) -> None:
     call = attempts("set")
     assert call.after(BROKEN, 100.0, has_session=True) == 0.0
     with pytest.raises(UnknownOutcome) as caught:
@@ -242,14 +242,14 @@ def test_whatever_ends_the_attempts_of_a_write_that_was_sent_leaves_its_outcome_
     assert caught.value.__cause__ is error
 
 
-def test_a_sent_write_without_a_session_is_never_sent_again() -> None:
+def test_sent_write_without_a_session_is_never_retried() -> None:
     for name in ("set", "incr", "batch", "clear"):
         with pytest.raises(UnknownOutcome, match="may or may not have been applied") as caught:
             attempts(name).after(BROKEN, 100.0)
         assert caught.value.__cause__ is BROKEN.error
 
 
-def test_a_sent_write_whose_time_is_over_has_an_unknown_outcome() -> None:
+def test_sent_write_that_times_out_has_an_unknown_outcome() -> None:
     with pytest.raises(UnknownOutcome):
         attempts("set").after(Failure(DeadlineExceeded("late"), sent=True), 105.0)
 
@@ -284,12 +284,12 @@ def test_overload_is_tried_again_later() -> None:
 
 
 @pytest.mark.parametrize("error", [ProtocolError("x"), ConfigurationError("x"), KeyspaceError("x")])
-def test_what_will_not_get_better_is_not_tried_again(error: KeyspaceError) -> None:
+def test_permanent_errors_are_not_retried(error: KeyspaceError) -> None:
     with pytest.raises(type(error)):
         attempts().after(Failure(error, sent=False), 100.0)
 
 
-def test_no_connection_says_the_address_and_what_to_do() -> None:
+def test_connection_error_names_the_address_and_the_remedy() -> None:
     assert "127.0.0.1:7080" in str(UNREACHABLE.error)
     assert "manage.py keyspace_node" in str(UNREACHABLE.error)
     assert "/run/n1/node.sock" in str(no_connection(Endpoint(path="/run/n1/node.sock"), "gone"))
@@ -319,7 +319,7 @@ def looking(leader_timeout_ms: int, deadline_at_s: float = 105.0) -> Attempts:
     return Attempts("get", HERE, deadline_at_s, 5000, leader_timeout_ms, jitter=lambda: 0.5)
 
 
-def test_a_call_with_a_leader_timeout_looks_for_a_node_until_it_is_over() -> None:
+def test_call_with_a_leader_timeout_keeps_trying_until_it_expires() -> None:
     call, now_s, tries = looking(2000), 100.0, 0
     assert call.connect_by_s == 102.0
     with pytest.raises(NoLeader, match="2,000 ms"):
@@ -331,7 +331,7 @@ def test_a_call_with_a_leader_timeout_looks_for_a_node_until_it_is_over() -> Non
     assert tries > ATTEMPTS_MAX
 
 
-def test_the_shorter_of_both_times_ends_the_call() -> None:
+def test_shorter_of_both_timeouts_ends_the_call() -> None:
     with pytest.raises(DeadlineExceeded) as caught:
         looking(9000).after(UNREACHABLE, 105.0)
     assert caught.value.reached is False
@@ -339,14 +339,14 @@ def test_the_shorter_of_both_times_ends_the_call() -> None:
         looking(1000).after(UNREACHABLE, 101.0)
 
 
-def test_the_error_has_the_reason_although_the_last_attempt_had_too_little_time() -> None:
+def test_error_keeps_the_cause_when_the_last_attempt_times_out() -> None:
     call = looking(1000)
     call.after(Failure(closed_before_hello(HERE, uses_tls=True), sent=False), 100.0)
     with pytest.raises(NoLeader, match="certificate"):
         call.after(Failure(DeadlineExceeded("too late"), sent=False), 101.0)
 
 
-def test_the_leader_timeout_begins_when_the_node_went_away() -> None:
+def test_leader_timeout_starts_when_the_node_is_lost() -> None:
     call = looking(2000)
     gone = Failure(connection_broke(HERE, "reset"), sent=True, reached=True)
     assert call.after(gone, 102.9) == 0.0
@@ -356,7 +356,7 @@ def test_the_leader_timeout_begins_when_the_node_went_away() -> None:
         call.after(UNREACHABLE, 104.9)
 
 
-def test_an_overloaded_node_is_not_asked_for_ever_either() -> None:
+def test_retries_to_an_overloaded_node_are_bounded_too() -> None:
     call, busy = looking(4000), Failure(Overloaded("full"), sent=False, reached=True)
     with pytest.raises(Overloaded) as caught:
         for _ in range(ATTEMPTS_MAX):

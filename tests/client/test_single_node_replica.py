@@ -87,7 +87,7 @@ def await_beside(cache: KeyspaceCache) -> LocalCopy:
 # --- What is read
 
 
-def test_whatever_was_answered_is_read_at_once(alone: RunningNode, site: Site) -> None:
+def test_acknowledged_writes_are_readable_at_once(alone: RunningNode, site: Site) -> None:
     cache, far = site(alone), site(alone, alone.location)
     await_beside(cache)
     reads, fallbacks = replica(cache).reads, replica(cache).fallbacks
@@ -103,7 +103,7 @@ def test_whatever_was_answered_is_read_at_once(alone: RunningNode, site: Site) -
     assert cache.status()["replica"]["is_safe"] is True
 
 
-def test_each_level_is_answered_there_and_is_current(alone: RunningNode, site: Site) -> None:
+def test_every_level_is_served_locally_and_is_current(alone: RunningNode, site: Site) -> None:
     for level in ("safe", "lease", "session", "dirty"):
         cache = site(alone, consistency=level, max_staleness_ms=0)
         await_beside(cache)
@@ -185,7 +185,7 @@ def test_threads_and_forked_processes_see_what_was_acknowledged(alone: RunningNo
     assert cache.get("count") == 450
 
 
-def test_what_has_expired_for_one_has_expired_for_the_other(alone: RunningNode, site: Site) -> None:
+def test_replica_and_node_agree_on_expiry(alone: RunningNode, site: Site) -> None:
     cache, far = site(alone), site(alone, alone.location)
     await_beside(cache)
     for turn in range(20):
@@ -197,7 +197,7 @@ def test_what_has_expired_for_one_has_expired_for_the_other(alone: RunningNode, 
         assert cache.get("brief") == far.get("brief") == "new"
 
 
-def test_databases_and_calls_that_are_not_legal(alone: RunningNode, site: Site) -> None:
+def test_databases_and_invalid_calls(alone: RunningNode, site: Site) -> None:
     address = f"keyspace+unix://{alone.data}/{SOCKET_FILE}"
     first, last, none = (site(alone, f"{address}?database={number}") for number in (0, 15, 16))
     await_beside(first)
@@ -217,7 +217,7 @@ def test_databases_and_calls_that_are_not_legal(alone: RunningNode, site: Site) 
 # --- Which node it is
 
 
-def test_a_location_without_a_socket_has_it_if_it_is_asked_for(alone: RunningNode, site: Site) -> None:
+def test_tcp_location_uses_a_replica_on_request(alone: RunningNode, site: Site) -> None:
     for place in (True, "auto", str(alone.data), str(alone.data / SOCKET_FILE)):
         cache = site(alone, alone.location, replica=place)
         await_beside(cache)
@@ -227,7 +227,7 @@ def test_a_location_without_a_socket_has_it_if_it_is_asked_for(alone: RunningNod
     assert "replica" not in site(alone, replica=False).status()
 
 
-def test_another_node_than_that_of_the_location_is_never_read(alone: RunningNode, site: Site) -> None:
+def test_replica_of_another_node_is_never_read(alone: RunningNode, site: Site) -> None:
     with running_node() as other:
         cache = site(other, other.location, replica=str(alone.data))
         site(alone).set("a", "of another")
@@ -238,7 +238,7 @@ def test_another_node_than_that_of_the_location_is_never_read(alone: RunningNode
 
 
 @pytest.mark.slow
-def test_a_member_of_a_cluster_never_says_that_it_is_alone(site: Site) -> None:
+def test_only_member_of_a_cluster_is_not_reported_as_standalone(site: Site) -> None:
     with running_cluster(2) as cluster:
         node = cluster.leader()
         (other,) = cluster.followers()
@@ -256,7 +256,7 @@ def test_a_member_of_a_cluster_never_says_that_it_is_alone(site: Site) -> None:
         assert cache.status()["replica"]["is_safe"] is False
 
 
-def test_one_that_cannot_be_read_is_passed_over_in_silence(
+def test_unreadable_default_replica_is_skipped_silently(
     alone: RunningNode, site: Site, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ask = module.ask_node
@@ -273,7 +273,7 @@ def test_one_that_cannot_be_read_is_passed_over_in_silence(
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may become somebody else")
-def test_somebody_else_goes_over_the_network_and_the_group_reads() -> None:
+def test_group_reads_locally_and_other_users_remotely() -> None:
     with tempfile.TemporaryDirectory() as folder:
         os.chmod(folder, 0o711)
         group = max(grp.getgrall(), key=lambda row: row.gr_gid)
@@ -305,7 +305,7 @@ def test_somebody_else_goes_over_the_network_and_the_group_reads() -> None:
 # --- When it ends
 
 
-def test_a_node_that_is_killed_and_started_again(site: Site) -> None:
+def test_replica_recovers_after_its_node_is_killed(site: Site) -> None:
     with running_node(databases=3) as node:
         cache = site(node)
         cache.set("a", "before")
@@ -324,7 +324,7 @@ def test_a_node_that_is_killed_and_started_again(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_an_alias_that_reads_nothing_keeps_no_other_from_the_next_life(site: Site) -> None:
+def test_idle_alias_does_not_keep_others_from_a_restarted_nodes_store(site: Site) -> None:
     with running_node(databases=3) as node:
         idle = site(node, timeout_ms=20_000)
         idle.set("a", "before")
@@ -341,7 +341,7 @@ def test_an_alias_that_reads_nothing_keeps_no_other_from_the_next_life(site: Sit
 
 
 @pytest.mark.slow
-def test_a_node_that_is_stopped_is_left_at_once(site: Site) -> None:
+def test_replica_is_dropped_when_its_node_stops(site: Site) -> None:
     with running_node() as node:
         cache = site(node)
         cache.set("a", "1")
@@ -357,7 +357,7 @@ def test_a_node_that_is_stopped_is_left_at_once(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_hangs_is_left_after_a_while(site: Site) -> None:
+def test_replica_is_dropped_after_its_node_hangs(site: Site) -> None:
     with running_node() as node:
         cache, impatient = site(node), site(node, timeout_ms=300)
         cache.set("a", "1")

@@ -53,7 +53,7 @@ class Node:
             request.end()
 
 
-def test_a_write_is_sent_again_under_its_own_session_and_sequence() -> None:
+def test_write_is_retried_with_the_same_session_and_sequence() -> None:
     node = Node(BROKEN, GONE, DONE)
     assert node.call(*SET) is True
     assert [ask.name for ask in node.asks] == ["once"] * 3
@@ -61,7 +61,7 @@ def test_a_write_is_sent_again_under_its_own_session_and_sequence() -> None:
     assert [ask.arguments[3] for ask in node.asks] == [False, True, True], "it says that it comes again"
 
 
-def test_a_session_that_has_ended_begins_anew_on_a_new_connection_unless_the_write_may_be_done() -> None:
+def test_expired_session_is_renewed_unless_the_write_may_have_been_applied() -> None:
     expired = (1, "session-expired", "over")
     node = Node(expired, DONE)
     assert node.call(*SET) is True

@@ -40,7 +40,7 @@ REFUSED_CERTIFICATE.verify_message = "self-signed certificate"
         (REFUSED_CERTIFICATE, AuthenticationFailed, NoConnection),
     ],
 )
-def test_each_error_of_a_socket_has_one_of_ours(
+def test_socket_errors_are_translated(
     error: OSError, connecting: type[KeyspaceError], connected: type[KeyspaceError]
 ) -> None:
     for is_connected, expected in ((False, connecting), (True, connected)):
@@ -49,7 +49,7 @@ def test_each_error_of_a_socket_has_one_of_ours(
         assert "127.0.0.1:7080" in str(found)
 
 
-def test_errors_of_ours_pass_as_they_are() -> None:
+def test_keyspace_errors_pass_unchanged() -> None:
     late = time_is_over(HERE, 500)  # also a TimeoutError
     with pytest.raises(DeadlineExceeded) as caught, socket_errors(HERE, 900, is_connected=True):
         raise late

@@ -47,7 +47,7 @@ VALUES = [
 
 @covers("set", "get", "has_key", "delete", "add")
 @pytest.mark.parametrize("value", VALUES, ids=repr)
-def test_values_come_back_as_they_were(face: Face, value: object) -> None:
+def test_values_round_trip(face: Face, value: object) -> None:
     assert face.get("k") is None and face.get("k", "default") == "default"
     assert face.has_key("k") is False
     assert face.set("k", value) is True
@@ -74,7 +74,7 @@ def test_set_only_if_absent_or_present(face: Face) -> None:
 
 
 @covers("get_many", "set_many", "delete_many")
-def test_many(face: Face) -> None:
+def test_set_get_and_delete_many(face: Face) -> None:
     data = {f"k{number}": number for number in range(300)}
     assert face.set_many(data) == []
     assert face.set_many({}) == []
@@ -193,7 +193,7 @@ def test_incr_and_decr(face: Face) -> None:
 
 
 @covers("incr", "decr")
-def test_counting_refuses_what_is_no_number(face: Face) -> None:
+def test_incr_refuses_non_numbers(face: Face) -> None:
     for value in ["1", b"1", 1.5, True, [1], 2**70, None]:
         face.set("k", value)
         with pytest.raises(NotANumber):
@@ -235,7 +235,7 @@ def test_versions(make_face: MakeFace) -> None:
 
 
 @covers("clear", "shutdown", "close")
-def test_clear_takes_all_of_the_database(make_face: MakeFace) -> None:
+def test_clear_empties_the_whole_database(make_face: MakeFace) -> None:
     face, other, kept = make_face(), make_face(1), make_face(evictable=False)
     face.set_many({"a": 1, "b": 2}, version=7)
     other.set("a", 3)
@@ -350,7 +350,7 @@ def test_last_status(face: Face) -> None:
 
 
 @covers("set", "get")
-def test_keys_of_other_types_have_their_text(face: Face) -> None:
+def test_non_string_keys_use_their_text(face: Face) -> None:
     name = uuid.uuid4()
     for key in (5, 0, 1.5, name):
         face.set(key, f"={key}")

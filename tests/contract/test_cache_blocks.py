@@ -162,7 +162,7 @@ def test_conditions_of_atomic(face: Face) -> None:
 
 
 @covers("atomic")
-def test_conditions_are_looked_at_even_when_there_is_nothing_to_do(face: Face) -> None:
+def test_conditions_are_checked_even_in_an_empty_block(face: Face) -> None:
     with pytest.raises(ConditionFailed), face.block("atomic") as a:
         a.require_present("missing")
     with face.block("atomic") as a:
@@ -170,7 +170,7 @@ def test_conditions_are_looked_at_even_when_there_is_nothing_to_do(face: Face) -
 
 
 @pytest.mark.parametrize("kind", ["batch", "atomic"])
-def test_what_needs_several_operations_is_refused_at_once(face: Face, kind: str) -> None:
+def test_multi_operation_methods_are_refused_in_a_block(face: Face, kind: str) -> None:
     face.set_many({"k": [1], "n": 1})
     for method in ("cas", "test_and_set"):
         with pytest.raises(NotSupported), face.block(kind) as b:

@@ -16,7 +16,7 @@ covers = pytest.mark.covers
 
 
 @covers("set_expiry", "remove_expiry", "ttl")
-def test_a_deadline_of_a_name(face: Face) -> None:
+def test_expiry_on_a_key_name(face: Face) -> None:
     assert face.set_expiry("k", 60) is True
     face.set("k", "first", None)
     assert 55 < face.ttl("k") <= 60
@@ -50,7 +50,7 @@ def test_versions_and_prefixes_have_names_of_their_own(make_face: Any) -> None:
 
 @covers("set_expiry")
 @pytest.mark.parametrize("timeout", [0, -5, -0.5, timedelta(seconds=-1)])
-def test_a_deadline_that_is_over_fires_at_once(face: Face, timeout: Any) -> None:
+def test_past_expiry_fires_at_once(face: Face, timeout: Any) -> None:
     face.set("k", 1, None)
     face.set_expiry("k", timeout)
     assert face.get("k") is None

@@ -146,7 +146,7 @@ def test_test_and_set(face: Face) -> None:
 
 
 @covers("rename", "remove", "pop", "length")
-def test_moving_and_taking(face: Face) -> None:
+def test_rename_pop_and_remove(face: Face) -> None:
     face.set("k", "value", 60)
     face.set("to", "gone")
     assert face.rename("missing", "to") is False
@@ -250,7 +250,7 @@ def test_iterating_while_keys_are_deleted(face: Face) -> None:
 
 
 @covers("set_many")
-def test_iterating_while_keys_come_and_go(face: Face) -> None:
+def test_iterating_while_keys_are_added_and_deleted(face: Face) -> None:
     cache = face.cache
     face.set_many({f"k{number:04}": 1 for number in range(1_500)})
     seen = []
@@ -264,7 +264,7 @@ def test_iterating_while_keys_come_and_go(face: Face) -> None:
 
 
 @covers("status", "size")
-def test_figures(face: Face) -> None:
+def test_status_and_size(face: Face) -> None:
     before = face.status()
     face.set("k", "x" * 50_000)
     face.get("k")

@@ -114,7 +114,7 @@ def empty_key(key: str, prefix: str, version: int) -> str:
 
 
 @covers("set")
-def test_a_key_function_that_returns_nothing_useful(make_face: Callable[..., Face]) -> None:
+def test_key_function_that_returns_an_empty_key(make_face: Callable[..., Face]) -> None:
     face = make_face(params={"KEY_FUNCTION": empty_key})
     with pytest.raises(InvalidKey):
         face.set("k", 1)

@@ -35,7 +35,7 @@ def test_dirty_reads(face: Face) -> None:
 
 
 @covers("list_keyvalues", "list_key_values")
-def test_both_spellings(face: Face) -> None:
+def test_list_keyvalues_is_an_alias(face: Face) -> None:
     face.set_many({"a": 1, "b": 2})
     assert face.list_keyvalues("a") == face.list_key_values("a") == {"a": 1}
 
@@ -120,7 +120,7 @@ def test_report(make_face: Any) -> None:
 
 
 @covers("batch")
-def test_other_names_in_a_batch(face: Face) -> None:
+def test_method_aliases_in_a_batch(face: Face) -> None:
     face.set("k", "v")
     with face.block("batch") as batch:
         replies = [

@@ -193,7 +193,7 @@ def test_an_outage_is_a_miss_if_so_configured(broken: Callable[..., Face], metho
         assert face.status_of_last_call is Status.NOSERVICE
 
 
-def test_the_callers_own_errors_are_raised_in_any_case(broken: Callable[..., Face]) -> None:
+def test_caller_errors_are_always_raised(broken: Callable[..., Face]) -> None:
     face = broken(MissingKey("nothing"), on_error="miss")
     with pytest.raises(MissingKey):
         face.incr("k")
@@ -201,7 +201,7 @@ def test_the_callers_own_errors_are_raised_in_any_case(broken: Callable[..., Fac
 
 
 @pytest.mark.parametrize("on_error", ["miss", "raise"])
-def test_nobody_wins_a_block(broken: Callable[..., Face], on_error: str) -> None:
+def test_block_never_succeeds_during_an_outage(broken: Callable[..., Face], on_error: str) -> None:
     face = broken(NoSpace("full"), on_error=on_error)
     with pytest.raises(NoSpace), face.block("atomic") as a:
         a.set("k", 1)
@@ -216,7 +216,7 @@ def test_nobody_wins_a_block(broken: Callable[..., Face], on_error: str) -> None
     assert reply.status is Status.NOSERVICE
 
 
-def test_outages_are_counted_and_logged_once_in_a_while(
+def test_outages_are_counted_and_logged_with_a_rate_limit(
     broken: Callable[..., Face], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_s = 1000.0

@@ -46,7 +46,7 @@ def test_locks_with_the_arguments_of_django_redis(face: Face) -> None:
             pass
 
 
-def test_names_that_are_replaced(face: Face) -> None:
+def test_unsupported_names_point_to_their_replacement(face: Face) -> None:
     cache: Any = face.cache
     for name in REPLACED:
         assert not hasattr(cache, name)

@@ -138,7 +138,7 @@ def test_a_computation_that_began_before_an_invalidation_is_not_stored(
     assert face.get_or_set("k", "new", tags="t", **options) == "new" == face.get("k")
 
 
-def test_other_invalidations_do_not_keep_a_value_out(face: Face, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unrelated_invalidations_do_not_prevent_storing(face: Face, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tag_store, "_ENTRIES_KEPT", 4)
 
     def compute(names: str) -> str:

@@ -104,7 +104,7 @@ def test_reads_in_a_batch_see_the_writes_before_them(do: Do) -> None:
 
 
 @covers("atomic")
-def test_atomic_does_all(do: Do) -> None:
+def test_atomic_applies_all_operations(do: Do) -> None:
     put(do, b"n", b"1", tag=Tag.INTEGER)
     revision = revision_of(do("get", DB, b"n"))
     conditions = [

@@ -102,7 +102,7 @@ def test_incr_counts_integers_only(do: Do, tag: int, data: bytes) -> None:
 @covers("incr", "incr_float")
 @pytest.mark.parametrize("tag", [Tag.INTEGER, Tag.FLOAT])
 @pytest.mark.parametrize("data", [b"", b"abc", b"\xff\xfe", b"x\x9c\x03\x00"])
-def test_a_number_whose_bytes_are_none_is_not_counted(do: Do, tag: int, data: bytes) -> None:
+def test_malformed_number_is_not_incremented(do: Do, tag: int, data: bytes) -> None:
     before = store(do, b"n", val(data, tag))
     for call in (("incr", DB, b"n", 1, 0, None, 0), ("incr_float", DB, b"n", 1.0, 0.0, None, 0)):
         with pytest.raises(NotANumber):
@@ -177,7 +177,7 @@ def test_append_stays_within_the_limit_of_a_value(do: Do) -> None:
 
 
 @covers("append")
-def test_append_to_nothing_with_a_timeout_of_0(do: Do) -> None:
+def test_append_to_a_missing_key_with_a_timeout_of_0(do: Do) -> None:
     assert do("append", DB, b"k", val(b"abc"), 0) == 3
     assert do("exists", DB, b"k") is False
     put(do, b"live", b"x")

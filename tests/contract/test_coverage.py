@@ -55,7 +55,7 @@ def _is_twin(name: str) -> bool:
     return name.startswith("a") and hasattr(KeyspaceCache, name[1:])
 
 
-def test_every_method_of_the_cache_has_a_twin() -> None:
+def test_every_cache_method_has_an_async_twin() -> None:
     for name in public_names(KeyspaceCache) - NO_TWIN - NOT_OPERATIONS:
         if not _is_twin(name):
             twin = getattr(KeyspaceCache, f"a{name}")
@@ -68,7 +68,7 @@ def test_every_method_of_the_cache_has_a_twin() -> None:
             ), name
 
 
-def test_every_async_method_of_djangos_base_is_our_own() -> None:
+def test_every_async_method_of_djangos_base_is_overridden() -> None:
     """Django's own a-methods go through a thread or are not atomic. One that a new release adds is missing here."""
     ours = {name for cls in KeyspaceCache.__mro__ if cls.__module__.startswith("django_keyspace") for name in vars(cls)}
     theirs = {

@@ -50,7 +50,7 @@ def test_the_earlier_deadline_counts(do: Do) -> None:
 
 
 @covers("set_expiry")
-def test_a_name_without_a_record(do: Do) -> None:
+def test_expiry_on_a_missing_key(do: Do) -> None:
     hang(do, b"k")
     assert do("exists", DB, b"k") is False
     put(do, b"k")
@@ -60,7 +60,7 @@ def test_a_name_without_a_record(do: Do) -> None:
 
 
 @covers("set_expiry")
-def test_it_is_replaced_and_belongs_to_its_database(do: Do) -> None:
+def test_expiry_is_replaced_and_scoped_to_its_database(do: Do) -> None:
     hang(do, b"k")
     hang(do, b"k", ("at", wall_ms() + 60_000))
     do("set", OTHER, b"k", val(b"v"), None, ALWAYS)
@@ -87,7 +87,7 @@ WRITES_THAT_KEEP_IT: dict[str, tuple[Any, ...]] = {
 
 @covers("set_expiry")
 @pytest.mark.parametrize("write", WRITES_THAT_KEEP_IT)
-def test_writes_keep_it(do: Do, write: str) -> None:
+def test_writes_keep_the_expiry(do: Do, write: str) -> None:
     do("set", DB, b"k", integer(1), None, ALWAYS)
     hang(do, b"k")
     do(*WRITES_THAT_KEEP_IT[write])
@@ -108,7 +108,7 @@ REMOVALS: dict[str, tuple[Any, ...]] = {
 
 @covers("set_expiry")
 @pytest.mark.parametrize("removal", REMOVALS)
-def test_it_outlives_its_record(do: Do, removal: str) -> None:
+def test_expiry_outlives_its_record(do: Do, removal: str) -> None:
     put(do, b"k")
     hang(do, b"k")
     do(*REMOVALS[removal])
@@ -118,7 +118,7 @@ def test_it_outlives_its_record(do: Do, removal: str) -> None:
 
 
 @covers("set_expiry", "append")
-def test_append_keeps_it(do: Do) -> None:
+def test_append_keeps_the_expiry(do: Do) -> None:
     put(do, b"k", b"a", expire=2 * DAY_MS)
     hang(do, b"k")
     do("append", DB, b"k", val(b"b"), 5)
@@ -129,7 +129,7 @@ def test_append_keeps_it(do: Do) -> None:
 
 
 @covers("set_expiry", "rename")
-def test_rename_leaves_it_with_the_old_name(do: Do) -> None:
+def test_rename_leaves_the_expiry_with_the_old_name(do: Do) -> None:
     put(do, b"a", expire=2 * DAY_MS)
     put(do, b"b", expire=60_000)
     hang(do, b"a")
@@ -158,7 +158,7 @@ def test_remove_expiry_brings_the_records_own_deadline_back(do: Do) -> None:
 
 
 @covers("remove_expiry", "touch")
-def test_what_is_set_meanwhile_is_the_records_own_deadline(do: Do) -> None:
+def test_touch_sets_the_records_own_deadline_under_an_expiry(do: Do) -> None:
     put(do, b"k", expire=2 * DAY_MS)
     hang(do, b"k", 60_000)
     assert do("touch", DB, b"k", 3 * DAY_MS) is True
@@ -184,7 +184,7 @@ def test_clear_expiries(do: Do) -> None:
 
 
 @covers("clear", "set_expiry")
-def test_clear_drops_those_of_what_it_clears(do: Do) -> None:
+def test_clear_drops_expiries_except_those_of_kept_records(do: Do) -> None:
     put(do, b"evictable")
     put(do, b"kept", flags=0)
     for key in (b"evictable", b"kept", b"nobody"):
@@ -202,7 +202,7 @@ def test_clear_drops_those_of_what_it_clears(do: Do) -> None:
 
 @covers("set_expiry")
 @pytest.mark.parametrize("expiry", [0, ("at", 0), ("at", 1)])
-def test_a_deadline_that_is_over_fires_at_once(do: Do, expiry: Any) -> None:
+def test_past_expiry_fires_at_once(do: Do, expiry: Any) -> None:
     put(do, b"k")
     hang(do, b"k")
     hang(do, b"k", expiry)
@@ -215,7 +215,7 @@ def test_a_deadline_that_is_over_fires_at_once(do: Do, expiry: Any) -> None:
 
 
 @covers("set_expiry", "remove_expiry", "clear_expiries")
-def test_what_has_fired_is_gone(do: Do) -> None:
+def test_fired_expiry_is_removed(do: Do) -> None:
     hang(do, b"nobody", 1)  # first: it has fired when the others have
     for key in (b"a", b"b", b"c", b"d"):
         put(do, key)
@@ -234,7 +234,7 @@ def test_what_has_fired_is_gone(do: Do) -> None:
 
 
 @covers("set_expiry")
-def test_it_changes_the_revision_of_its_record(do: Do) -> None:
+def test_expiry_changes_the_revision_of_its_record(do: Do) -> None:
     put(do, b"k")
     before = revision_of(do("get", DB, b"k"))
     hang(do, b"k")
@@ -242,7 +242,7 @@ def test_it_changes_the_revision_of_its_record(do: Do) -> None:
 
 
 @covers("atomic", "set_expiry")
-def test_a_block_that_fails_leaves_the_names_as_they_were(do: Do) -> None:
+def test_failed_block_leaves_expiries_unchanged(do: Do) -> None:
     put(do, b"k", b"text")
     hang(do, b"k")
     failing = ("incr", DB, b"k", 1, None, None, 0)
@@ -288,7 +288,7 @@ COUNTS: dict[str, tuple[tuple[int, int, bytes], Any]] = {
 
 
 @covers("incr", "incr_float", "append")
-def test_a_kept_deadline_can_be_set(do: Do) -> None:
+def test_counting_can_keep_or_set_the_deadline(do: Do) -> None:
     for value, call in COUNTS.values():
         do("set", DB, b"k", value, DAY_MS, ALWAYS)
         do(*call(60_000))

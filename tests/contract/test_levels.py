@@ -61,7 +61,7 @@ def test_the_index_grows_with_each_write(do: Do) -> None:
 
 
 @covers("at")
-def test_a_session_that_has_seen_more_than_there_is_gets_no_older_answer(do: Do) -> None:
+def test_session_ahead_of_the_store_gets_too_stale(do: Do) -> None:
     put(do, b"a", b"1")
     with pytest.raises(TooStale):
         do("at", "session", INT64_MAX, None, ("get", DB, b"a"))
@@ -80,12 +80,12 @@ def test_members(do: Do, place: Place) -> None:
 
 
 @covers("members")
-def test_members_as_the_cache_tells_them(face: Face, place: Place) -> None:
+def test_members_through_the_cache(face: Face, place: Place) -> None:
     assert len(face.members()["nodes"]) == place.nodes
 
 
 @covers("last_read", "dirty_get", "dirty_list_keys")
-def test_dirty_reads_say_what_they_are_as_of(face: Face) -> None:
+def test_dirty_reads_report_their_position(face: Face) -> None:
     assert face.last_read_of_last_call is None or isinstance(face.last_read_of_last_call, LastRead)
     face.set("a", "1")
     assert face.dirty_get("a", max_staleness_ms=60_000) in ("1", None)
@@ -104,7 +104,7 @@ def test_a_dirty_miss_is_a_failed_command(face: Face) -> None:
 
 @pytest.mark.parametrize("consistency", LEVELS)
 @covers("get", "get_many", "list_keys", "has_key")
-def test_reads_beside_a_node_are_answered_there(make_face: Any, place: Place, consistency: str) -> None:
+def test_replica_reads_are_served_locally(make_face: Any, place: Place, consistency: str) -> None:
     face = make_face(consistency=consistency)
 
     def is_there() -> bool:

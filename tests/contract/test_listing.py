@@ -199,7 +199,7 @@ def test_cull_makes_room_for_new_keys_only(do: Do) -> None:
 
 
 @covers("cull")
-def test_cull_takes_expired_ones_first_and_leaves_what_is_not_evictable(do: Do) -> None:
+def test_cull_removes_expired_records_first_and_spares_non_evictable_ones(do: Do) -> None:
     for number in range(3):
         put(do, b"k%d" % number)
     put(do, b"kept", flags=0)

@@ -48,7 +48,7 @@ def entered(face: Face, lock: Lock) -> Iterator[Lock]:
 
 
 @covers("lock")
-def test_a_lock_is_held_by_one_and_its_tokens_grow(face: Face) -> None:
+def test_lock_is_exclusive_and_its_tokens_grow(face: Face) -> None:
     tokens = []
     for _ in range(5):
         lock = face.lock("job", timeout=30)
@@ -85,7 +85,7 @@ def test_others_get_an_error_or_false_within_their_time(face: Face) -> None:
 
 
 @covers("lock")
-def test_a_lease_that_is_over_is_lost(face: Face) -> None:
+def test_expired_lease_is_lost(face: Face) -> None:
     lock = face.lock("job", timeout=0.02)
     with pytest.raises(LockLost, match="expired"):
         with entered(face, lock) as lease:
@@ -125,7 +125,7 @@ def test_waiting_ends_when_the_lease_does(face: Face) -> None:
 
 
 @covers("lock")
-def test_locks_keep_to_their_names_versions_and_caches(make_face: MakeFace) -> None:
+def test_locks_are_scoped_by_name_version_and_cache(make_face: MakeFace) -> None:
     face, other_database, other_prefix = make_face(), make_face(1), make_face(params={"KEY_PREFIX": "p"})
     locks = [
         face.lock("a"),
@@ -140,7 +140,7 @@ def test_locks_keep_to_their_names_versions_and_caches(make_face: MakeFace) -> N
 
 
 @covers("lock", "get_or_set")
-def test_locks_and_single_flight_tell_their_status(face: Face) -> None:
+def test_locks_and_single_flight_set_last_status(face: Face) -> None:
     lock = face.lock("job", timeout=0.5)
 
     def status(method: Callable[..., Any], *args: Any) -> Status:
@@ -207,7 +207,7 @@ def test_get_or_set_with_a_lock_answers_as_without(face: Face, options: dict[str
 
 
 @covers("get_or_set")
-def test_a_maker_that_fails_gives_the_lease_back(face: Face) -> None:
+def test_failed_computation_releases_the_lease(face: Face) -> None:
     def fail() -> None:
         raise ZeroDivisionError
 
@@ -221,7 +221,7 @@ def test_a_maker_that_fails_gives_the_lease_back(face: Face) -> None:
 
 
 @covers("get_or_set", "pttl")
-def test_a_stale_value_is_made_anew_by_one_and_given_to_the_others(face: Face) -> None:
+def test_one_caller_refreshes_while_others_get_the_stale_value(face: Face) -> None:
     assert face.get_or_set("k", "old", 0.001, stale_timeout=60) == "old"
     await_condition(lambda: face.pttl("k") <= 60_000)
     # Somebody makes the new value:
@@ -235,7 +235,7 @@ def test_a_stale_value_is_made_anew_by_one_and_given_to_the_others(face: Face) -
 
 
 @covers("get_or_set")
-def test_a_maker_that_died_is_replaced_and_patience_ends(face: Face) -> None:
+def test_dead_computation_is_taken_over_and_waiting_is_bounded(face: Face) -> None:
     face.set("flight:k", "died", 0.1)
     assert face.get_or_set("k", "made", lock=30) == "made" and face.get("k") == "made"
     face.set("flight:l", "works too long", 30)
@@ -246,7 +246,7 @@ def test_a_maker_that_died_is_replaced_and_patience_ends(face: Face) -> None:
 
 
 @covers("get_or_set")
-def test_a_maker_that_outlives_its_lease_stores_only_over_what_it_saw(face: Face) -> None:
+def test_computation_that_outlives_its_lease_does_not_overwrite_a_newer_value(face: Face) -> None:
     def slow() -> str:
         await_condition(lambda: not face.cache.has_key("flight:k"))
         return "slow"
@@ -266,7 +266,7 @@ def test_a_maker_that_outlives_its_lease_stores_only_over_what_it_saw(face: Face
 
 @covers("get_or_set")
 @pytest.mark.parametrize(("meanwhile", "kept"), [(None, "slow"), ("newer", "newer")])
-def test_the_same_goes_for_a_maker_of_a_new_value_over_a_stale_one(
+def test_refresh_that_outlives_its_lease_does_not_overwrite_a_newer_value(
     face: Face, meanwhile: str | None, kept: str
 ) -> None:
     face.set("k", "stale", 30)

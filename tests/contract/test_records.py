@@ -190,7 +190,7 @@ def test_deletes(do: Do) -> None:
 
 
 @covers("rename")
-def test_rename_moves_record_and_deadline_over_what_is_there(do: Do) -> None:
+def test_rename_moves_record_and_deadline_and_overwrites_the_target(do: Do) -> None:
     assert do("rename", DB, ABSENT_KEY, b"to") is False
     put(do, b"from", b"data", expire=60_000, tag=2, flags=0)
     put(do, b"to", b"goes", expire=10)
@@ -208,7 +208,7 @@ def test_rename_moves_record_and_deadline_over_what_is_there(do: Do) -> None:
 
 
 @covers("set", "touch", "cas", "incr", "append", "rename", "remove", "delete", "incr_float")
-def test_every_write_takes_an_expired_record_for_absent(do: Do) -> None:
+def test_every_write_treats_an_expired_record_as_absent(do: Do) -> None:
     def expired(value: tuple[int, int, bytes] | None = None) -> None:
         put_expired(do, b"k", value=value)
 

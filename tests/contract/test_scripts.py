@@ -63,7 +63,7 @@ def test_arguments_come_as_a_table_or_one_by_one(do: Callable[..., Any]) -> None
         ("db:set('k', 'new')", UnknownScript),
     ],
 )
-def test_what_fails_changes_nothing(do: Callable[..., Any], text: str, error: type[Exception]) -> None:
+def test_failed_script_changes_nothing(do: Callable[..., Any], text: str, error: type[Exception]) -> None:
     do("set", 0, b"k", (int(Tag.TEXT), 0, b"old"), None, "always")
     before = do("get", 0, b"k")
     time_ms = 300 if error is ScriptTimeout else LONG_MS
@@ -94,14 +94,14 @@ def test_a_script_sees_the_users_keys(face: Face) -> None:
 
 
 @pytest.mark.covers("script")
-def test_records_of_a_script_are_the_caches(face: Face) -> None:
+def test_scripts_share_records_with_the_cache(face: Face) -> None:
     face.script("hset", {"table_key": "h", "key": "a", "value": "1"}, time_ms=LONG_MS)
     assert face.script("hgetall", {"table_key": "h"}, time_ms=LONG_MS) == {"a": "1"}
     assert face.clear() == 1  # what caches write may be evicted and cleared
 
 
 @pytest.mark.covers("load_script")
-def test_a_source_that_is_not_right_is_not_loaded(face: Face) -> None:
+def test_invalid_source_is_not_loaded(face: Face) -> None:
     assert face.load_script("function f() return 1 end") == ["f"]
     for bad, error in (("function f(", ScriptSyntaxError), ("error('top')", ScriptFailed), (b"x", InvalidArgument)):
         with pytest.raises(error):
@@ -132,7 +132,7 @@ def test_wrong_calls(face: Face, make_face: Callable[..., Face]) -> None:
 
 
 @pytest.mark.covers("script")
-def test_errors_of_the_database_are_the_scripts(face: Face) -> None:
+def test_database_errors_are_raised_inside_the_script(face: Face) -> None:
     face.load_script("function f(a) return db:set(a.key, 1) end function g(a) return pcall(f, a) end")
     with pytest.raises(ScriptFailed, match="limit is 1,024"):
         face.script("f", {"key": "k" * 1025}, time_ms=LONG_MS)

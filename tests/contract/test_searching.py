@@ -34,7 +34,7 @@ def similar(do: Do, origin: str, distance: int, prefix: bytes = b"", start: byte
 
 
 @covers("match_regex")
-def test_an_expression_is_found_anywhere_and_case_counts(do: Do) -> None:
+def test_regex_matches_anywhere_and_is_case_sensitive(do: Do) -> None:
     fill(do, "abc", "b", "Bc", "xbx", "z", "b\nc")
     assert regex(do, "b") == ["abc", "b", "b\nc", "xbx"]
     assert regex(do, "^b") == ["b", "b\nc"]
@@ -48,7 +48,7 @@ def test_an_expression_is_found_anywhere_and_case_counts(do: Do) -> None:
 
 
 @covers("match_regex")
-def test_an_expression_is_about_characters(do: Do) -> None:
+def test_regex_matches_characters_not_bytes(do: Do) -> None:
     fill(do, "ü", "üü", "u", "日本")
     assert regex(do, "^.$") == ["u", "ü"]
     assert regex(do, "^[ü]+$") == ["ü", "üü"]
@@ -59,7 +59,7 @@ def test_an_expression_is_about_characters(do: Do) -> None:
 
 
 @covers("match_regex")
-def test_an_expression_is_about_what_follows_the_prefix(do: Do) -> None:
+def test_regex_applies_after_the_prefix(do: Do) -> None:
     fill(do, "p:", "p:p:a", "p:b", "q:a", "p", "p;")
     assert regex(do, "^p", b"p:") == ["p:p:a"]
     assert regex(do, "^.$", b"p:") == ["p:b"]
@@ -78,7 +78,7 @@ def test_only_live_keys_of_the_database(do: Do) -> None:
 
 
 @covers("match_regex")
-def test_slices_of_an_expression_follow_each_other(do: Do) -> None:
+def test_regex_slices_are_contiguous(do: Do) -> None:
     names = [f"k{number:05}" for number in range(2 * SLICE_ROWS + 1000)]
     fill(do, *names)
     found, last, slices = [], b"", 0
@@ -98,7 +98,7 @@ def test_slices_of_an_expression_follow_each_other(do: Do) -> None:
 
 
 @covers("match_similar")
-def test_words_that_are_near(do: Do) -> None:
+def test_similar_words(do: Do) -> None:
     fill(do, "kitten", "mitten", "kittens", "sitting", "ten", "kitte", "KITTEN")
     assert similar(do, "kitten", 0) == [("kitten", 0)]
     assert similar(do, "kitten", 1) == [("kitte", 1), ("kitten", 0), ("kittens", 1), ("mitten", 1)]
@@ -108,7 +108,7 @@ def test_words_that_are_near(do: Do) -> None:
 
 
 @covers("match_similar")
-def test_distances_are_about_characters_after_the_prefix(do: Do) -> None:
+def test_distances_count_characters_after_the_prefix(do: Do) -> None:
     fill(do, "p:müll", "p:mull", "p:mühle", "mull", "p:mu\nl")
     assert similar(do, "mull", 1, b"p:") == [("p:mu\nl", 1), ("p:mull", 0), ("p:müll", 1)]
     assert similar(do, "日本", 1) == []
@@ -127,7 +127,7 @@ def test_only_live_words_of_the_database(do: Do) -> None:
 
 
 @covers("match_similar")
-def test_slices_of_words_follow_each_other(do: Do) -> None:
+def test_similarity_slices_are_contiguous(do: Do) -> None:
     names = [f"k{number:05}" for number in range(2 * SLICE_ROWS + 1000)]
     fill(do, *names)
     found, last, slices = [], b"", 0

@@ -26,7 +26,7 @@ def once(do: Do, session: bytes, sequence: int, lowest: int, call: Any, again: b
 
 
 @covers("once")
-def test_a_sequence_that_comes_again_gets_its_first_answer(do: Do) -> None:
+def test_repeated_sequence_gets_its_first_result(do: Do) -> None:
     session = new_session(do)
     assert once(do, session, 1, 1, COUNT) == 1
     assert once(do, session, 3, 1, COUNT) == 2
@@ -59,7 +59,7 @@ def test_refusals_of_a_write_under_a_session(do: Do) -> None:
 
 
 @covers("expire_sessions")
-def test_only_the_orderer_ends_sessions_and_only_those_that_have_ended(do: Do, place: Place) -> None:
+def test_only_the_orderer_removes_sessions_and_only_expired_ones(do: Do, place: Place) -> None:
     session = new_session(do)
     once(do, session, 1, 1, COUNT)
     if not place.orders_writes:

@@ -64,7 +64,7 @@ def test_a_pattern_deletes_in_slices_too(face: Face) -> None:
     assert face.delete_pattern("*") == 45
 
 
-def test_a_large_database_is_cleared_beside_records_that_stay(make_face: Callable[..., Face]) -> None:
+def test_clearing_a_large_database_spares_non_evictable_records(make_face: Callable[..., Face]) -> None:
     face, kept = make_face(), make_face(evictable=False)
     face.set_many({f"page:{n}": n for n in range(1_100)})
     kept.set_many({f"page:{n}:owner": n for n in range(50)})

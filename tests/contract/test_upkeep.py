@@ -35,7 +35,7 @@ def test_status(do: Do) -> None:
 
 
 @covers("sweep")
-def test_sweep_deletes_what_has_expired_and_nothing_else(do: Do, place: Place) -> None:
+def test_sweep_deletes_only_expired_records(do: Do, place: Place) -> None:
     if not place.orders_writes:
         with pytest.raises(UnknownOperation):
             do("sweep", 100)

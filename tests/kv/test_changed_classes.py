@@ -72,7 +72,7 @@ def erase(model: Any, prefix: bytes) -> None:
         (f.TextField(db_index=True), "a", f.BinaryField(db_index=True), [b"a"]),
     ],
 )
-def test_another_field(before: Any, stored: Any, after: Any, wanted: Any, has_layout: bool) -> None:
+def test_changed_field_type(before: Any, stored: Any, after: Any, wanted: Any, has_layout: bool) -> None:
     store(before.clone(), stored, has_layout)
     model = define(x=after.clone())
     for is_repaired in (False, True):
@@ -104,7 +104,7 @@ def test_a_unique_field_that_is_no_longer_null(has_layout: bool) -> None:
 
 
 @both_releases
-def test_computed_defaults_last(has_layout: bool, ask: Any) -> None:
+def test_computed_defaults_are_stable(has_layout: bool, ask: Any) -> None:
     store(f.IntegerField(), range(4), has_layout)
     made, seen = f.DateTimeField(auto_now_add=True), f.DateTimeField(db_default=Now())
     model = define(link=f.UUIDField(default=uuid.uuid4, unique=True), made=made, seen=seen)
@@ -117,7 +117,7 @@ def test_computed_defaults_last(has_layout: bool, ask: Any) -> None:
 
 @both_releases
 @pytest.mark.parametrize("kind", [f.IntegerField, f.TextField])
-def test_another_key_and_back(kind: Any, has_layout: bool) -> None:
+def test_changing_the_primary_key_and_back(kind: Any, has_layout: bool) -> None:
     store(f.IntegerField(db_index=True), [2, 3, 1, 9], has_layout).objects.get(x=3).touch(100)
     model = define(x=kind(primary_key=True), id=f.IntegerField(null=True, unique=True))
     for use in (lambda: model.objects.get(pk=1), model.objects.count, model(x=7).save):
@@ -244,7 +244,7 @@ def test_one_value_that_does_not_fit_stops_all_changes(before: Any, stored: Any,
     assert "Item 2:" in errors.getvalue() and reason in errors.getvalue() and records(model) == unchanged
 
 
-def test_the_values_that_a_migration_chooses() -> None:
+def test_backfilled_values_match_a_migration() -> None:
     store(f.TextField(null=True), [None]).objects.get().touch(100)
     both, seen = f.IntegerField(default=1, db_default=2), f.DateField(auto_now=True, null=True)
     reindex(model := define(x=f.TextField(blank=True), both=both, seen=seen))

@@ -290,7 +290,7 @@ def test_default_manager_name(define: Define) -> None:
 @pytest.mark.parametrize(
     "name", ["from_db", "check", "save_base", "get_constraints", "add_to_class", "date_error_message"]
 )
-def test_names_that_were_free(define: Define, name: str) -> None:
+def test_formerly_unreserved_model_names_still_work(define: Define, name: str) -> None:
     def setter(self: Any, name: str, value: Any) -> None:
         vars(self)[name] = value
 
@@ -302,7 +302,7 @@ def test_names_that_were_free(define: Define, name: str) -> None:
         assert getattr(model.objects.get(), name)(5) == 5 and not found(checks.check_fields, model)
 
 
-def test_names_of_query_sets_that_were_free(define: Define) -> None:
+def test_formerly_unreserved_queryset_names_still_work(define: Define) -> None:
     class Searching(kv.QuerySet):
         def search(self, text: str) -> Any:
             found = self._matching(text)

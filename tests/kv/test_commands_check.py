@@ -95,7 +95,7 @@ def orphan_of_a_former_index(raw: Raw) -> None:
         (orphan_of_a_former_index, "orphan", 1, "orphan: 'p01' in index name,age"),
     ],
 )
-def test_drift_is_found_and_mended(make: Callable[[Raw], None], kind: str, number: int, words: str) -> None:
+def test_drift_is_found_and_repaired(make: Callable[[Raw], None], kind: str, number: int, words: str) -> None:
     raw = Raw()
     make(raw)
     before = listed(raw.storage.runtime.engine, raw.storage.database, b"")
@@ -114,7 +114,7 @@ def test_drift_is_found_and_mended(make: Callable[[Raw], None], kind: str, numbe
     assert "no problems found" in said and error is None
 
 
-def test_what_is_as_it_should_be_has_exit_code_0() -> None:
+def test_consistent_data_exits_with_0() -> None:
     said, error = check("samples.Person")
     entries = 12 * 4 + 9  # every third has no e-mail address
     assert said == f"samples.Person: 12 objects, {entries} index entries, no problems found.\n"
@@ -122,7 +122,7 @@ def test_what_is_as_it_should_be_has_exit_code_0() -> None:
 
 
 @pytest.mark.parametrize("payload", [b"\xc1", b"\x90", b"\x81\xa4name\x01", b"\x81\xa4name\xa5other", b"\x81\x01\x02"])
-def test_records_that_are_no_objects_are_left_to_people(payload: bytes) -> None:
+def test_foreign_records_need_manual_repair(payload: bytes) -> None:
     raw = Raw()
     raw.write(raw.storage.record_key(Person._meta.make_key("p01")), payload, Tag.MSGPACK)
     said, error = check("samples.Person", fix=True)
@@ -131,7 +131,7 @@ def test_records_that_are_no_objects_are_left_to_people(payload: bytes) -> None:
     assert len(listed(raw.storage.runtime.engine, raw.storage.database, raw.meta.record_prefix)) == 12
 
 
-def test_duplicates_are_left_to_people() -> None:
+def test_duplicates_need_manual_repair() -> None:
     """Two objects with one e-mail address, as a wrong restore may leave them."""
     raw = Raw()
     one, other = Person.objects.get(pk="p01"), Person.objects.get(pk="p02")

@@ -116,7 +116,7 @@ def test_duplicates_are_listed_and_nothing_is_ready() -> None:
     assert ready(book) == {"pages", "title"} and is_sound(book)
 
 
-def test_records_that_are_no_objects_are_listed() -> None:
+def test_foreign_records_are_listed() -> None:
     books(3)
     book = define(meta={"indexes": ["pages"]})
     storage = book._storage()
@@ -155,7 +155,7 @@ def visits(monkeypatch: pytest.MonkeyPatch) -> Any:
     return visits
 
 
-def test_it_goes_on_where_it_was_killed(visits: Any, tmp_path: Path) -> None:
+def test_reindex_resumes_after_a_kill(visits: Any, tmp_path: Path) -> None:
     books(48)
     book = define(meta={"indexes": ["pages"]})
     mark = tmp_path / "mark"
@@ -188,7 +188,7 @@ def test_a_mark_of_another_schema_is_not_used(visits: Any, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("text", ["nonsense", '{"source": "redis://x", "mark": "5"}', "[]", '{"a": {"last": "00"}}'])
-def test_files_that_are_no_marks(tmp_path: Path, text: str) -> None:
+def test_invalid_resume_marks(tmp_path: Path, text: str) -> None:
     books(3)
     book = define(meta={"indexes": ["pages"]})
     mark = tmp_path / "mark"
@@ -218,7 +218,7 @@ def test_old_code_that_writes_meanwhile_is_noticed(visits: Any) -> None:
     assert ready(book) == {"pages"} and is_sound(book)
 
 
-def test_writers_meanwhile() -> None:
+def test_concurrent_writers() -> None:
     books(150)
     book = define(meta={"indexes": ["pages"], "unique": [("pages", "title")]})
     done, failures = threading.Event(), []

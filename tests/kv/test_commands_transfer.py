@@ -90,7 +90,7 @@ def note(pk: Any, **more: Any) -> dict[str, Any]:
     return {"model": "samples.note", "pk": pk, "fields": {"text": f"note {pk}"}, **more}
 
 
-def test_every_field_comes_back(everything: Any, tmp_path: Path) -> None:
+def test_every_field_round_trips(everything: Any, tmp_path: Path) -> None:
     values = {
         "moment": MOMENT,
         "day": datetime.date(1815, 12, 23),
@@ -124,7 +124,7 @@ def test_every_field_comes_back(everything: Any, tmp_path: Path) -> None:
     assert drift(everything._storage().runtime.engine, everything) == []
 
 
-def test_the_lines_are_those_of_django() -> None:
+def test_lines_use_djangos_format() -> None:
     Note(id=7, text="seven", rank=3).save()
     Visit(day=datetime.date(2024, 1, 2), number=5, page="/").save()
     assert dump("samples.Note", "samples.visit") == [
@@ -191,7 +191,7 @@ def test_the_timeout_of_a_model() -> None:
         registry.forget(Brief)
 
 
-def test_what_is_there_is_stored_over_or_kept(written: Any) -> None:
+def test_existing_objects_are_overwritten_or_kept(written: Any) -> None:
     Note(id=1, text="mine", rank=9).save()
     file = written(note(1), b"", note(2))
     assert load(file, keep_existing=True) == "Loaded 1 object.\nLeft out 1: there already.\n"
@@ -307,7 +307,7 @@ def test_messages_do_not_repeat_escape_sequences(written: Any) -> None:
     assert len(str(caught.value)) < 1000
 
 
-def test_loading_goes_on_where_it_stopped(written: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loading_resumes_where_it_stopped(written: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file, mark = written(*(note(number) for number in range(1, 1801))), tmp_path / "mark"
     real, blocks = model_loading.Loader.flush, []
 
@@ -325,7 +325,7 @@ def test_loading_goes_on_where_it_stopped(written: Any, tmp_path: Path, monkeypa
     assert Note.objects.count() == 1800 and not mark.exists()
 
 
-def test_blocks_store_over_what_is_there(written: Any) -> None:
+def test_blocks_overwrite_existing_objects(written: Any) -> None:
     """Objects that change their unique values are stored one by one where a block cannot."""
     people()
     lines = dump("samples.person")
@@ -341,7 +341,7 @@ def test_blocks_store_over_what_is_there(written: Any) -> None:
 
 
 @pytest.mark.skipif(IS_WINDOWS, reason="symbolic links need a privilege")
-def test_a_dump_keeps_what_the_name_stands_for(tmp_path: Path) -> None:
+def test_dump_writes_through_a_symlink(tmp_path: Path) -> None:
     Note(id=1).save()
     (tmp_path / "target").write_text("old")
     (tmp_path / "link").symlink_to("target")

@@ -44,7 +44,7 @@ def define(name: str = "Thing", bases: tuple[Any, ...] = (kv.Model,), meta: Any 
     return type(kv.Model)(name, bases, body)
 
 
-def test_what_meta_says() -> None:
+def test_meta_options() -> None:
     meta = Person._meta
     assert (meta.label, meta.label_lower, meta.prefix) == ("samples.Person", "samples.person", "samples.person")
     assert (meta.verbose_name, meta.verbose_name_plural) == ("person", "persons")
@@ -82,7 +82,7 @@ def test_what_meta_says() -> None:
         ({"a": f.ManyToManyField("auth.User")}, "store a list of keys"),
     ],
 )  # fmt: skip
-def test_what_is_refused(attributes: dict[str, Any], words: str) -> None:
+def test_invalid_classes_are_refused(attributes: dict[str, Any], words: str) -> None:
     before = registry.get_models()
     with pytest.raises(ConfigurationError, match=words):
         define(**attributes)
@@ -175,7 +175,7 @@ def test_a_key_that_may_be_none(alias: Place) -> None:
     assert message.id == "keyspace.E104" and "null=True" in message.msg
 
 
-def test_aliases_that_are_not_ours(alias: Place, settings: Any) -> None:
+def test_aliases_of_other_backends(alias: Place, settings: Any) -> None:
     settings.CACHES = {**settings.CACHES, "locmem": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}}
     for using, words in (("nowhere", "is not in CACHES"), ("locmem", "LocMemCache")):
         model = define(using.title(), meta={"using": using})
@@ -187,7 +187,7 @@ def test_aliases_that_are_not_ours(alias: Place, settings: Any) -> None:
         Person.objects.using("nowhere").count()
 
 
-def test_checks_of_places(tmp_path: Any) -> None:
+def test_checks_of_aliases_and_prefixes(tmp_path: Any) -> None:
     one = define("One", meta={"prefix": "same"})
     two = define("Two", meta={"prefix": "same", "using": "other"})
     define("Three", meta={"prefix": "else", "using": "other"})

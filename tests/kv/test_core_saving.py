@@ -76,7 +76,7 @@ def test_a_new_object_needs_a_key_of_its_own(alias: Place, ask: Ask) -> None:
     assert Account.objects.get(pk="ann").money == 1
 
 
-def test_an_update_writes_over_what_was_read(alias: Place, ask: Ask) -> None:
+def test_update_overwrites_the_version_that_was_read(alias: Place, ask: Ask) -> None:
     ann = account(money=1)
     ask(ann, "save")
     before = ann.revision
@@ -104,7 +104,7 @@ def test_a_stale_object_is_a_conflict_with_both_versions(alias: Place, ask: Ask)
     assert Account.objects.get(pk="ann").money == 8
 
 
-def test_force_stores_over_whatever_is_there(alias: Place, ask: Ask) -> None:
+def test_force_overwrites_any_stored_version(alias: Place, ask: Ask) -> None:
     account(money=1).save()
     mine, theirs = Account.objects.get(pk="ann"), Account.objects.get(pk="ann")
     theirs.money = 5
@@ -119,7 +119,7 @@ def test_force_stores_over_whatever_is_there(alias: Place, ask: Ask) -> None:
     assert Account.objects.get(pk="ann").money == 7
 
 
-def test_force_takes_no_value_of_another_object(alias: Place, ask: Ask) -> None:
+def test_force_does_not_take_another_objects_unique_value(alias: Place, ask: Ask) -> None:
     account(email="a@example.org").save()
     bob = account("bob", email="b@example.org")
     bob.save()
@@ -178,7 +178,7 @@ def test_an_object_under_a_changed_key_is_another_object(alias: Place, ask: Ask)
     assert [(each.owner, each.money) for each in Account.objects.all()] == [("ann", 3), ("anna", 3)]
 
 
-def test_some_fields_over_what_is_stored(alias: Place, ask: Ask) -> None:
+def test_update_fields_merges_into_the_stored_object(alias: Place, ask: Ask) -> None:
     account(money=1).save()
     mine, theirs = Account.objects.get(pk="ann"), Account.objects.get(pk="ann")
     theirs.street = "Spitalgasse"
@@ -252,7 +252,7 @@ def test_refresh_of_some_fields(alias: Place, ask: Ask) -> None:
         ask(ann, "refresh", ["town"])
 
 
-def test_moments_of_saving(alias: Place, ask: Ask) -> None:
+def test_auto_now_fields(alias: Place, ask: Ask) -> None:
     ann = account()
     ask(ann, "save")
     made, saved = ann.made, ann.saved
@@ -418,7 +418,7 @@ def test_bulk_inserts_check_all_blocks_first(alias: Place, ask: Ask) -> None:
     assert Account.objects.count() == 5
 
 
-def test_what_is_left_out_claims_nothing(alias: Place, ask: Ask) -> None:
+def test_ignored_conflicts_claim_no_unique_values(alias: Place, ask: Ask) -> None:
     account("a").save()
     ask(
         Account.objects,

@@ -67,7 +67,7 @@ def test_the_stored_form_can_be_read_without_the_class(alias: Place) -> None:
     }
 
 
-def test_fields_come_and_go(alias: Place, ask: Ask) -> None:
+def test_fields_are_added_and_removed(alias: Place, ask: Ask) -> None:
     define(author=f.CharField(max_length=50)).objects.create(title="Emma", pages=5, author="Jane")
     book = define(shelf=f.IntegerField(default=9))
     emma = ask(book.objects, "get", pk="Emma")
@@ -122,14 +122,14 @@ def test_an_upgrade_may_change_what_is_indexed(alias: Place, ask: Ask) -> None:
     assert drift(alias.engine, book) == []
 
 
-def test_an_upgrade_must_answer_data(alias: Place, ask: Ask) -> None:
+def test_upgrade_must_return_data(alias: Place, ask: Ask) -> None:
     define().objects.create(title="Emma")
     book = define(upgrade=classmethod(lambda cls, data, version: None), meta={"version": 2})
     with pytest.raises(InvalidArgument, match=r"schema.Book.upgrade\(\) must return the data as a dict"):
         ask(book.objects, "get", pk="Emma")
 
 
-def test_an_older_class_keeps_what_a_newer_one_wrote(alias: Place, ask: Ask) -> None:
+def test_older_class_preserves_newer_fields(alias: Place, ask: Ask) -> None:
     define(first=f.CharField(max_length=9, default=""), meta={"version": 2}).objects.create(title="Emma", first="Jane")
     old = define()
     ask(old.objects.get(), "incr", "pages")
@@ -160,7 +160,7 @@ def test_a_class_that_does_not_know_an_index_drops_it(alias: Place, ask: Ask) ->
     assert storage._run(storage.schema.read())[1].ready == frozenset()
 
 
-def test_an_entry_of_somebody_else_is_left_alone_while_an_index_is_built(alias: Place, ask: Ask) -> None:
+def test_other_objects_entry_is_kept_while_an_index_is_built(alias: Place, ask: Ask) -> None:
     before = define()
     before.objects.bulk_create([before(title=title, pages=5) for title in ("a", "b", "c", "d")])
     book = define(meta={"unique": ["pages"]})
@@ -178,7 +178,7 @@ def test_an_entry_of_somebody_else_is_left_alone_while_an_index_is_built(alias: 
     assert drift(alias.engine, book) == []
 
 
-def test_another_version_has_indexes_built_again(alias: Place, ask: Ask) -> None:
+def test_new_version_rebuilds_indexes(alias: Place, ask: Ask) -> None:
     indexed = {"indexes": ["pages"]}
     define(meta=indexed).objects.create(title="Emma", pages=5)
 
@@ -190,7 +190,7 @@ def test_another_version_has_indexes_built_again(alias: Place, ask: Ask) -> None
     assert list(book.objects.filter(pages=5)) == []
 
 
-def test_a_record_of_something_else_is_told(alias: Place, ask: Ask) -> None:
+def test_foreign_record_is_reported(alias: Place, ask: Ask) -> None:
     book = define()
     key = book._storage().record_key(book._meta.make_key("Emma"))
     for payload in (b"\xc1", msgpack.packb([1])):

@@ -108,7 +108,7 @@ def test_touch(alias: Place, ask: Ask) -> None:
         ask(ticket, "ttl")
 
 
-def test_what_has_expired_is_nowhere(alias: Place, ask: Ask) -> None:
+def test_expired_objects_are_not_found(alias: Place, ask: Ask) -> None:
     ticket = Ticket(code="a", seat=1, price=5)
     ask(ticket, "save", timeout=SHORT_S)
     await_end(ticket)
@@ -132,7 +132,7 @@ def test_what_has_expired_is_nowhere(alias: Place, ask: Ask) -> None:
     assert Ticket.objects.count() == 2
 
 
-def test_touch_with_what_is_shorter(alias: Place, ask: Ask) -> None:
+def test_touch_with_a_shorter_timeout(alias: Place, ask: Ask) -> None:
     ticket = Ticket(code="a", seat=1)
     ticket.save()
     assert ask(ticket, "touch", SHORT_S)
@@ -141,7 +141,7 @@ def test_touch_with_what_is_shorter(alias: Place, ask: Ask) -> None:
 
 
 @pytest.mark.parametrize("timeout", [0, -1])
-def test_a_timeout_that_leaves_nothing_is_refused(alias: Place, ask: Ask, timeout: int) -> None:
+def test_timeout_that_expires_at_once_is_refused(alias: Place, ask: Ask, timeout: int) -> None:
     with pytest.raises(InvalidArgument, match="would expire the object"):
         ask(Ticket(code="a"), "save", timeout=timeout)
     Ticket(code="a").save()

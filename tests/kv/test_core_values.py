@@ -123,7 +123,7 @@ CET = datetime.timezone(datetime.timedelta(hours=1))
         ("text", None, None),
     ],
 )
-def test_values_are_converted_and_come_back(alias: Place, ask: Ask, name: str, given: Any, wanted: Any) -> None:
+def test_values_are_converted_and_round_trip(alias: Place, ask: Ask, name: str, given: Any, wanted: Any) -> None:
     ask(Value(name="x", **{name: given}), "save")
     found = getattr(ask(Value.objects, "get", pk="x"), name)
     assert found == wanted
@@ -168,7 +168,7 @@ def test_lazy_objects(alias: Place) -> None:
     assert Value.objects.get(pk="lazy").text == "a"
 
 
-def test_naive_moments_get_the_current_zone(alias: Place) -> None:
+def test_naive_datetimes_get_the_current_zone(alias: Place) -> None:
     with pytest.warns(RuntimeWarning, match="naive datetime"):
         Value(name="x", moment=datetime.datetime(2024, 1, 1)).save()
     assert Value.objects.get().moment.tzinfo is not None

@@ -138,7 +138,7 @@ def test_the_revision_is_a_hidden_field_of_forms_about_stored_objects() -> None:
     assert Book.objects.get().pages == 6
 
 
-def test_somebody_else_was_faster() -> None:
+def test_conflict_found_during_validation() -> None:
     emma()
     sent = data(BookForm(instance=Book.objects.get()), pages="6")
     Book.objects.get().update(pages=7, tags=["theirs"])
@@ -155,7 +155,7 @@ def test_somebody_else_was_faster() -> None:
     assert Book.objects.get().pages == 6
 
 
-def test_somebody_else_is_faster_still() -> None:
+def test_conflict_between_validation_and_save() -> None:
     """Between validation and saving."""
     emma()
     form = BookForm(data(BookForm(instance=Book.objects.get()), pages="6"), instance=Book.objects.get())
@@ -202,7 +202,7 @@ def test_a_value_is_taken_between_validation_and_saving(changes: dict[str, Any],
     assert Book.objects.count() == 1
 
 
-def test_what_is_not_sent_is_not_guarded() -> None:
+def test_form_without_a_revision_skips_the_conflict_check() -> None:
     """A form of one's own making, without the hidden field."""
     emma()
     sent = data(BookForm(instance=Book.objects.get()), pages="6")

@@ -104,7 +104,7 @@ CORNERS: dict[str, list[Any]] = {
 
 
 @pytest.mark.parametrize("kind", CORNERS)
-def test_corners(kind: str) -> None:
+def test_edge_values(kind: str) -> None:
     values = [None, *CORNERS[kind]]
     encoded = [ordered(value) for value in values]
     assert all(first < second for first, second in itertools.pairwise(encoded))
@@ -133,7 +133,7 @@ def test_tuples_sort_as_tuples(rows: list[tuple[Any, ...]]) -> None:
 
 
 @given(st.text("ab\x00\xff", max_size=4), st.text("ab\x00\xff", max_size=4))
-def test_beginnings(text: str, beginning: str) -> None:
+def test_prefixes(text: str, beginning: str) -> None:
     assert ordered(text).startswith(ordered_beginning(beginning)) == text.startswith(beginning)
     data, start = text.encode("latin-1"), beginning.encode("latin-1")
     assert ordered(data).startswith(ordered_beginning(start)) == data.startswith(start)
@@ -150,7 +150,7 @@ def test_equal_values_have_equal_bytes() -> None:
     assert ordered(bytearray(b"a")) == ordered(memoryview(b"a")) == ordered(b"a")
 
 
-def test_subclasses_go_as_what_they_are() -> None:
+def test_subclasses_encode_as_their_base_type() -> None:
     class Colour(models.TextChoices):
         RED = "r"
 
@@ -166,7 +166,7 @@ def test_subclasses_go_as_what_they_are() -> None:
     assert ordered(Moment(2024, 1, 1)) == ordered(datetime.datetime(2024, 1, 1))
 
 
-def test_a_moment_outside_the_years_of_utc_reads_back() -> None:
+def test_datetime_outside_the_utc_year_range_reads_back() -> None:
     first = datetime.datetime.min.replace(tzinfo=datetime.timezone(datetime.timedelta(hours=14)))
     last = datetime.datetime.max.replace(tzinfo=datetime.timezone(datetime.timedelta(hours=-14)))
     assert read_ordered(ordered(first))[0] == first
@@ -187,12 +187,12 @@ def test_a_moment_outside_the_years_of_utc_reads_back() -> None:
         pytest.param(1 << (8 * 65536), id="an integer of 64 KiB"),
     ],
 )
-def test_what_has_no_order_is_refused(value: Any) -> None:
+def test_unorderable_values_are_refused(value: Any) -> None:
     with pytest.raises(InvalidArgument, match="cannot be part of a key or an index"):
         ordered(value)
 
 
 @pytest.mark.parametrize("data", [b"", b"\xfe", b"\x40abc", b"\x28\x01", b"\x30\x01", b"\x50\xff\xff\xff", b"\x60ab"])
-def test_what_is_no_value_is_refused(data: bytes) -> None:
+def test_invalid_values_are_refused(data: bytes) -> None:
     with pytest.raises(InvalidArgument, match="no ordered value"):
         read_ordered(data)

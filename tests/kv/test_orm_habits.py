@@ -203,7 +203,7 @@ def interfere(monkeypatch: pytest.MonkeyPatch, times: int) -> list[int]:
     return sizes
 
 
-def test_a_busy_object_holds_up_only_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_contended_object_delays_only_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     Note.objects.bulk_create(Note() for _ in range(200))
     sizes = interfere(monkeypatch, 20)
     assert Note.objects.update(rank=F("rank") + 1) == 200 and sum(sizes) < 4 * 200
@@ -216,7 +216,7 @@ def test_an_object_that_stops_matching_is_not_deleted(monkeypatch: pytest.Monkey
     assert Note.objects.filter(rank=0).delete()[0] == 1 and Note.objects.get().pk == 1
 
 
-def test_retries_end(monkeypatch: pytest.MonkeyPatch, settings: Any) -> None:
+def test_retries_are_bounded(monkeypatch: pytest.MonkeyPatch, settings: Any) -> None:
     settings.CACHES = {"default": settings.CACHES["default"] | {"OPTIONS": {"timeout_ms": 1_000}}}
     note = Note.objects.create()
     interfere(monkeypatch, 10**9)

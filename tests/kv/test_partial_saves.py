@@ -94,7 +94,7 @@ def test_the_error_of_a_receiver_is_not_the_forms(define: Define) -> None:
     assert form.conflict is None and not form.errors
 
 
-def test_update_or_create_saves_a_busy_object_once(define: Define, ask: Any) -> None:
+def test_update_or_create_saves_a_contended_object_once(define: Define, ask: Any) -> None:
     def save(self: Any, **keywords: Any) -> None:
         calls.append(use(model))
         kv.Model.save(self, **keywords)

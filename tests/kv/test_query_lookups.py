@@ -102,7 +102,7 @@ def test_lookups(everybody: list[Person]) -> None:
         assert found == wanted[::-1], (keywords, query.order_by("-name").explain())
 
 
-def test_trees(everybody: list[Person]) -> None:
+def test_q_trees(everybody: list[Person]) -> None:
     for tree, test in [
         (Q(city="Bern") | Q(age__gt=3), lambda p: p.city == "Bern" or p.age > 3),
         (Q(city="Bern") & ~Q(age__gt=3), lambda p: p.city == "Bern" and not p.age > 3),
@@ -165,7 +165,7 @@ def test_keys_of_several_fields() -> None:
         ({"age": F("city")}, "mixes int and str"),
     ],
 )
-def test_what_is_no_query(keywords: dict[str, Any], message: str) -> None:
+def test_invalid_queries(keywords: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Person.objects.filter(**keywords)
 

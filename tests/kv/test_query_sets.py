@@ -35,7 +35,7 @@ def names(query: Any) -> list[str]:
 # --- asking -----------------------------------------------------------------------------------------------------------
 
 
-def test_lazy_and_kept() -> None:
+def test_querysets_are_lazy_and_cached() -> None:
     query = Person.objects.filter(city="Bern").order_by("name")
     people(8)
     assert names(query) == ["p00", "p04"]
@@ -105,7 +105,7 @@ def test_orders() -> None:
     assert [(p.city, p.age) for p in both] == sorted(((p.city, p.age) for p in made), reverse=True)
 
 
-def test_shown_and_pickled() -> None:
+def test_repr_and_pickle() -> None:
     people(3)
     query = Person.objects.order_by("name")
     assert repr(query) == (
@@ -119,7 +119,7 @@ def test_shown_and_pickled() -> None:
     assert pickle.loads(pickle.dumps(query.values("name")))[0] == {"name": "p00"}
 
 
-def test_shapes() -> None:
+def test_values_and_deferred_fields() -> None:
     people(3)
     query = Person.objects.order_by("-name")
     assert list(query.values("name", "balance")) == [
@@ -184,7 +184,7 @@ def test_get(ask: Ask) -> None:
     assert isinstance(many.value, MultipleObjectsReturned)
 
 
-def test_ends(ask: Ask) -> None:
+def test_first_last_earliest_and_latest(ask: Ask) -> None:
     assert ask(Person.objects, "first") is None and ask(Person.objects, "last") is None
     people(8)
     assert ask(Person.objects, "first").name == "p00" and ask(Person.objects, "last").name == "p07"

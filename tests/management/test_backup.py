@@ -37,7 +37,7 @@ def opened(folder: Path) -> Store:
     return open_store(folder)
 
 
-def test_everything_comes_back_in_a_folder(place: Place, tmp_path: Path) -> None:
+def test_full_restore_into_a_folder(place: Place, tmp_path: Path) -> None:
     fill(place)
     made = backed_up(place, tmp_path / "backup")
     place.put("later", "x")
@@ -62,7 +62,7 @@ def test_everything_comes_back_in_a_folder(place: Place, tmp_path: Path) -> None
 
 
 @pytest.mark.exhaustive
-def test_everything_comes_back_in_what_is_used(place: Place, tmp_path: Path) -> None:
+def test_full_restore_into_a_store_in_use(place: Place, tmp_path: Path) -> None:
     fill(place)
     backed_up(place, tmp_path / "backup")
     before = contents(place.engine)
@@ -91,7 +91,7 @@ def test_one_database_alone(place: Place, tmp_path: Path) -> None:
     assert place.has("other", 2) and not place.has("cached")
 
 
-def test_what_was_acknowledged_before_is_in_it(place: Place, tmp_path: Path) -> None:
+def test_backup_contains_all_acknowledged_writes(place: Place, tmp_path: Path) -> None:
     """While others write, each backup has all that was acknowledged when it began, and one moment of two keys."""
     written, ends = [0], threading.Event()
 
@@ -136,7 +136,7 @@ def test_a_node_serves_what_was_restored(place: Place, tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["folder", CLUSTER], indirect=True)
 @pytest.mark.exhaustive
-def test_a_new_cluster_out_of_a_backup(place: Place, tmp_path: Path) -> None:
+def test_new_cluster_from_a_backup(place: Place, tmp_path: Path) -> None:
     fill(place)
     made = backed_up(place, tmp_path / "backup")
     ports = _free_ports(2)
@@ -158,7 +158,7 @@ def test_a_new_cluster_out_of_a_backup(place: Place, tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(IS_WINDOWS, reason="restores a member of a cluster")
-def test_a_new_cluster_is_to_have_a_secret_where_others_reach_it(place: Place, tmp_path: Path) -> None:
+def test_new_cluster_needs_a_secret_off_loopback(place: Place, tmp_path: Path) -> None:
     backed_up(place, tmp_path / "backup")
     for address, needs_one in (("127.0.0.1:7080", False), ("10.0.0.1:7080", True)):
         words = ("--data", tmp_path / address[:3], "--id", "m1", "--advertise", address)
@@ -166,7 +166,7 @@ def test_a_new_cluster_is_to_have_a_secret_where_others_reach_it(place: Place, t
 
 
 @pytest.mark.slow
-def test_from_each_member(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_backup_from_each_member(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     cluster = request.getfixturevalue("three_nodes")
     leader = cluster.leader().node_id
     for name in cluster.nodes:
@@ -190,7 +190,7 @@ def backup(tmp_path: Path) -> Path:
     return tmp_path / "backup"
 
 
-def test_a_backup_that_was_cut_off_or_changed_is_none(backup: Path, tmp_path: Path) -> None:
+def test_truncated_or_changed_backup_is_refused(backup: Path, tmp_path: Path) -> None:
     whole = backup.read_bytes()
     middle = len(whole) // 2
     changed = whole[:middle] + bytes([whole[middle] ^ 1]) + whole[middle + 1 :]
@@ -208,7 +208,7 @@ def test_a_backup_that_was_cut_off_or_changed_is_none(backup: Path, tmp_path: Pa
     assert run("keyspace_restore", backup, "--data", tmp_path / "new").error is None, "what failed left nothing behind"
 
 
-def test_an_interrupted_backup_leaves_the_one_before(backup: Path, tmp_path: Path) -> None:
+def test_interrupted_backup_keeps_the_previous_one(backup: Path, tmp_path: Path) -> None:
     before = backup.read_bytes()
     source = source_of(target_from({"location": str(tmp_path / "store")}))
 
@@ -238,7 +238,7 @@ def test_a_damaged_store_does_not_replace_a_backup(filler: bytes, tmp_path: Path
     assert "keyspace_salvage" in str(error) and file.read_bytes() == earlier
 
 
-def test_a_copy_that_gives_way_is_begun_again(backup: Path, tmp_path: Path) -> None:
+def test_cancelled_copy_is_restarted(backup: Path, tmp_path: Path) -> None:
     target = target_from({"location": str(tmp_path / "store")})
     beginnings = []
 
@@ -256,7 +256,7 @@ def test_a_copy_that_gives_way_is_begun_again(backup: Path, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("name", ["notes.txt", "missing/backup", "store"])
-def test_no_other_file_is_replaced(backup: Path, tmp_path: Path, name: str) -> None:
+def test_unrelated_file_is_not_overwritten(backup: Path, tmp_path: Path, name: str) -> None:
     (tmp_path / "notes.txt").write_text("mine")
     ran = run("keyspace_backup", "--location", tmp_path / "store", "--to", tmp_path / name)
     assert ran.error is not None and "Nothing was written" in ran.error
@@ -264,7 +264,7 @@ def test_no_other_file_is_replaced(backup: Path, tmp_path: Path, name: str) -> N
 
 
 @pytest.mark.skipif(IS_WINDOWS, reason="restores a member of a cluster")
-def test_no_folder_is_restored_over(backup: Path, tmp_path: Path) -> None:
+def test_restore_does_not_overwrite_a_folder(backup: Path, tmp_path: Path) -> None:
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "a").write_text("mine")
     with running_node() as node:
@@ -275,7 +275,7 @@ def test_no_folder_is_restored_over(backup: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(IS_WINDOWS, reason="needs SIGKILL")
-def test_no_store_opens_half_restored(backup: Path, tmp_path: Path) -> None:
+def test_half_restored_store_does_not_open(backup: Path, tmp_path: Path) -> None:
     """A restore that is killed leaves a folder that refuses to open, and that the next restore takes."""
     script = (
         "import os, signal, sys\n"
@@ -295,7 +295,7 @@ def test_no_store_opens_half_restored(backup: Path, tmp_path: Path) -> None:
     forget_store(store)
 
 
-def test_flags_that_make_no_sense(backup: Path, tmp_path: Path) -> None:
+def test_invalid_flags(backup: Path, tmp_path: Path) -> None:
     for words in (
         [],
         ["--data", "x", "--check"],
@@ -309,7 +309,7 @@ def test_flags_that_make_no_sense(backup: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(user_id() != 0, reason="only root can give files away")
-def test_what_root_restores_belongs_to_the_folder_s_owner(backup: Path, tmp_path: Path) -> None:
+def test_files_restored_by_root_belong_to_the_folder_owner(backup: Path, tmp_path: Path) -> None:
     (tmp_path / "mine").mkdir()
     os.chown(tmp_path / "mine", 12345, 12345)
     assert run("keyspace_restore", backup, "--data", tmp_path / "mine" / "store").error is None

@@ -121,7 +121,7 @@ def test_clients_find_the_folder_of_the_settings(spelling: str, home: Path, sett
 
 
 @pytest.mark.parametrize("location", ["redis://127.0.0.1/0", "file:///srv/cache", "keyspace:/127.0.0.1:1", "embedded:"])
-def test_what_the_settings_refuse_is_refused_everywhere(location: str, home: Path) -> None:
+def test_locations_refused_by_the_settings_are_refused_everywhere(location: str, home: Path) -> None:
     cache.set("key", 1)
     for words in (
         ("keyspace_count", "--location"),

@@ -34,7 +34,7 @@ def test_a_new_plan(tmp_path: Path) -> None:
     assert len({address.rpartition(":")[2] for address in free.values()} - {"0"}) == 3
 
 
-def test_a_plan_stays_with_its_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_existing_data_keeps_its_plan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_keyspace.management.cluster.local_cluster.LocalNode.start", lambda node: None)
     plan = make_plan(tmp_path, 3, 9000)
     LocalCluster(plan).start()
@@ -46,7 +46,7 @@ def test_a_plan_stays_with_its_data(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"format": 1}', '{"format": 2, "nodes": {}}', '{"format": 1, "nodes": 3}'])
-def test_a_plan_that_is_none(tmp_path: Path, text: str) -> None:
+def test_invalid_plan(tmp_path: Path, text: str) -> None:
     (tmp_path / "cluster.json").write_text(text)
     with pytest.raises(ConfigurationError, match="not touched"):
         make_plan(tmp_path, None, None)
@@ -54,7 +54,7 @@ def test_a_plan_that_is_none(tmp_path: Path, text: str) -> None:
 
 
 @pytest.mark.parametrize(("nodes", "port"), [(0, None), (10, None), (-1, None), (3, 65_534)])
-def test_numbers_that_are_none(tmp_path: Path, nodes: int, port: int | None) -> None:
+def test_invalid_numbers(tmp_path: Path, nodes: int, port: int | None) -> None:
     with pytest.raises(ConfigurationError):
         make_plan(tmp_path, nodes, port)
 
@@ -86,13 +86,13 @@ def test_a_log_gets_a_line_when_something_changes() -> None:
     assert lines[1].startswith("n1 leader, term 4, applied 100, 400 reads/s, 100 writes/s;") and "n3 down" in lines[1]
 
 
-def test_operations_of_a_node_that_was_started_again_are_not_those_of_the_old_one() -> None:
+def test_rates_reset_when_a_node_restarts() -> None:
     lines = show(io.StringIO(), (10, busy(900, 900)), (11, busy(5, 5, process=99, term=4))).splitlines()
     assert lines[1].startswith("n1 leader, term 4, applied 100, - reads/s, - writes/s")
 
 
 @pytest.mark.parametrize("with_rich", [False, True])
-def test_a_terminal_is_drawn_anew(with_rich: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_terminal_is_redrawn(with_rich: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not with_rich:
         monkeypatch.setitem(sys.modules, "rich.live", None)
     monkeypatch.setenv("TERM", "xterm")
@@ -113,13 +113,13 @@ def test_a_terminal_is_drawn_anew(with_rich: bool, monkeypatch: pytest.MonkeyPat
         assert all(text in out for text in ("the title", "leader", "exit -9", "500"))
 
 
-def test_a_terminal_says_why_nobody_leads(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_terminal_shows_why_there_is_no_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "rich.live", None)
     out = show(Terminal(), (10, answers_of(status("n1", leader=None), "n2", "n3")))
     assert "! 1 of 3 voters answer, and a majority is 2." in out
 
 
-def test_a_node_alone_has_a_picture() -> None:
+def test_standalone_node_is_displayed() -> None:
     assert show(io.StringIO(), (10, answers_of(alone()))).startswith("n1 alone, term -, applied -")
 
 

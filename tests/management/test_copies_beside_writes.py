@@ -23,7 +23,7 @@ FIRST_CALLS = {
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("first", FIRST_CALLS.values(), ids=FIRST_CALLS)
-def test_a_copy_that_is_read_slowly_holds_up_no_write(first: Call) -> None:
+def test_slowly_read_copy_blocks_no_write(first: Call) -> None:
     with running_node() as node:
         engine = remote_engine(node.location, timeout_ms=20_000)
         for number in range(8):

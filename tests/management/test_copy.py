@@ -33,7 +33,7 @@ def folder(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Place]:
         ("folder", "folder"),
     ],
 )
-def test_everything_goes_along(kinds: tuple[str, str], request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_full_copy(kinds: tuple[str, str], request: pytest.FixtureRequest, tmp_path: Path) -> None:
     with place_of(kinds[0], request, tmp_path / "one") as one, place_of(kinds[1], request, tmp_path / "two") as two:
         fill(one)
         assert run("keyspace_copy", one.location, two.location, "--json").json["records"] == 305
@@ -44,7 +44,7 @@ def test_everything_goes_along(kinds: tuple[str, str], request: pytest.FixtureRe
             assert two.engine.execute("ttl", 0, b"named") > 3_600_000
 
 
-def test_a_part_of_it(place: Place, folder: Place) -> None:
+def test_partial_copy(place: Place, folder: Place) -> None:
     fill(place)
     folder.put("key 001", "mine")
     words = (place.location, folder.location, "--database", 0, "--to-database", 1, "--prefix", "key 0")
@@ -63,7 +63,7 @@ def test_a_part_of_it(place: Place, folder: Place) -> None:
     assert folder.engine.execute("get", 0, b"key 001").endswith(b"value 1")
 
 
-def test_an_interrupted_copy_goes_on(folder: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_copy_resumes(folder: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(2_500):
         folder.put(f"{number:05}", "x")
     new, mark = tmp_path / "new", tmp_path / "mark"
@@ -90,7 +90,7 @@ def test_an_interrupted_copy_goes_on(folder: Place, tmp_path: Path, monkeypatch:
     forget_store(store)
 
 
-def test_places_that_cannot_be(folder: Place, tmp_path: Path) -> None:
+def test_invalid_locations(folder: Place, tmp_path: Path) -> None:
     folder.put("a", "x")
     (tmp_path / "notes").write_text("mine")
     for words in (
@@ -110,7 +110,7 @@ def test_places_that_cannot_be(folder: Place, tmp_path: Path) -> None:
     assert folder.has("a", 3)
 
 
-def test_a_word_is_a_folder_beside_this_one(folder: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bare_name_is_a_relative_folder(folder: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder.put("a", "x")
     monkeypatch.chdir(tmp_path)
     assert run("keyspace_copy", "folder", "new").error is None

@@ -25,16 +25,16 @@ def test_a_cluster_with_a_leader_needs_no_reason() -> None:
     assert why_no_leader(answers) == []
 
 
-def test_of_two_that_think_they_lead_the_later_term_counts() -> None:
+def test_later_term_wins_between_two_claimed_leaders() -> None:
     answers = answers_of(status("n1", "leader"), status("n2", "leader", term=4), status("n3"))
     assert answers.leader is not None and answers.leader.name == "n2"
 
 
-def test_a_node_alone_needs_no_leader() -> None:
+def test_standalone_node_needs_no_leader() -> None:
     assert why_no_leader(answers_of(alone())) == []
 
 
-def test_nobody_answers() -> None:
+def test_no_node_answers() -> None:
     reasons = why_no_leader(answers_of("n1", "n2"))
     assert reasons == ["No node answers.", "n1: Nobody is there.", "n2: Nobody is there."]
 
@@ -52,7 +52,7 @@ def test_a_majority_that_cannot_reach_each_other() -> None:
     assert "n1 reaches no other voter; n2 reaches no other voter" in text and "network" in text
 
 
-def test_an_election_is_under_way() -> None:
+def test_election_in_progress() -> None:
     reasons = why_no_leader(
         answers_of(leaderless("n1", term=7, vote="n1"), leaderless("n2", term=7, vote=None), leaderless("n3", term=6))
     )
@@ -71,7 +71,7 @@ def test_only_the_longest_log_can_be_elected() -> None:
     assert "Only n1, n3 can be elected" in text
 
 
-def test_the_only_one_that_could_lead_has_a_full_disk() -> None:
+def test_only_electable_node_has_a_full_disk() -> None:
     text = " ".join(why_no_leader(answers_of(leaderless("n1", is_full=True), leaderless("n2", last_index=90), "n3")))
     assert "The disk of n1 is full" in text and "No node with an up-to-date log is able to lead." in text
 
@@ -84,7 +84,7 @@ def test_a_learner_is_no_voter() -> None:
     assert reasons[0] == "1 of 3 voters answer, and a majority is 2."
 
 
-def test_a_node_that_has_joined_and_knows_nobody() -> None:
+def test_joined_node_that_knows_no_voters() -> None:
     assert "know none of its voters" in why_no_leader(answers_of(leaderless("n1", members=[])))[0]
 
 
@@ -122,10 +122,10 @@ def test_warnings(sentence: str, found: list[Any]) -> None:
     assert any(sentence in warning for warning in warnings_of(answers_of(*found)))
 
 
-def test_a_sound_cluster_has_no_warnings() -> None:
+def test_healthy_cluster_has_no_warnings() -> None:
     assert warnings_of(answers_of(status("n1", "leader"), status("n2"), status("n3"))) == []
 
 
-def test_lag_is_what_is_committed_and_not_applied() -> None:
+def test_lag_counts_committed_but_unapplied_entries() -> None:
     answers = answers_of(status("n1", "leader", commit=120, applied=120), status("n2", applied=95), "n3", alone("n4"))
     assert [lag_of(answer, answers) for answer in answers.answers] == [0, 25, None, None]

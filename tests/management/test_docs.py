@@ -64,7 +64,7 @@ def failure_rows() -> list[list[str]]:
     return table_rows(read("docs/failures.md"), "Trouble")
 
 
-def test_the_tables_of_failures_are_whole() -> None:
+def test_failure_tables_are_complete() -> None:
     rows = failure_rows()
     assert len(rows) >= 25
     for cells in rows:
@@ -80,12 +80,12 @@ PHRASES += [
 
 
 @pytest.mark.parametrize(("trouble", "phrase"), PHRASES, ids=[phrase for _, phrase in PHRASES])
-def test_what_logs_and_commands_say_is_what_the_page_says(trouble: str, phrase: str) -> None:
+def test_quoted_messages_exist_in_the_code(trouble: str, phrase: str) -> None:
     assert is_said(phrase), trouble
 
 
 @pytest.mark.parametrize("phrase", ["Node … likes term …", "! … is too far ahead for the log", "No link to nodes …"])
-def test_what_nobody_says_is_noticed(phrase: str) -> None:
+def test_invented_message_is_detected(phrase: str) -> None:
     assert not is_said(phrase)
 
 
@@ -162,7 +162,7 @@ def command_lines(text: str) -> list[list[str]]:
     return [shlex.split(flags) for flags in re.findall(r"python -m django_keyspace\.node (--id .+)", text)]
 
 
-def test_every_command_that_starts_a_node_is_legal(secret: dict[str, str]) -> None:
+def test_documented_node_commands_are_valid(secret: dict[str, str]) -> None:
     configs = [node_of(words, secret) for words in command_lines(read("docs/cluster.md"))]
     assert len(configs) >= 4
     members = {config.node_id: config.address for config in configs if config.peers}

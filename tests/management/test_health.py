@@ -16,7 +16,7 @@ from tests.management.fakes import alone, answers_of, member, status
 
 
 @pytest.mark.node
-def test_what_is_well(place: Place) -> None:
+def test_healthy_store_is_ok(place: Place) -> None:
     place.put("a", "x")
     ran = run("keyspace_status", "--location", place.location, "--check")
     assert (ran.code, ran.error) == (0, None) and ran.out.startswith("OK: ") and ran.out.count("\n") == 1
@@ -37,7 +37,7 @@ def test_a_folder(tmp_path: Path, request: pytest.FixtureRequest) -> None:
         assert found["records"] == 2 and found["disk_free_bytes"] > 0
 
 
-def test_what_cannot_be_asked(tmp_path: Path) -> None:
+def test_unreachable_location_is_unknown(tmp_path: Path) -> None:
     (tmp_path / "damaged").mkdir()
     (tmp_path / "damaged" / "data.mdb").write_bytes(b"x")
     (tmp_path / "damaged" / "keyspace.json").write_text("{")

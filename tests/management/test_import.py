@@ -79,7 +79,7 @@ def test_raw_keys_stay_as_they_are_and_are_never_evicted(cache, redis) -> None:
     assert cache.clear() == 0
 
 
-def test_a_prefix_is_taken_off(cache, redis) -> None:
+def test_prefix_is_stripped(cache, redis) -> None:
     said = imported(f"redis://{redis.address}/0", strip="k:", key_version=3)
     assert "Left out 4: without the prefix." in said
     assert cache.get("07", version=3) == "value 7"
@@ -90,12 +90,12 @@ def test_values_as_bytes(cache, redis) -> None:
     assert cache.get("count") == b"-42"
 
 
-def test_text_only_refuses_what_is_none(cache, redis) -> None:
+def test_text_only_refuses_binary_values(cache, redis) -> None:
     assert "--values bytes" in imported(f"redis://{redis.address}/0", values="text", strip="b")
     assert cache.get("inary") is None
 
 
-def test_what_is_there_already_can_be_kept(cache, redis) -> None:
+def test_existing_keys_can_be_kept(cache, redis) -> None:
     cache.set("k:07", "mine")
     assert "Left out 1: there already." in imported(f"redis://{redis.address}/0", keep_existing=True)
     assert cache.get("k:07") == "mine"
@@ -108,7 +108,7 @@ def test_a_dry_run_writes_nothing(cache, redis, tmp_path: Path) -> None:
     assert not mark.exists()
 
 
-def test_an_import_goes_on_where_it_stopped(cache, redis, tmp_path: Path) -> None:
+def test_import_resumes_where_it_stopped(cache, redis, tmp_path: Path) -> None:
     mark = tmp_path / "mark"
     source = f"redis://:secret@{redis.address}/0"
     redis.breaks_at = sorted(REDIS_RECORDS)[17]
@@ -124,7 +124,7 @@ def test_an_import_goes_on_where_it_stopped(cache, redis, tmp_path: Path) -> Non
     assert not mark.exists()
 
 
-def test_the_mark_of_another_source_is_refused(cache, redis, tmp_path: Path) -> None:
+def test_resume_mark_of_another_source_is_refused(cache, redis, tmp_path: Path) -> None:
     mark = tmp_path / "mark"
     mark.write_text(json.dumps({"source": "redis://elsewhere/0", "mark": "5", "done": 5}))
     with pytest.raises(CommandError, match="belongs to an import from redis://elsewhere/0"):
@@ -146,7 +146,7 @@ def test_memcached(cache) -> None:
     assert cache.ttl("käse") > 0
 
 
-def test_memcached_goes_on_behind_a_key(cache, tmp_path: Path) -> None:
+def test_memcached_import_resumes_after_a_key(cache, tmp_path: Path) -> None:
     records = {b"key%04d" % number: (b"v", -1) for number in range(PAGE_KEYS + 5)}
     mark = tmp_path / "mark"
     with serving(FakeMemcached, records) as server:
@@ -192,7 +192,7 @@ def test_a_missing_library_is_named(cache, monkeypatch: pytest.MonkeyPatch) -> N
         imported("redis://127.0.0.1:1999")
 
 
-def test_redis_that_was_started_again_begins_anew(cache, redis, tmp_path: Path) -> None:
+def test_import_starts_over_after_a_redis_restart(cache, redis, tmp_path: Path) -> None:
     mark, source = tmp_path / "mark", f"redis://{redis.address}/0"
     redis.breaks_at = sorted(REDIS_RECORDS)[17]
     with pytest.raises(CommandError):
@@ -209,7 +209,7 @@ def test_redis_that_was_started_again_begins_anew(cache, redis, tmp_path: Path) 
 @pytest.mark.parametrize(
     "error", [b"NOPERM this user has no permissions", b"MOVED 5 10.0.0.2:6379", b"LOADING in memory"]
 )
-def test_only_another_type_is_no_string(cache, redis, error: bytes) -> None:
+def test_redis_errors_other_than_wrong_type_stop_the_import(cache, redis, error: bytes) -> None:
     redis.errors = {b"k:07": error}
     with pytest.raises(CommandError, match="could not be read"):
         imported(f"redis://{redis.address}/0")
@@ -220,7 +220,7 @@ def test_one_master_of_a_cluster(cache, redis) -> None:
     assert "one of 2 masters of a Redis Cluster" in imported(f"redis://{redis.address}/0")
 
 
-def test_a_key_that_has_expired_meanwhile_does_not_last_for_ever(cache) -> None:
+def test_key_that_expires_during_the_import_does_not_become_permanent(cache) -> None:
     with serving(FakeRedis, {b"gone": (b"v", -2), b"there": (b"v", -1)}) as server:
         assert "Imported 1 record." in imported(f"redis://{server.address}/0")
     assert cache.keys() == ["there"]
@@ -272,7 +272,7 @@ def test_the_prefix_of_djangos_backends_is_found(cache, monkeypatch: pytest.Monk
 
 
 @pytest.mark.exhaustive
-def test_what_a_full_store_evicts_is_not_imported(store_folder: Path, settings) -> None:
+def test_evicted_records_do_not_count_as_imported(store_folder: Path, settings) -> None:
     settings.CACHES = {
         "default": {
             "BACKEND": "django_keyspace.backend.KeyspaceCache",

@@ -22,7 +22,7 @@ from tests.management.samples import HOSTILE
 pytestmark = pytest.mark.node
 
 
-def test_the_life_of_a_record(place: Place) -> None:
+def test_record_lifecycle(place: Place) -> None:
     at = ("--location", place.location)
     assert run("keyspace_set", "greeting", "hello", *at, "--timeout", 90).out == "greeting is stored.\n"
     ran = run("keyspace_get", "greeting", *at)
@@ -122,7 +122,7 @@ def test_values_stay_text(place: Place) -> None:
     )
 
 
-def test_cells() -> None:
+def test_table_and_csv_cells() -> None:
     assert plain("a\x1b[1mb\n") == "a\\x1b[1mb\\n" and plain("größer 日本") == "größer 日本"
     assert table(["a", "b"], [["日本", "x"], ["abcd", "y"]]) == ["a     b", "日本  x", "abcd  y"]
     assert csv_line(["-5", "-5+1", '"', "a,b"]) == """-5,'-5+1,\"\"\"\",\"a,b\""""

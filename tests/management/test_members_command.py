@@ -58,7 +58,7 @@ def test_list_as_json(cluster: FakeCluster) -> None:
     assert json.loads(out) == {"cluster": "c1", "leader": "n1", "members": cluster.members()}
 
 
-def test_list_without_a_leader_shows_what_the_longest_log_has(cluster: FakeCluster) -> None:
+def test_list_without_a_leader_uses_the_longest_log(cluster: FakeCluster) -> None:
     cluster.statuses = {
         "n2": status("n2", leader=None, leader_address=None, members=[member("n1", lag=None), member("n2")])
     }
@@ -66,7 +66,7 @@ def test_list_without_a_leader_shows_what_the_longest_log_has(cluster: FakeClust
     assert error is None and "n2.00000002" in out and "! There is no leader." in out
 
 
-def test_list_of_nobody(cluster: FakeCluster) -> None:
+def test_list_when_no_node_answers(cluster: FakeCluster) -> None:
     cluster.statuses.clear()
     assert "No node answers" in (run("list")[2] or "")
 
@@ -94,7 +94,7 @@ def test_promote_waits_until_the_learner_has_caught_up(cluster: FakeCluster) -> 
     assert next(lags, None) is None
 
 
-def test_promote_gives_up_and_says_how_far_it_came(cluster: FakeCluster) -> None:
+def test_promote_times_out_and_reports_progress(cluster: FakeCluster) -> None:
     join(cluster, lag=50_000, is_connected=False)
     _, _, error = run("promote", "n4", "--wait", "0")
     assert (
@@ -104,7 +104,7 @@ def test_promote_gives_up_and_says_how_far_it_came(cluster: FakeCluster) -> None
     assert cluster.asked == []
 
 
-def test_promote_tries_again_when_another_change_is_under_way(
+def test_promote_retries_while_another_change_is_in_progress(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keyspace_members, "REFUSALS_S", 60)
@@ -120,11 +120,11 @@ def test_promote_does_not_try_for_ever(cluster: FakeCluster) -> None:
     assert run("promote", "n4")[2] == "Too few answer. Nothing was changed."
 
 
-def test_promote_of_nobody(cluster: FakeCluster) -> None:
+def test_promote_of_an_unknown_member(cluster: FakeCluster) -> None:
     assert "There is no member n9" in (run("promote", "n9")[2] or "")
 
 
-def test_add_tells_how_to_start_the_node_and_makes_a_voter_of_it(cluster: FakeCluster) -> None:
+def test_add_prints_the_start_command_and_promotes_the_node(cluster: FakeCluster) -> None:
     looks = iter(range(8))
 
     def joins(cluster: FakeCluster) -> None:
@@ -145,7 +145,7 @@ def test_add_of_a_learner_only_waits(cluster: FakeCluster) -> None:
     assert cluster.asked == []
 
 
-def test_add_of_a_node_that_does_not_come(cluster: FakeCluster) -> None:
+def test_add_of_a_node_that_never_starts(cluster: FakeCluster) -> None:
     assert "n4 has not joined within 0 s" in (run("add", "n4", "--wait", "0")[2] or "")
 
 
@@ -157,13 +157,13 @@ def test_remove(cluster: FakeCluster) -> None:
     assert "! There are 2 voters" in out
 
 
-def test_remove_that_would_lose_the_quorum_says_what_the_leader_said(cluster: FakeCluster) -> None:
+def test_remove_that_would_lose_the_quorum_shows_the_leaders_refusal(cluster: FakeCluster) -> None:
     sentence = "After this change, the reachable voters would not be a majority of n1, n3. Nothing was changed."
     cluster.refusals = [ChangeRefused(sentence)]
     assert run("remove", "n2")[2] == sentence
 
 
-def test_a_leader_that_leads_no_more_is_looked_for_again(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_is_rediscovered_after_it_steps_down(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     first = True
 
     def elect(cluster: FakeCluster) -> None:
@@ -184,7 +184,7 @@ def test_a_leader_that_leads_no_more_is_looked_for_again(cluster: FakeCluster, m
     assert [asked[0] for asked in cluster.asked] == ["n1", "n2"]
 
 
-def test_an_outcome_that_nobody_knows(cluster: FakeCluster) -> None:
+def test_unknown_outcome(cluster: FakeCluster) -> None:
     cluster.refusals = [DeadlineExceeded("The node did not answer in time.")]
     assert "The outcome is unknown: check with keyspace_members list." in (run("remove", "n3")[2] or "")
 
@@ -202,7 +202,7 @@ def test_transfer_to_one_that_lost_the_election(cluster: FakeCluster, monkeypatc
     assert "n3 leads now, not n2" in (run("transfer", "n2")[2] or "")
 
 
-def test_a_node_that_runs_alone(cluster: FakeCluster) -> None:
+def test_standalone_node(cluster: FakeCluster) -> None:
     cluster.statuses = {"n1": alone()}
     for arguments in (["list"], ["promote", "n1"], ["remove", "n1"], ["add", "n2"], ["transfer"]):
         _, _, error = run(*arguments, location="127.0.0.1:7001")

@@ -40,7 +40,7 @@ def expressions(kind: str) -> list[str]:
 
 @pytest.mark.node
 @pytest.mark.parametrize(("kind", "least"), [("alerts", 11), ("dashboard", 18)])
-def test_only_known_metrics_are_asked_for(kind: str, least: int, three_nodes: RunningCluster) -> None:
+def test_only_known_metrics_are_queried(kind: str, least: int, three_nodes: RunningCluster) -> None:
     text = page(three_nodes.leader())
     known = {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE ")}
     known |= {f"keyspace_{name}" for name in MORE_GAUGES}
@@ -49,7 +49,7 @@ def test_only_known_metrics_are_asked_for(kind: str, least: int, three_nodes: Ru
     assert len(found) >= least and asked and asked <= known
 
 
-def test_the_dashboard_is_one() -> None:
+def test_dashboard_has_a_valid_layout() -> None:
     dashboard = json.loads(run("keyspace_monitoring", "dashboard").out)
     ids = [panel["id"] for panel in dashboard["panels"]]
     assert dashboard["uid"] == "keyspace" and len(ids) == len(set(ids))
@@ -64,14 +64,14 @@ def test_the_dashboard_is_one() -> None:
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool comes with Prometheus")
-def test_prometheus_takes_the_rules(tmp_path: Path) -> None:
+def test_prometheus_accepts_the_rules(tmp_path: Path) -> None:
     rules = tmp_path / "alerts.yml"
     rules.write_text(run("keyspace_monitoring", "alerts").out)
     assert subprocess.run(["promtool", "check", "rules", str(rules)], check=False).returncode == 0
 
 
 @pytest.mark.node
-def test_when_the_certificate_ends(tmp_path: Path) -> None:
+def test_certificate_expiry_metric(tmp_path: Path) -> None:
     with running_node(http="127.0.0.1:0", **Certificates(tmp_path).node_options()) as node:
         head = "keyspace_certificate_expiry_timestamp_seconds "
         [line] = [line for line in page(node).splitlines() if line.startswith(head)]

@@ -11,7 +11,7 @@ from django.test import override_settings
 prometheus_client = pytest.importorskip("prometheus_client")
 
 
-def test_the_figures_of_all_stores(tmp_path: Path) -> None:
+def test_metrics_of_all_stores(tmp_path: Path) -> None:
     from django_keyspace.prometheus import StoreCollector
 
     entry = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": str(tmp_path / "shop")}

@@ -68,7 +68,7 @@ def members_of_last_night(backup: Path) -> tuple[Any, Any]:
     return members, saved
 
 
-def test_the_whole_store_returns(place: Place, backup: Path) -> None:
+def test_whole_store_is_restored(place: Place, backup: Path) -> None:
     fill(place)
     whole = place.location.removesuffix("/0")
     succeed("keyspace_backup", "--location", whole, "--to", backup)
@@ -89,7 +89,7 @@ def test_the_whole_store_returns(place: Place, backup: Path) -> None:
     assert execute("ttl", 0, b"named") > 3_600_000
 
 
-def test_objects_return_and_ids_do_not(place: Place, backup: Path, settings: Any) -> None:
+def test_objects_are_restored_and_ids_are_not_reused(place: Place, backup: Path, settings: Any) -> None:
     settings.CACHES = {"default": alias_at(place.location)}
     members, saved = members_of_last_night(backup)
     assert replace(backup)["warnings"] == []
@@ -160,7 +160,7 @@ def test_objects_with_former_fields_are_converted_again(
 
 
 @pytest.mark.slow
-def test_a_second_run_finishes_after_any_write(
+def test_second_run_completes_after_an_interruption_at_any_write(
     backup: Path, settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     execute = EmbeddedEngine.execute
@@ -187,7 +187,7 @@ def test_a_second_run_finishes_after_any_write(
 
 
 @pytest.mark.slow
-def test_indexes_stay_whole_while_the_site_writes(place: Place, backup: Path, settings: Any) -> None:
+def test_indexes_stay_consistent_while_the_site_writes(place: Place, backup: Path, settings: Any) -> None:
     settings.CACHES = {"default": alias_at(place.location)}
     members, _ = members_of_last_night(backup)
     stop, draw, writes = threading.Event(), random.Random(5), []
@@ -212,7 +212,7 @@ def test_indexes_stay_whole_while_the_site_writes(place: Place, backup: Path, se
     succeed("keyspace_check_models", "moves")
 
 
-def test_nothing_changes_without_consent_or_a_whole_backup(backup: Path, settings: Any, tmp_path: Path) -> None:
+def test_nothing_changes_without_confirmation_or_an_intact_backup(backup: Path, settings: Any, tmp_path: Path) -> None:
     settings.CACHES = {name: alias_at(tmp_path / name) for name in ("default", "sessions")}
     for name in settings.CACHES:
         caches[name].set("key", "night")
@@ -245,7 +245,7 @@ def test_an_alias_replaces_its_database_and_all_replaces_each(place: Place, tmp_
     assert (cache.get("key"), caches["empty"].get("key")) == ("night", None) and place.has("of another site", 2)
 
 
-def test_an_unclear_database_is_refused(backup: Path, settings: Any, tmp_path: Path) -> None:
+def test_ambiguous_database_is_refused(backup: Path, settings: Any, tmp_path: Path) -> None:
     settings.CACHES = {name: alias_at(tmp_path / name) for name in ("default", "sessions")}
     for name in settings.CACHES:
         caches[name].set("key", name)

@@ -50,13 +50,13 @@ def test_the_nodes_of_a_location(cluster: FakeCluster) -> None:
     assert all(text in out for text in ("100@3", "10.0 GiB", "2 h 5 m", "0.1.0", "127.0.0.1:7003"))
 
 
-def test_one_address_leads_to_all(cluster: FakeCluster) -> None:
+def test_one_address_finds_all_nodes(cluster: FakeCluster) -> None:
     out, error = run("--location", "127.0.0.1:7002")
     assert error is None
     assert [line.split()[0] for line in out.splitlines()[2:]] == ["n1", "n2", "n3"]
 
 
-def test_who_does_not_answer_has_a_line_and_a_name(cluster: FakeCluster) -> None:
+def test_unreachable_node_is_listed_by_name(cluster: FakeCluster) -> None:
     del cluster.statuses["n2"]
     out, error = run("--location", LOCATION)
     assert error is None
@@ -64,7 +64,7 @@ def test_who_does_not_answer_has_a_line_and_a_name(cluster: FakeCluster) -> None
     assert "! n2 is unreachable from here" in out
 
 
-def test_nobody_leads(cluster: FakeCluster) -> None:
+def test_no_leader(cluster: FakeCluster) -> None:
     del cluster.statuses["n1"], cluster.statuses["n3"]
     cluster.statuses["n2"] |= {"leader": None, "leader_address": None}
     out, error = run("--location", LOCATION)
@@ -87,14 +87,14 @@ def test_json(cluster: FakeCluster) -> None:
     assert "No node answers" in found["nodes"][1]["error"]
 
 
-def test_json_without_a_leader_is_whole_and_the_exit_code_says_so(cluster: FakeCluster) -> None:
+def test_json_without_a_leader_is_complete_and_sets_the_exit_code(cluster: FakeCluster) -> None:
     cluster.statuses.clear()
     out, error = run("--location", LOCATION, "--json")
     assert error is not None and error.startswith("No node answers.\n")
     assert json.loads(out)["no_leader"][0] == "No node answers."
 
 
-def test_a_node_that_runs_alone(cluster: FakeCluster) -> None:
+def test_standalone_node(cluster: FakeCluster) -> None:
     cluster.statuses = {"n1": alone("n1")}
     out, error = run("--location", "127.0.0.1:7001")
     assert error is None
@@ -135,7 +135,7 @@ def test_the_nodes_of_an_alias(cluster: FakeCluster) -> None:
         (caches(LOCATION), ["--location", LOCATION, "--secret-file", "/does/not/exist"], "/does/not/exist"),
     ],
 )
-def test_places_that_are_none(entry: Any, arguments: list[str], sentence: str) -> None:
+def test_invalid_locations(entry: Any, arguments: list[str], sentence: str) -> None:
     with override_settings(CACHES=entry):
         out, error = run(*arguments)
     assert out == "" and error is not None and sentence in error

@@ -54,7 +54,7 @@ def busy(place: Place) -> Iterator[Place]:
 
 
 @pytest.mark.exhaustive
-def test_what_is_in_it(busy: Place) -> None:
+def test_prefixes_and_their_sizes(busy: Place) -> None:
     ran = run("keyspace_top", "--location", busy.location, "--seconds", 0.5, "--json")
     groups = {(one["database"], one["prefix"]): one for one in ran.json["prefixes"]}
     news = groups[0, "news:"]
@@ -71,7 +71,7 @@ def test_what_is_in_it(busy: Place) -> None:
     assert all(character.isprintable() or character == "\n" for character in ran.out)
 
 
-def test_who_is_there(busy: Place) -> None:
+def test_connected_clients(busy: Place) -> None:
     if busy.kind == "folder":
         command = [sys.executable, "-c", HOLDS_OPEN, busy.location]
         pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -89,7 +89,7 @@ def test_who_is_there(busy: Place) -> None:
     assert "127.0.0.1:" in run("keyspace_clients", "--location", busy.location, "--seconds", 0.1).out
 
 
-def test_what_was_slow(place: Place) -> None:
+def test_slow_calls(place: Place) -> None:
     call = ("set_many", 0, [(b"%s%05d" % (b"\x1b[2J", number), (1, 0, b"secret")) for number in range(20_000)], None)
     if place.kind == "folder":
         slow_calls.note_in_folder(place.location, [call], 0.5)
@@ -103,7 +103,7 @@ def test_what_was_slow(place: Place) -> None:
     assert all(character.isprintable() or character == "\n" for character in out)
 
 
-def test_watching_costs_nothing_afterwards(request: pytest.FixtureRequest) -> None:
+def test_counting_stops_after_watching(request: pytest.FixtureRequest) -> None:
     """Messages are looked at while somebody asks, and only then."""
     node = request.getfixturevalue("one_node")
     engine = RemoteEngine(parse_location(node.location).endpoints, timeout_ms=20_000)
@@ -128,7 +128,7 @@ def test_watching_costs_nothing_afterwards(request: pytest.FixtureRequest) -> No
         (1, "set_many", 0, 7),
     ],
 )
-def test_what_is_no_request_is_not_counted(message: Any) -> None:
+def test_non_requests_are_not_counted(message: Any) -> None:
     counts: dict[tuple[int, bytes], list[int]] = {}
     count_keys(counts, message)
     assert counts == {}

@@ -56,7 +56,7 @@ def _ask_until(actor, wanted: object, seconds: float = 15) -> None:
 @pytest.mark.stress
 @pytest.mark.parametrize("how", ["deleted", "replaced", "folder deleted"])
 @pytest.mark.exhaustive
-def test_processes_go_over_to_another_data_file_within_seconds(fleet, folder, tmp_path, how):
+def test_processes_switch_to_a_replaced_data_file_within_seconds(fleet, folder, tmp_path, how):
     other = KeyspaceCache(str(tmp_path / "other"), {"TIMEOUT": None})
     other.set("marker", "new")
     other.shutdown()
@@ -147,7 +147,7 @@ def _can_unshare() -> bool:
 
 
 @pytest.mark.skipif(not _can_unshare(), reason="process id namespaces may not be made here")
-def test_two_process_id_namespaces_get_the_sentence_about_containers(fleet, folder):
+def test_two_pid_namespaces_get_the_error_about_containers(fleet, folder):
     prefix = ("unshare", "--pid", "--fork", "--kill-child")
     first = fleet.start("storing.first_process_of_a_namespace", prefix=prefix, folder=folder)
     assert first.hear() == [1, "True"]

@@ -73,7 +73,7 @@ def test_a_cache_that_is_larger_than_its_disk_evicts(make: Any, size: int) -> No
 
 @pytest.mark.parametrize("size", [50_000, 300])
 @pytest.mark.exhaustive
-def test_a_cache_goes_on_when_other_programs_fill_the_disk(make: Any, disk: Path, size: int) -> None:
+def test_cache_keeps_working_when_other_programs_fill_the_disk(make: Any, disk: Path, size: int) -> None:
     cache = make()
     for number in range(8 * MIB // size):
         cache.set(f"k{number}", os.urandom(size))
@@ -149,9 +149,7 @@ def test_large_values_leave_room_for_others_and_for_a_clear(make: Any) -> None:
     assert cache.set("large", os.urandom(2_000_000))
 
 
-def test_eviction_shrinks_to_the_commits_that_the_disk_takes(
-    store_folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_eviction_shrinks_its_commits_to_fit_the_disk(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cache = KeyspaceCache(str(store_folder), {"OPTIONS": {"max_bytes": 8 * MIB}})
     for start in range(0, 20_000, 50):
         cache.set_many({f"k{number}": os.urandom(300) for number in range(start, start + 50)})

@@ -74,7 +74,7 @@ def test_full_cache_evicts_and_never_fails(fleet, folder, make_cache):
 @pytest.mark.stress
 @pytest.mark.parametrize("map_bytes", [MIB, 64 * MIB])
 @pytest.mark.exhaustive
-def test_full_key_value_store_answers_no_space_and_comes_back_after_deletes(fleet, folder, make_cache, map_bytes):
+def test_full_key_value_store_raises_no_space_and_recovers_after_deletes(fleet, folder, make_cache, map_bytes):
     options = {"max_bytes": 2 * MIB, "map_bytes": map_bytes, "value_bytes_max": 64 << 10, "evictable": False}
     options["timeout_ms"] = 30_000
     actors = [fleet.start("storing.fill", folder=folder, name=name, count=1000, options=options) for name in "abc"]
@@ -103,7 +103,7 @@ def _assert_survived(told: dict) -> None:
     assert (first, stored, after, reopened) == ("here", "True", "room", "room"), told
 
 
-def test_file_that_may_not_grow_answers_clearly_and_comes_back(fleet, folder):
+def test_file_size_limit_gives_a_clear_error_and_recovers(fleet, folder):
     _assert_survived(fleet.run("storing.fill_limited_file", folder=folder))
 
 
@@ -119,7 +119,7 @@ def small_disk(tmp_path):
     subprocess.run(["umount", "-l", disk], check=True)
 
 
-def test_full_disk_answers_clearly_reads_go_on_and_it_comes_back(fleet, small_disk):
+def test_full_disk_gives_a_clear_error_serves_reads_and_recovers(fleet, small_disk):
     ballast = small_disk / "ballast"
     ballast.write_bytes(b"x" * 2 * MIB)
     told = fleet.run("storing.fill_disk", folder=str(small_disk / "store"), ballast=str(ballast))

@@ -21,7 +21,7 @@ def _wait_until_stopped(actor) -> None:
     assert actor.process.poll() is None, f"It has not stopped, but ended: {actor.errors}"
 
 
-def test_stopped_writer_costs_others_their_deadline_and_no_more(fleet, folder):
+def test_stopped_writer_blocks_others_only_until_their_deadline(fleet, folder):
     stopped = fleet.start("storing.hold_lock", folder=folder)
     assert stopped.hear() == "ready"
     waiting = [fleet.start("storing.wait_for_lock", folder=folder, timeout_ms=400) for _ in range(3)]
@@ -66,7 +66,7 @@ def locks(tmp_path):
     theirs.close()
 
 
-def test_a_caller_that_gave_up_costs_the_next_one_nothing(locks):
+def test_caller_that_timed_out_does_not_delay_the_next(locks):
     mine, theirs = locks
     for _ in range(200):
         held, given_up = threading.Event(), threading.Event()
@@ -90,7 +90,7 @@ def test_a_caller_that_gave_up_costs_the_next_one_nothing(locks):
         mine.release()
 
 
-def test_closing_the_lock_wakes_those_who_wait_and_breaks_no_other_file(tmp_path, locks):
+def test_closing_the_lock_wakes_waiters_and_breaks_no_other_file(tmp_path, locks):
     mine, theirs = locks
     theirs.acquire(5)
     with pytest.raises(LockTimeout):

@@ -48,7 +48,7 @@ def test_a_wall_clock_that_is_set_does_not_change_how_long_records_last(
     store.shutdown()
 
 
-def test_the_log_clock_is_drawn_towards_the_wall_clock_however_often_it_is_asked(clocks: Clocks) -> None:
+def test_log_clock_slews_to_the_wall_clock_at_any_polling_rate(clocks: Clocks) -> None:
     start_ms = clocks.wall_ms
     clocks.wall_ms += HOUR_MS
     for step_ms in (1, 7, 1_000, 100_000):

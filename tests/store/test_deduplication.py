@@ -72,12 +72,12 @@ def clocks(monkeypatch: pytest.MonkeyPatch) -> Clocks:
         [("ok", [b"a", None]), ("missing-key", "no")], (True, [1, ({"a": 1, "b": [2]}, False)]), {"path": "x", "n": [1, 2]},
     ],
 )  # fmt: skip
-def test_results_come_back_as_they_were(result: Any) -> None:
+def test_results_are_replayed_unchanged(result: Any) -> None:
     found = deduplication.decode(deduplication.encode(result))
     assert found == result and type(found) is type(result)
 
 
-def test_errors_come_back_as_they_were() -> None:
+def test_errors_are_replayed_unchanged() -> None:
     found = deduplication.decode(deduplication.encode(MissingKey("there is none")))
     assert type(found) is MissingKey and str(found) == "there is none"
 
@@ -86,7 +86,7 @@ def test_errors_come_back_as_they_were() -> None:
 
 
 @pytest.mark.parametrize("size", [10, 100_000])
-def test_what_is_kept_outlives_a_restart(tmp_path: Path, size: int) -> None:
+def test_stored_results_survive_a_restart(tmp_path: Path, size: int) -> None:
     first = Store(str(tmp_path), small_options())
     put(first, b"k", b"v" * size)
     session = session_id(first)
@@ -100,7 +100,7 @@ def test_what_is_kept_outlives_a_restart(tmp_path: Path, size: int) -> None:
     second.shutdown()
 
 
-def test_a_store_of_before_there_were_sessions_gets_the_table(tmp_path: Path) -> None:
+def test_store_from_before_sessions_gets_the_table(tmp_path: Path) -> None:
     first = Store(str(tmp_path), small_options())
     put(first, b"k")
     first.shutdown()
@@ -147,7 +147,7 @@ def test_a_group_of_one_session_is_one_record(store: Store) -> None:
     assert set(store._sessions[session].small) == {100, SESSION_WINDOW + 90}
 
 
-def test_acknowledged_results_go(store: Store) -> None:
+def test_acknowledged_results_are_deleted(store: Store) -> None:
     session = session_id(store)
     for number in range(1, 4):
         put(store, b"k", b"v" * 1000)
@@ -159,7 +159,7 @@ def test_acknowledged_results_go(store: Store) -> None:
         assert snapshot.txn.stat(snapshot.environment.sessions)["entries"] == 1
 
 
-def test_of_a_result_that_is_too_large_only_the_fact_is_kept(store: Store) -> None:
+def test_oversized_result_is_recorded_only_as_applied(store: Store) -> None:
     session = session_id(store)
     for number in (1, 2):
         put(store, b"k", b"v" * (deduplication.SESSION_BYTES_MAX * 2 // 3))
@@ -181,7 +181,7 @@ def test_no_more_sessions_than_the_limit(store: Store, monkeypatch: pytest.Monke
     assert store.write("incr", 0, b"n", 0, 0, None, 0) == 3
 
 
-def test_a_full_store_still_tells_what_was_done(tmp_path: Path) -> None:
+def test_full_store_still_deduplicates(tmp_path: Path) -> None:
     store = Store(str(tmp_path), StoreOptions(durability="none", databases=2, max_bytes=MIB * 4))
     session = session_id(store)
     big = ("set", 0, b"k", val(b"v" * 100_000, kept=True), None, "always")
@@ -231,9 +231,7 @@ def test_upkeep_ends_sessions_in_bounded_steps(store: Store, clocks: Clocks, mon
     assert store.due_sessions(10) == []
 
 
-def test_a_session_that_was_born_ahead_of_the_log_clock_lives_as_long_as_its_birth_says(
-    store: Store, clocks: Clocks
-) -> None:
+def test_session_created_ahead_of_the_log_clock_expires_by_its_own_timestamp(store: Store, clocks: Clocks) -> None:
     ahead = (clocks.ms + 1_000_000).to_bytes(8, "big") + b"x" * 16
     once(store, ahead, 1)
     clocks.ms += EXPIRY_MS + 500_000

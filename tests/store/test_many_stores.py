@@ -15,7 +15,7 @@ from tests.waiting import await_condition
 
 
 @pytest.mark.skipif(count_open_files() is None, reason="the system does not count open files")
-def test_stores_that_are_not_used_any_more_are_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unused_stores_are_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "_OPEN_MAX", 4)
     before = count_open_files(), threading.active_count()
     stores = [open_store(tmp_path / str(number), small_options()) for number in range(20)]

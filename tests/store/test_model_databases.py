@@ -76,7 +76,7 @@ def test_a_store_of_a_release_without_models_gets_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("database", [-1, 2, MODELS_BASE - 1, MODELS_BASE + 2, 2 * MODELS_BASE, 3 * MODELS_BASE])
-def test_numbers_beyond_are_refused(database: int) -> None:
+def test_out_of_range_database_numbers_are_refused(database: int) -> None:
     check_call(("exists", MODELS_BASE + 1, b"k"), Limits(databases=2))
     with pytest.raises(InvalidArgument, match="There is no database"):
         check_call(("exists", database, b"k"), Limits(databases=2))

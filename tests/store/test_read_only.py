@@ -70,7 +70,7 @@ def read(store: ReadOnlyStore, name: str, key: bytes, later_ms: int = 0) -> Any:
     return store.visit(0, clock.wall_ms() + later_ms, name, (0, key))[0]
 
 
-def test_the_wall_clock_counts(folder: Path) -> None:
+def test_records_expire_by_the_wall_clock(folder: Path) -> None:
     write_ahead(folder, 0)
     store = visited(folder)
     for _ in range(2):  # when it is opened, and after that
@@ -79,7 +79,7 @@ def test_the_wall_clock_counts(folder: Path) -> None:
     assert read(store, "get", b"there", later_ms=2 * HOUR_MS) is None
 
 
-def test_what_has_expired_does_not_come_back_when_the_wall_clock_is_set_back(folder: Path) -> None:
+def test_expired_records_stay_expired_when_the_wall_clock_is_set_back(folder: Path) -> None:
     write_ahead(folder, HOUR_MS)
     store = visited(folder)
     for _ in range(2):
@@ -90,7 +90,7 @@ def test_what_has_expired_does_not_come_back_when_the_wall_clock_is_set_back(fol
     assert read(store, "get", b"there", later_ms=4 * HOUR_MS) is None
 
 
-def test_the_nodes_time_counts_where_it_is_ahead(folder: Path) -> None:
+def test_node_time_is_used_when_it_is_ahead(folder: Path) -> None:
     write_ahead(folder, 0)
     store = visited(folder)
     assert read(store, "get", b"there") is not None
@@ -102,7 +102,7 @@ def test_the_nodes_time_counts_where_it_is_ahead(folder: Path) -> None:
     assert read(store, "get", b"there") is None, "it never goes back"
 
 
-def test_what_is_read_beside_a_node_counts_as_used(tmp_path: Path) -> None:
+def test_replica_reads_count_as_uses(tmp_path: Path) -> None:
     """The visitor was there before the store began to fill."""
     node = WRITING % (str(tmp_path / "store"), MIB)
     with subprocess.Popen(

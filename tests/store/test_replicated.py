@@ -93,7 +93,7 @@ groups = st.lists(
 @given(program=groups, cut=st.integers(0, 3))
 @settings(max_examples=60)
 @pytest.mark.exhaustive
-def test_rule_29_however_entries_come_together_the_store_is_the_same(program: Any, cut: int) -> None:
+def test_rule_29_store_is_the_same_however_entries_are_batched(program: Any, cut: int) -> None:
     """One transaction for each group, one for each entry, and a snapshot installed at some group: three equal stores."""
     index, log_ms = 0, START_MS
     entries: list[list[Logged]] = []
@@ -128,7 +128,7 @@ def test_rule_29_however_entries_come_together_the_store_is_the_same(program: An
         shutil.rmtree(folder)
 
 
-def test_what_an_entry_writes_has_its_index_and_its_time(make: Make) -> None:
+def test_writes_get_the_index_and_time_of_their_entry(make: Make) -> None:
     store = make()
     store.apply_entries(
         [Logged(1, 1_000, [set_call(b"a", expire=50)]), Logged(2, 2_000, [set_call(b"b", expire=50)]), Logged(3, 0, ())]
@@ -231,7 +231,7 @@ def test_gaps_are_refused(make: Make, indices: list[int]) -> None:
 
 
 @pytest.mark.parametrize("error", [RuntimeError("a bug"), StorageError("the disk")], ids=["bug", "storage"])
-def test_rule_33_what_is_unexpected_leaves_the_store_as_it_was(
+def test_rule_33_unexpected_error_leaves_the_store_unchanged(
     make: Make, monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
     store = make()
@@ -261,7 +261,7 @@ def test_rule_33_what_is_unexpected_leaves_the_store_as_it_was(
     assert twin.digest() == store.digest()
 
 
-def test_rule_33_what_an_operation_refuses_is_its_result(make: Make) -> None:
+def test_rule_33_refusal_of_an_operation_is_its_result(make: Make) -> None:
     store = make()
     results = write(
         store,
@@ -292,7 +292,7 @@ def test_a_full_map_grows_and_the_entries_are_applied(make: Make) -> None:
     assert twin.digest() == store.digest()
 
 
-def test_a_map_grows_when_a_long_reader_lets_go(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_map_grows_when_a_long_reader_finishes(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handle_module, "_QUIET_WAIT_S", 0.01)
     store = make(map_bytes=MIB, max_bytes=MIB)
     write(store, set_call(b"a"))
@@ -339,7 +339,7 @@ def test_only_the_log_writes(make: Make) -> None:
 # --- Nothing happens by itself
 
 
-def test_rule_30_upkeep_is_found_and_not_done(make: Make) -> None:
+def test_rule_30_due_upkeep_is_reported_but_not_run(make: Make) -> None:
     store = make()
     write(store, set_call(b"a", expire=1_000), set_call(b"b"), once(set_call(b"c")))
     bucket_ms = 1 << expiry.BUCKET_SHIFT
@@ -370,7 +370,7 @@ def test_an_embedded_store_does_sweep_by_itself(tmp_path: Path, monkeypatch: pyt
     store.shutdown()
 
 
-def test_names_deadlines_are_due_too(make: Make) -> None:
+def test_key_expiries_make_a_sweep_due(make: Make) -> None:
     store = make()
     write(store, set_call(b"a"), ("set_expiry", 0, b"a", 500))
     assert store.due(START_MS + 499) == []
@@ -460,14 +460,14 @@ def full_store(make: Make, **more: Any) -> ReplicatedStore:
 
 
 @pytest.mark.parametrize("what", CHANGES)
-def test_the_digest_tells_every_difference(make: Make, what: str) -> None:
+def test_digest_detects_every_difference(make: Make, what: str) -> None:
     store = full_store(make)
     before = store.digest()
     assert tampered(lambda txn, environment: None, store) == before
     assert tampered(CHANGES[what], store) != before
 
 
-def test_the_digest_does_not_tell_how_it_came_to_be(make: Make) -> None:
+def test_digest_is_independent_of_write_history(make: Make) -> None:
     store = full_store(make)
     for number in range(300):
         write(store, set_call(b"k%d" % number, bytes(1_000)))
@@ -502,7 +502,7 @@ def test_there_is_room_in_an_empty_store(make: Make) -> None:
     assert store.plan([set_call(b"new", b"x" * 2_000)], START_MS, Random(1)) == ([], None)
 
 
-def test_a_plan_names_what_may_go_and_applied_it_makes_room(make: Make) -> None:
+def test_applying_a_plan_evicts_enough_records(make: Make) -> None:
     store = make(max_bytes=4 * MIB)
     fill(store, 300, kept=True, prefix=b"kept")
     fill(store, 900, kept=False)
@@ -523,7 +523,7 @@ def test_a_plan_names_what_may_go_and_applied_it_makes_room(make: Make) -> None:
     assert store.read("count", 0, b"kept", b"", False, True, 0)[0] == 300
 
 
-def test_plans_are_repeatable_and_do_not_name_what_is_on_its_way(make: Make) -> None:
+def test_plans_are_repeatable_and_skip_pending_evictions(make: Make) -> None:
     one, other = make(max_bytes=4 * MIB), make(max_bytes=4 * MIB)
     for store in (one, other):
         fill(store, 1_100, kept=False)
@@ -540,7 +540,7 @@ def test_plans_are_repeatable_and_do_not_name_what_is_on_its_way(make: Make) -> 
     assert one.plan(new, START_MS + 3, Random(7)) == ([], None)
 
 
-def test_no_room_is_an_error_when_nothing_may_go(make: Make) -> None:
+def test_no_space_is_an_error_when_nothing_is_evictable(make: Make) -> None:
     store = make(max_bytes=4 * MIB)
     fill(store, 1_100, kept=True)
     done = once(set_call(b"done", kept=True))
@@ -556,7 +556,7 @@ def test_no_room_is_an_error_when_nothing_may_go(make: Make) -> None:
     assert store.plan(calls, START_MS, Random(1)) == ([], None)
 
 
-def test_what_can_never_fit_pushes_nothing_out(make: Make) -> None:
+def test_value_that_can_never_fit_evicts_nothing(make: Make) -> None:
     store = make(max_bytes=4 * MIB)
     fill(store, 1_700, kept=False)
     addresses, refusal = store.plan([set_call(b"new", bytes(5 * MIB))], START_MS, Random(1))
@@ -566,7 +566,7 @@ def test_what_can_never_fit_pushes_nothing_out(make: Make) -> None:
 # --- Its files
 
 
-def test_a_damaged_file_is_no_reason_to_begin_anew(make: Make) -> None:
+def test_damaged_file_is_not_reset(make: Make) -> None:
     store = make("s")
     write(store, set_call(b"a"))
     store.end("over", clean=True)
@@ -578,7 +578,7 @@ def test_a_damaged_file_is_no_reason_to_begin_anew(make: Make) -> None:
         make("s").applied_index  # noqa: B018
 
 
-def test_a_file_that_was_taken_away_is_not_made_anew_beneath_a_node(make: Make) -> None:
+def test_deleted_file_is_not_recreated_under_a_node(make: Make) -> None:
     store = make()
     write(store, set_call(b"a"))
     Path(store.path, "data.mdb").unlink()
@@ -587,7 +587,7 @@ def test_a_file_that_was_taken_away_is_not_made_anew_beneath_a_node(make: Make) 
     assert store.read("exists", 0, b"a") is True
 
 
-def test_a_store_that_has_ended_says_why(make: Make) -> None:
+def test_closed_store_reports_the_reason(make: Make) -> None:
     store = make()
     write(store, set_call(b"a"))
     store.end("It has ended, and that is why.")

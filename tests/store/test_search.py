@@ -29,7 +29,7 @@ names = st.lists(st.text("ab\nüA \x7f", max_size=5).map(str.encode) | st.binary
 @example("$", [b"", b"a"], b"")
 @example("", [b""], b"p:")
 @example(".", [b"\xff", b"a\xffa"], b"")
-def test_a_chunk_finds_what_its_keys_would(pattern: str, keys: list[bytes], prefix: bytes) -> None:
+def test_chunk_search_matches_per_key_search(pattern: str, keys: list[bytes], prefix: bytes) -> None:
     compiled = compile_pattern(pattern.encode())
     chunk = sorted(prefix + key for key in keys)
     wanted = [key for key in chunk if compiled.key.search(key[len(prefix) :])]
@@ -52,13 +52,13 @@ def test_most_patterns_are_tried_on_many_keys_at_once() -> None:
         (r"^\^", "^"), ("^a b-c_d/e", "a b-c_d/e"), ("^^a", ""), ("^a\n", "a"), (r"^\n", ""),
     ],
 )  # fmt: skip
-def test_literal_beginnings(pattern: str, head: str) -> None:
+def test_literal_prefixes(pattern: str, head: str) -> None:
     assert compile_pattern(pattern.encode()).head == head.encode()
 
 
 @settings(max_examples=150, deadline=None, database=None)
 @given(st.text("^ab|?+*(){2}.\\ü-", max_size=7), names)
-def test_what_matches_begins_with_the_literal_beginning(pattern: str, keys: list[bytes]) -> None:
+def test_matches_start_with_the_literal_prefix(pattern: str, keys: list[bytes]) -> None:
     try:
         compiled = compile_pattern(pattern.encode())
     except InvalidArgument:
@@ -85,7 +85,7 @@ def test_a_missing_extra_is_named(store: Store, monkeypatch: pytest.MonkeyPatch,
         store.read(*call)
 
 
-def test_a_slice_ends_with_its_work(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slices_are_bounded_by_work(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     store.write("set_many", 0, [(b"%03d" % number, val(b"v" * 100)) for number in range(100)], None)
 
     def slices(*call: Any) -> list[int]:

@@ -92,7 +92,7 @@ def test_the_log_clock_follows_the_wall_clock(clocks: Clocks) -> None:
     assert clock.next_log_time(last, 55_000) == (last + 500, 55_500)
 
 
-def test_the_log_clock_goes_on_slower_when_the_wall_clock_was_set_back(clocks: Clocks) -> None:
+def test_log_clock_slows_down_when_the_wall_clock_was_set_back(clocks: Clocks) -> None:
     log_ms, boot_ms = clock.next_log_time(0, 0)
     start_ms = log_ms
     clocks.wall_ms -= 60_000
@@ -126,7 +126,7 @@ def _store(tmp_path: Path) -> Store:
     return store
 
 
-def test_nothing_comes_back_when_the_clock_is_set_back(tmp_path: Path, clocks: Clocks) -> None:
+def test_expired_records_stay_expired_when_the_clock_is_set_back(tmp_path: Path, clocks: Clocks) -> None:
     store = _store(tmp_path)
     put(store, b"short", b"v", 1_000)
     put(store, b"long", b"v", 100_000)
@@ -226,7 +226,7 @@ def test_the_gate_waits_for_running_transactions_and_holds_new_ones_back() -> No
     assert order[-1] == "entered" and gate.active == {}
 
 
-def test_a_transaction_of_the_thread_that_shuts_the_gate_does_not_count() -> None:
+def test_thread_that_closes_the_gate_does_not_wait_for_its_own_transaction() -> None:
     gate = TransactionGate()
     gate.enter("mine")
     assert gate.shut(1) == {}

@@ -53,7 +53,7 @@ class Page(mmap.mmap):
 
 
 @pytest.mark.parametrize("taken", [frozenset[int](), frozenset({18, -1})], ids=["too old", "an emulator"])
-def test_where_no_memory_is_wiped_the_system_is_asked(monkeypatch: pytest.MonkeyPatch, taken: frozenset[int]) -> None:
+def test_falls_back_to_getpid_without_wipe_on_fork(monkeypatch: pytest.MonkeyPatch, taken: frozenset[int]) -> None:
     monkeypatch.setattr(Page, "taken", taken)
     monkeypatch.setattr(mmap, "mmap", Page)
     kept = wiped_on_fork()

@@ -55,7 +55,7 @@ def test_thread_local(make_cache, backend, thread_local):
     assert lock.locked() is thread_local
 
 
-async def test_errors_of_blocks_belong_to_both_libraries(make_cache):
+async def test_block_errors_are_instances_of_both_libraries_classes(make_cache):
     cache = make_cache()
     with pytest.raises(LockNotOwnedError) as caught:
         async with cache.lock("job"):
@@ -103,7 +103,7 @@ def test_incr_replaces_an_unreadable_record_only_if_it_is_evictable(make_cache, 
     assert cache.get("durable") == ["order"]
 
 
-def test_a_subclass_keeps_its_tenant_apart(make_cache):
+def test_subclass_isolates_its_tenant(make_cache):
     class Tenant(DjangoRedisCache):
         def make_key(self, key, version=None):
             return f"*{super().make_key(key, version)}"

@@ -77,18 +77,18 @@ def race(location: str, halfway: Any = str, *, checks_start: bool = True) -> int
     return shared[3]
 
 
-def test_in_a_folder(store_folder: Path) -> None:
+def test_no_stale_reads_in_a_folder(store_folder: Path) -> None:
     assert race(str(store_folder)) == 0
 
 
 @pytest.mark.exhaustive
-def test_without_the_check_of_the_start_reads_are_stale(store_folder: Path) -> None:
+def test_reads_are_stale_without_the_start_check(store_folder: Path) -> None:
     assert any(race(str(store_folder), checks_start=False) for _ in range(5))
 
 
 @pytest.mark.node
 @pytest.mark.exhaustive
-def test_on_a_node() -> None:
+def test_no_stale_reads_on_a_node() -> None:
     with running_node() as node:
         assert race(node.location) == 0
         assert any(race(node.location, checks_start=False) for _ in range(5))
@@ -96,7 +96,7 @@ def test_on_a_node() -> None:
 
 @pytest.mark.node
 @pytest.mark.exhaustive
-def test_on_a_cluster_whose_leader_is_killed() -> None:
+def test_no_stale_reads_when_the_cluster_leader_is_killed() -> None:
     with running_cluster() as cluster:
         assert race(cluster.location, lambda: cluster.leader().kill()) == 0
         assert any(race(cluster.location, checks_start=False) for _ in range(5))

@@ -109,7 +109,7 @@ def test_async_pages() -> None:
     assert asyncio.run(visit()) == [b"3", b"3", b"4"]
 
 
-def test_a_page_that_was_being_rendered_is_not_cached() -> None:
+def test_page_invalidated_during_rendering_is_not_cached() -> None:
     def change() -> None:
         data["title"] = "Plum"
         thread = threading.Thread(target=tags.invalidate, args=["title"])

@@ -76,7 +76,7 @@ OPTIONS = [{}, {"compressor": "zlib", "compress_min_bytes": 0}, {"signed": False
 @pytest.mark.slow
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
 @pytest.mark.parametrize("serializer", VALUES)
-def test_values_come_back(serializer: str, options: dict[str, Any]) -> None:
+def test_values_round_trip(serializer: str, options: dict[str, Any]) -> None:
     one = codec(serializer=serializer, **options)
 
     @settings(max_examples=40, deadline=None, database=None)
@@ -112,7 +112,7 @@ def test_exact_native_types_are_native(value: Any, compressor: str | None) -> No
 
 
 @pytest.mark.parametrize("number", [1111111111111111111, -1111111111111111111, 0.11111111111111111, 1e300])
-def test_numbers_are_never_compressed_for_they_are_counted_in_the_store(number: float) -> None:
+def test_numbers_are_never_compressed(number: float) -> None:
     one = codec(compressor="zlib", compress_min_bytes=0)
     _, flags, payload = one.encode(number)
     assert not flags & Flag.COMPRESSED and type(number)(payload) == number
@@ -159,12 +159,12 @@ def test_everything_else_keeps_its_type_through_pickle(value: Any) -> None:
         ("pickle", lambda: 1), ("pickle", (number for number in [1])),
     ],
 )  # fmt: skip
-def test_values_that_a_serializer_does_not_take(serializer: str, value: Any) -> None:
+def test_values_that_a_serializer_rejects(serializer: str, value: Any) -> None:
     with pytest.raises(CannotSerialize, match="Nothing was changed"):
         codec(serializer=serializer).encode(value)
 
 
-def test_appended_text_has_utf8_and_a_limit() -> None:
+def test_appended_text_must_be_utf8_and_within_the_limit() -> None:
     one = codec(value_bytes_max=10)
     assert one.encode_uncompressed("ü") == (Tag.TEXT, Flag.EVICTABLE, "ü".encode())
     with pytest.raises(CannotSerialize):
@@ -200,7 +200,7 @@ def test_a_pickle_that_this_site_did_not_sign_is_never_loaded(serializer: str) -
     assert Bomb.exploded == []
 
 
-def test_every_bit_of_a_signed_record_counts(caplog: pytest.LogCaptureFixture) -> None:
+def test_any_flipped_bit_of_a_signed_record_is_detected(caplog: pytest.LogCaptureFixture) -> None:
     one = codec(compressor="zlib", compress_min_bytes=10)
     for value in ({"a": 1}, ["x" * 500]):
         good = record(one.encode(value))
@@ -291,7 +291,7 @@ def test_a_wrong_checksum_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     assert "damaged record" in caplog.text
 
 
-def test_msgpack_of_a_later_release_is_data_and_nothing_else() -> None:
+def test_msgpack_of_a_later_release_decodes_to_plain_data() -> None:
     packed = msgpack.packb(msgpack.ExtType(5, b"x"))
     found = codec(serializer="msgpack").decode(record((int(Tag.MSGPACK), 0, packed)))
     assert found == msgpack.ExtType(5, b"x")
@@ -315,7 +315,7 @@ def test_compression_only_when_it_pays() -> None:
     ]
 
 
-def test_by_default_it_compresses_what_saves_a_third_where_room_is_short() -> None:
+def test_auto_compresses_when_space_is_short_and_it_saves_a_third() -> None:
     page = "<li class='item'><p>text</p></li>" * 100
     config = make_config("/nowhere", {})
     assert config.compressor == "auto"
@@ -330,7 +330,7 @@ def test_by_default_it_compresses_what_saves_a_third_where_room_is_short() -> No
         assert not crowded.encode(value)[1] & Flag.COMPRESSED
 
 
-def test_compressed_data_is_known_without_an_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incompressible_data_is_skipped_without_an_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     crowded = Codec(make_config("/nowhere", {}), lacks_room=lambda: True)
     tried: list[int] = []
     deflate = codec_module._deflate
@@ -371,7 +371,7 @@ def test_the_limit_of_a_value_counts_before_compression() -> None:
 
 
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
-def test_many_records_are_decoded_as_each_alone(options: dict[str, Any]) -> None:
+def test_bulk_decoding_matches_single_decoding(options: dict[str, Any]) -> None:
     one = codec(**options)
     values = ["text", "", "é", "x" * 10_000, b"bytes", 7, -(2**63), 0.5, True, {"a": [1]}, None, 2**70, "text"]
     records: list[bytes | None] = [record(one.encode(value)) for value in values]

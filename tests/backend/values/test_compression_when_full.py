@@ -48,7 +48,7 @@ def now(monkeypatch: pytest.MonkeyPatch) -> Now:
     return clock
 
 
-def test_a_store_that_fills_quickly_is_noticed_soon(now: Now) -> None:
+def test_quickly_filling_store_is_detected_soon(now: Now) -> None:
     node = Node()
     is_filling = Fullness(node)
     assert not is_filling() and not is_filling() and node.asked == 1
@@ -60,7 +60,7 @@ def test_a_store_that_fills_quickly_is_noticed_soon(now: Now) -> None:
     assert is_filling() and node.asked == 3
 
 
-def test_a_store_that_stays_as_it_is_is_asked_seldom(now: Now) -> None:
+def test_stable_store_is_polled_rarely(now: Now) -> None:
     node = Node()
     is_filling = Fullness(node)
     for _ in range(100):

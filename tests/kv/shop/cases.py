@@ -189,5 +189,5 @@ class Tools(TestCase):
 
 
 class WithoutObjects(TestCase):
-    def test_another_class_left_none(self):
+    def test_objects_of_other_test_classes_are_gone(self):
         self.assertEqual((Item.objects.count(), Item.objects.create().pk), (0, 1))

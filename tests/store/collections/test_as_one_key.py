@@ -46,7 +46,7 @@ ENDS: dict[str, Callable[[Store], Any]] = {
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_the_pages_go_with_the_record(store: Store, end: str) -> None:
+def test_pages_are_deleted_with_their_record(store: Store, end: str) -> None:
     fill(store, "h", database=1)
     others = page_rows(store)
     fill(store, "h", expire=60_000)
@@ -77,14 +77,14 @@ def test_expiries_and_names_change_without_touching_a_page(store: Store) -> None
     check_pages(store)
 
 
-def test_a_key_is_renamed_and_made_again_in_one_transaction(store: Store) -> None:
+def test_key_is_renamed_and_recreated_in_one_transaction(store: Store) -> None:
     push = collection_call(0, "rpush", [b"a", *[b"item"] * 2000])
     store.write("atomic", [], [push, ("rename", 0, b"a", b"b"), push, push])
     assert (run(store, "llen", "a"), run(store, "llen", "b")) == (4000, 2000)
     check_pages(store)
 
 
-def test_a_copy_of_the_record_is_missing_and_harmless(store: Store) -> None:
+def test_raw_copy_of_the_record_reads_as_missing(store: Store) -> None:
     fill(store, "h")
     record = store.read("get", 0, b"h")
     assert length_of(record) == 2000

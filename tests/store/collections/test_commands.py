@@ -17,7 +17,7 @@ NAMES = [b"m%03d" % number for number in range(500)]
 PAIRS = [word for number, name in enumerate(NAMES) for word in (number, name)]
 
 
-def test_a_scan_returns_each_member_once_while_others_come_and_go(store: Store) -> None:
+def test_scan_returns_each_member_once_under_concurrent_changes(store: Store) -> None:
     run(store, "sadd", "s", *NAMES)
     cursor, found = None, []
     while cursor != b"0":
@@ -36,14 +36,14 @@ def test_a_scan_returns_a_small_collection_whole(store: Store) -> None:
             run(store, "zscan", "z", *wrong)
 
 
-def test_members_with_long_common_beginnings_get_short_cursors(store: Store) -> None:
+def test_members_with_long_common_prefixes_get_short_cursors(store: Store) -> None:
     run(store, "sadd", "s", *(letter * 3000 + name for letter in (b"a", b"b") for name in NAMES[:5]))
     cursor, part = run(store, "sscan", "s", 0, "COUNT", 1)
     assert len(cursor) < 10 and len(part) == 5
 
 
 @pytest.mark.parametrize("kind", ADD_COMMANDS)
-def test_portions_copy_a_collection(store: Store, kind: str) -> None:
+def test_collection_can_be_copied_in_portions(store: Store, kind: str) -> None:
     words = [word for number in range(1500) for word in (number / 3, f"m{number}")]
     run(store, ADD_COMMANDS[kind], "a", *words)
     cursor, parts = None, []
@@ -75,7 +75,7 @@ def test_random_members(store: Store) -> None:
     check_pages(store)
 
 
-def test_a_seed_draws_the_same_in_every_release(store: Store) -> None:
+def test_seeded_draws_are_stable_across_releases(store: Store) -> None:
     run(store, "sadd", "s", *NAMES)
     assert store.write("collection_write", 0, "spop", [b"s", b"3"], 7, 0, None) == [b"m273", b"m450", b"m312"]
 

@@ -98,7 +98,7 @@ def test_no_write_returns_after_the_last_checkpoint(tmp_path: Path) -> None:
     assert count_after_a_power_cut(tmp_path) >= len(done.stdout.split())
 
 
-def test_a_cache_leaves_the_process_alone(tmp_path: Path) -> None:
+def test_cache_installs_no_exit_hooks(tmp_path: Path) -> None:
     code = (
         "before = os._exit; store.write('set', 0, b'k', (1, 4, b'v'), None, 'always')\n"
         "print(os._exit is before, [thread.name for thread in threading.enumerate()])"

@@ -158,7 +158,7 @@ def test_an_exception_at_any_line_leaves_nothing_behind(store: Store, name: str)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
 @pytest.mark.exhaustive
-def test_a_call_at_any_line_of_another_one_is_done_and_so_is_the_other(store: Store, name: str) -> None:
+def test_reentrant_call_at_any_line_completes_both_calls(store: Store, name: str) -> None:
     call = CALLS[name]
     number = 0
     answers: list[Any] = []
@@ -231,7 +231,7 @@ def test_a_time_limit_that_is_an_os_error_passes_through_at_any_line(
     assert number > 5 and not swallowed, "\n".join(sorted(set(swallowed)))
 
 
-def test_writes_within_a_write_are_done_first(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reentrant_writes_are_applied_first(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     """As from a signal handler or a destructor, with what each of them is told."""
     admit, told = store._admission.admit, []
 

@@ -18,7 +18,7 @@ def table(*rows: str) -> str:
     return HEAD + "".join(f"   {row}\n" for row in rows)
 
 
-def test_an_old_state_that_is_held_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_long_held_snapshot_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     watch = ReaderWatch("/store")
     held = table("11 a 5", "12 b -", "13 c 9")
     for now_s in (0.0, OLD_S - 1, OLD_S, 2 * OLD_S):
@@ -33,21 +33,21 @@ def test_an_old_state_that_is_held_is_told_once(caplog: pytest.LogCaptureFixture
 
 
 @pytest.mark.parametrize("text", ["", "(no active readers)\n", table(), table("11 a -", "12 b 9")])
-def test_who_holds_nothing_old_is_left_alone(text: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_current_readers_are_not_reported(text: str, caplog: pytest.LogCaptureFixture) -> None:
     watch = ReaderWatch("/store")
     for now_s in (0.0, 10 * OLD_S):
         watch.check(text, 9, now_s)
     assert watch.oldest_s == 0 and not caplog.records
 
 
-def test_one_who_reads_again_and_again_holds_nothing(caplog: pytest.LogCaptureFixture) -> None:
+def test_repeated_short_reads_are_not_reported(caplog: pytest.LogCaptureFixture) -> None:
     watch = ReaderWatch("/store")
     for number in range(100):
         watch.check(table(f"11 a {number}"), number + 1, number * OLD_S / 2)
     assert watch.oldest_s == 0 and not caplog.records
 
 
-def test_the_table_of_a_store(tmp_path: Path) -> None:
+def test_reader_table_of_a_real_store(tmp_path: Path) -> None:
     store = open_store(tmp_path, StoreOptions(map_bytes=2**22))
     try:
         put(store, b"a")

@@ -63,7 +63,7 @@ def holder(tmp_path: Path) -> Iterator[OtherProcess]:
     process.kill()
 
 
-def test_a_write_waits_for_another_process_no_longer_than_it_may(tmp_path: Path, holder: OtherProcess) -> None:
+def test_write_waits_for_another_process_only_until_its_timeout(tmp_path: Path, holder: OtherProcess) -> None:
     lock = WriterLock(str(tmp_path / "lock"))
     for wait_s in (0.05, 0, -1):
         with pytest.raises(LockTimeout, match="another process"):
@@ -93,7 +93,7 @@ def test_a_waiter_gets_the_lock_when_it_is_freed_or_its_holder_is_killed(tmp_pat
     lock.close()
 
 
-def test_a_lock_that_comes_too_late_is_given_back(tmp_path: Path, holder: OtherProcess) -> None:
+def test_lock_acquired_after_the_timeout_is_released(tmp_path: Path, holder: OtherProcess) -> None:
     lock = WriterLock(str(tmp_path / "lock"))
     with pytest.raises(LockTimeout):
         lock.acquire(0.01)
@@ -186,7 +186,7 @@ def test_submitted_writes_are_done_in_order_and_in_groups(store_folder: Path) ->
     assert store.counters.commits < 200, "what comes together is committed together"
 
 
-def test_a_group_that_fails_tells_everybody(store_folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:
+def test_failed_group_fails_all_its_writes(store_folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:
     store = open_store(store_folder, small_options())
     put(store, b"k")
     answers: list[Any] = []
@@ -265,7 +265,7 @@ def test_a_tick_syncs_what_was_written_and_marks_an_idle_store_clean(
     assert upkept.folder.state.clean is False
 
 
-def test_a_tick_sweeps_and_looks_for_dead_readers(upkept: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tick_sweeps_and_checks_for_dead_readers(upkept: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     from django_keyspace.store import clock
 
     for number in range(1_200):
@@ -283,7 +283,7 @@ def test_a_tick_sweeps_and_looks_for_dead_readers(upkept: Store, monkeypatch: py
     assert upkept.counters.expired == 1_200 and checks == [1]
 
 
-def test_the_upkeep_goes_on_after_an_error(
+def test_upkeep_continues_after_an_error(
     store_folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(maintenance, "TICK_S", 0.005)
@@ -305,7 +305,7 @@ def test_the_upkeep_goes_on_after_an_error(
     assert not [thread for thread in threading.enumerate() if thread is store._maintenance._thread]
 
 
-def test_no_thread_of_a_store_is_there_while_the_process_forks(store_folder: Path) -> None:
+def test_no_store_thread_runs_during_a_fork(store_folder: Path) -> None:
     others = set(threading.enumerate())  # of stores that other tests opened beside the registry
     store = open_store(store_folder, small_options(durability="interval"))
     answers: list[Any] = []
@@ -322,7 +322,7 @@ def test_no_thread_of_a_store_is_there_while_the_process_forks(store_folder: Pat
     assert answers == [True] * 3
 
 
-def test_a_data_file_that_was_replaced_is_left(upkept: Store, caplog: pytest.LogCaptureFixture) -> None:
+def test_replaced_data_file_is_reopened(upkept: Store, caplog: pytest.LogCaptureFixture) -> None:
     put(upkept, b"k")
     assert upkept.reopen_if_replaced() is False
     os.remove(upkept.folder.file("data.mdb"))
@@ -346,7 +346,7 @@ def test_upkeep_of_a_store_that_is_not_open_does_nothing(store_folder: Path) -> 
 # ------------------------------------------------------------------------------------------------------ registry
 
 
-def test_one_folder_is_one_store_however_it_is_written(store_folder: Path, tmp_path: Path) -> None:
+def test_all_spellings_of_a_folder_give_one_store(store_folder: Path, tmp_path: Path) -> None:
     options = small_options()
     store = open_store(store_folder, options)
     put(store, b"k")
@@ -361,9 +361,7 @@ def test_one_folder_is_one_store_however_it_is_written(store_folder: Path, tmp_p
     assert again is not store and got(again, b"k") == b"v"
 
 
-def test_all_stores_are_shut_down_at_the_end(
-    store_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_all_stores_are_shut_down_at_exit(store_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "_stores", {})
     stores = [open_store(tmp_path / name, small_options()) for name in ("one", "two")]
     for store in stores:
@@ -434,7 +432,7 @@ print(store.write("delete", 0, b"5999"))
 """
 
 
-def test_a_limit_on_the_size_of_files_is_a_small_disk(store_folder: Path) -> None:
+def test_file_size_limit_is_treated_as_a_small_disk(store_folder: Path) -> None:
     """``ulimit -f``, and LimitFSIZE of a service: a cache evicts, and a value that is too large is refused."""
     done = subprocess.run(
         [sys.executable, "-c", SHORT_FILES, str(store_folder)], timeout=60, capture_output=True, text=True
@@ -475,7 +473,7 @@ def test_a_read_that_lmdb_refused_is_tried_again(
     assert failures == [] and store.gate.active == {}
 
 
-def test_attempts_end(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retries_are_bounded(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = open_store(store_folder, small_options())
     put(store, b"k")
 
@@ -492,9 +490,7 @@ def test_attempts_end(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> No
     assert got(store, b"k") == b"v"
 
 
-def test_an_error_that_no_attempt_mends_is_raised_in_our_words(
-    store_folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_permanent_lmdb_error_is_translated(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = open_store(store_folder, small_options())
     put(store, b"k")
 
@@ -522,7 +518,7 @@ def test_exclusive_writes_within_exclusive_writes(store_folder: Path) -> None:
     put(store, b"c")
 
 
-def test_a_reader_that_writers_have_overtaken_does_not_report_damage(tmp_path: Path) -> None:
+def test_reader_overtaken_by_writers_does_not_report_damage(tmp_path: Path) -> None:
     store = Store(str(tmp_path / "overtaken"), small_options())
     put(store, b"k")
     environment, overtaken = store._opened(), [1, 2]

@@ -114,7 +114,7 @@ def test_a_retried_write_counts_once_whether_or_not_it_was_rolled_back(store: St
 
 
 @pytest.mark.parametrize("fault", ["missing", "torn", "outdated", "failed sync"])
-def test_a_checkpoint_in_doubt_is_refused(store: Store, fault: str) -> None:
+def test_doubtful_checkpoint_is_refused(store: Store, fault: str) -> None:
     file, data = Path(store.path, CHECKPOINT_FILE), Path(store.path, DATA_FILE)
     earlier = file.read_bytes()
     for _ in range(10):
@@ -239,7 +239,7 @@ def test_checkpoints_keep_the_file_small(store: Store) -> None:
     assert os.path.getsize(store.folder.file(DATA_FILE)) < 1.6 * MIB
 
 
-def test_a_covered_store_survives_shrinking(store: Store) -> None:
+def test_checkpointed_store_survives_shrinking(store: Store) -> None:
     put(store, b"large", bytes(7 * MIB))
     store.write("delete", 0, b"large")
     store._close()
@@ -260,7 +260,7 @@ def test_a_restored_copy_of_a_store_in_use_notes_its_first_unsynced_write(tmp_pa
     store.shutdown()
 
 
-def test_a_slow_process_does_not_put_the_checkpoint_back(tmp_path: Path) -> None:
+def test_slow_process_does_not_rewind_the_checkpoint(tmp_path: Path) -> None:
     path = str(tmp_path / CHECKPOINT_FILE)
     first, second, third = (Checkpoint(number, bytes(checkpoint_file.ROOTS_BYTES), bytes(28)) for number in (1, 2, 3))
     save_checkpoint(path, first, None)

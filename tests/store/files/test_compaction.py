@@ -45,7 +45,7 @@ def fill(store: Store, *, kept: bool = False) -> None:
         put(store, b"%d" % (number % 100), b"x" * 5_000, kept=kept)
 
 
-def test_a_stopped_reader_does_not_make_the_file_grow_without_end(
+def test_stopped_reader_does_not_make_the_file_grow_without_bound(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = make(tmp_path)
@@ -92,7 +92,7 @@ def test_a_start_with_a_smaller_limit_makes_the_file_smaller(tmp_path: Path) -> 
     store.shutdown()
 
 
-def test_without_room_for_a_copy_the_store_goes_on_as_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_keeps_working_without_space_for_a_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_keyspace.store.files.compaction.free_disk_bytes", lambda path: 1000)
     store = make(tmp_path)
     put(store, b"k")
@@ -104,7 +104,7 @@ def test_without_room_for_a_copy_the_store_goes_on_as_it_is(tmp_path: Path, monk
     store.shutdown()
 
 
-def test_the_table_of_readers_has_its_blocks_before_it_is_mapped(tmp_path: Path) -> None:
+def test_reader_table_is_allocated_before_it_is_mapped(tmp_path: Path) -> None:
     store = make(tmp_path)
     for _ in range(2 if hasattr(os, "posix_fallocate") else 1):  # holes are filled only with that call
         assert got(store, b"k") is None

@@ -51,9 +51,7 @@ def fail_to_sync(store: Store) -> None:
         environment.lmdb = real
 
 
-def test_a_failed_sync_is_remembered_until_the_data_was_written_anew(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_sync_is_remembered_until_the_data_is_rewritten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = make(tmp_path)
     put(store, b"k", b"x" * 50_000)
     fail_to_sync(store)
@@ -71,7 +69,7 @@ def test_a_failed_sync_is_remembered_until_the_data_was_written_anew(
     store.shutdown()
 
 
-def test_a_failed_sync_outlives_the_process_and_releases_that_do_not_know_it(
+def test_failed_sync_is_remembered_across_processes_and_earlier_releases(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = make(tmp_path)
@@ -84,9 +82,7 @@ def test_a_failed_sync_outlives_the_process_and_releases_that_do_not_know_it(
         got(store, b"k")
 
 
-def test_the_upkeep_writes_the_data_anew_and_does_not_call_it_clean(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_upkeep_rewrites_the_data_and_does_not_mark_it_clean(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = make(tmp_path)
     put(store, b"k")
     written: list[str] = []
@@ -103,7 +99,7 @@ def test_the_upkeep_writes_the_data_anew_and_does_not_call_it_clean(
     assert is_clean(tmp_path)
 
 
-def test_writing_anew_changes_nothing_and_keeps_holes(tmp_path: Path) -> None:
+def test_rewrite_changes_nothing_and_keeps_holes(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"begin" + bytes(5_000))
     os.truncate(path, 2**30)
@@ -120,7 +116,7 @@ def test_writing_anew_changes_nothing_and_keeps_holes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("writes", [False, True])
-def test_after_lmdb_has_given_up_the_next_call_opens_the_store_again(tmp_path: Path, writes: bool) -> None:
+def test_store_is_reopened_after_a_fatal_lmdb_error(tmp_path: Path, writes: bool) -> None:
     store = make(tmp_path)
     put(store, b"k")
     environment = store._opened()

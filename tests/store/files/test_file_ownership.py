@@ -33,7 +33,7 @@ def of_the_site(tmp_path: Path) -> Path:
 
 
 @as_root
-def test_whatever_root_makes_in_a_store_is_its_owners(of_the_site: Path) -> None:
+def test_files_created_by_root_belong_to_the_store_owner(of_the_site: Path) -> None:
     path = of_the_site / "deep" / "cache"
     for _ in range(2):
         store = Store(str(path), small_options(durability="interval"))
@@ -48,7 +48,7 @@ def test_whatever_root_makes_in_a_store_is_its_owners(of_the_site: Path) -> None
 
 
 @as_root
-def test_what_root_left_behind_is_given_back(of_the_site: Path) -> None:
+def test_files_left_by_root_are_returned_to_the_owner(of_the_site: Path) -> None:
     """Files of an earlier release that belong to root since a command of root's."""
     store = Store(str(of_the_site), small_options())
     put(store, b"k")
@@ -60,7 +60,7 @@ def test_what_root_left_behind_is_given_back(of_the_site: Path) -> None:
 
 
 @as_root
-def test_in_a_folder_of_roots_own_a_file_that_is_replaced_keeps_its_owner(tmp_path: Path) -> None:
+def test_replaced_file_keeps_its_owner_in_a_root_owned_folder(tmp_path: Path) -> None:
     store = Store(str(tmp_path), small_options(durability="interval"))
     put(store, b"k")
     store.shutdown()
@@ -71,7 +71,7 @@ def test_in_a_folder_of_roots_own_a_file_that_is_replaced_keeps_its_owner(tmp_pa
 
 
 @as_root
-def test_root_gives_no_file_away_that_lies_elsewhere(of_the_site: Path, tmp_path: Path) -> None:
+def test_root_does_not_chown_link_targets(of_the_site: Path, tmp_path: Path) -> None:
     for name, link in [("linked", os.symlink), ("named twice", os.link)]:
         target = tmp_path / f"target of {name}"
         target.write_text("root's")
@@ -82,7 +82,7 @@ def test_root_gives_no_file_away_that_lies_elsewhere(of_the_site: Path, tmp_path
 
 
 @as_root
-def test_the_files_of_a_nodes_folder_are_its_owners(of_the_site: Path) -> None:
+def test_node_files_belong_to_the_folder_owner(of_the_site: Path) -> None:
     folder = DataFolder(str(of_the_site / "node"), "n1")
     folder.release()
     found = owners(of_the_site)
@@ -108,7 +108,7 @@ def write_as(user: int, group: int, folder: Path) -> int:
 
 
 @as_root
-def test_users_of_a_group_share_a_folder_that_is_shared(tmp_path: Path) -> None:
+def test_group_members_can_use_a_shared_folder(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory(dir="/tmp") as open_to_all:  # on macOS, the default folder is private
         os.chmod(open_to_all, 0o755)
         folder, group = Path(open_to_all, "cache"), 60_000
@@ -155,7 +155,7 @@ os._exit(0 if got(store, b"k") == b"v" else 4)
 """
 
 
-def test_a_process_without_standard_files_does_not_print_into_the_store(tmp_path: Path) -> None:
+def test_process_without_standard_streams_does_not_print_into_the_store(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", WITHOUT_STANDARD_FILES, str(tmp_path)], timeout=60, check=False)
     assert done.returncode == 0
     for path in tmp_path.iterdir():

@@ -53,7 +53,7 @@ def test_a_new_store_is_private_and_complete(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("code", [errno.EMFILE, errno.ENFILE])
-def test_no_other_boot_is_assumed_when_nothing_can_be_opened(
+def test_unreadable_boot_id_is_not_mistaken_for_a_reboot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     """A cache with unsynced writes starts empty after a boot; being out of files is none."""
@@ -105,7 +105,7 @@ def test_a_state_file_that_cannot_be_written(tmp_path: Path, monkeypatch: pytest
     store.shutdown()
 
 
-def test_somebody_elses_lmdb_database_is_not_touched(tmp_path: Path) -> None:
+def test_foreign_lmdb_database_is_not_touched(tmp_path: Path) -> None:
     with lmdb.open(str(tmp_path)) as other, other.begin(write=True) as txn:
         txn.put(b"their", b"data")
     before = (tmp_path / DATA_FILE).read_bytes()
@@ -170,7 +170,7 @@ def test_the_state_says_whether_writes_may_be_unsynced(tmp_path: Path, durabilit
     third.shutdown()
 
 
-def test_the_state_says_that_kept_records_were_there(tmp_path: Path) -> None:
+def test_state_file_records_the_presence_of_kept_records(tmp_path: Path) -> None:
     store = make(tmp_path)
     put(store, b"k")
     assert state(tmp_path)["keeps_records"] is False
@@ -227,7 +227,7 @@ def test_after_a_power_cut_an_unclean_store_with_kept_records_refuses(
     same_boot.shutdown()
 
 
-def test_the_boot_is_known_where_the_system_tells(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_boot_id_is_read_where_the_system_has_one(monkeypatch: pytest.MonkeyPatch) -> None:
     if os.path.exists("/proc/sys/kernel/random/boot_id"):
         assert len(folder.boot_id()) == 36 and folder.boot_id() == folder.boot_id()
 
@@ -279,7 +279,7 @@ def filled(path: Path, *, kept: bool) -> None:
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_a_damaged_cache_starts_empty_with_one_loud_line(
+def test_damaged_cache_starts_empty_and_logs_one_line(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, damage: Any
 ) -> None:
     filled(tmp_path, kept=False)
@@ -362,7 +362,7 @@ def test_damage_that_shows_while_the_store_is_in_use(
     store.shutdown()
 
 
-def test_a_lock_file_of_somebody_else(tmp_path: Path) -> None:
+def test_lock_file_of_another_user(tmp_path: Path) -> None:
     (tmp_path / "keyspace.lock").mkdir()  # root may open any file
     with pytest.raises(StorageError, match="lock file"):
         got(make(tmp_path), b"k")

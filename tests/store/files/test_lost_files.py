@@ -36,7 +36,7 @@ def state(path: Path) -> dict[str, object]:
 
 @pytest.mark.parametrize("names", SOME, ids="+".join)
 @pytest.mark.parametrize("kept", [False, True])
-def test_a_stopped_store_is_whole_without_its_small_files(tmp_path: Path, names: tuple[str, ...], kept: bool) -> None:
+def test_stopped_store_is_intact_without_its_small_files(tmp_path: Path, names: tuple[str, ...], kept: bool) -> None:
     store = make(tmp_path)
     put(store, b"k", kept=kept)
     store.shutdown()
@@ -119,7 +119,7 @@ def test_processes_share_one_lock_after_its_file_was_deleted(tmp_path: Path, nam
     store.shutdown()
 
 
-def test_files_in_use_do_not_grow_old(tmp_path: Path) -> None:
+def test_upkeep_refreshes_file_modification_times(tmp_path: Path) -> None:
     store = make(tmp_path)
     put(store, b"k")
     for name in (*SMALL_FILES, DATA_FILE):
@@ -133,7 +133,7 @@ def test_files_in_use_do_not_grow_old(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("then", "now"), [("", "a boot"), ("a boot", ""), ("", "")])
-def test_an_unknown_boot_is_no_other_boot(
+def test_unknown_boot_id_is_not_a_reboot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, then: str, now: str
 ) -> None:
     monkeypatch.setattr(folder, "boot_id", lambda: then)
@@ -147,7 +147,7 @@ def test_an_unknown_boot_is_no_other_boot(
 
 
 @pytest.mark.parametrize(("then", "now"), [("", "a boot"), ("a boot", ""), ("", "")])
-def test_an_unknown_boot_is_not_the_same_if_the_file_is_older_than_it(
+def test_unknown_boot_id_is_a_reboot_if_the_file_predates_the_boot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, then: str, now: str
 ) -> None:
     monkeypatch.setattr(folder, "boot_id", lambda: then)
@@ -162,7 +162,7 @@ def test_an_unknown_boot_is_not_the_same_if_the_file_is_older_than_it(
     store.shutdown()
 
 
-def test_a_file_that_a_living_process_holds_is_of_this_boot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_held_by_a_live_process_belongs_to_this_boot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A container may have a boot id of its own."""
     living = Counter(tmp_path)
     assert living.hear() == "1"

@@ -70,7 +70,7 @@ def fill(path: Path, lib_version: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lib_version", [0, 1])
-def test_each_cut_of_a_file_is_judged_by_what_it_takes_away(tmp_path: Path, lib_version: int) -> None:
+def test_truncated_file_is_damaged_only_if_used_pages_are_lost(tmp_path: Path, lib_version: int) -> None:
     path = tmp_path / "whole"
     fill(path, lib_version)
     whole, size = content(path), os.path.getsize(path / DATA_FILE)
@@ -95,7 +95,7 @@ def test_each_cut_of_a_file_is_judged_by_what_it_takes_away(tmp_path: Path, lib_
 
 
 @pytest.mark.parametrize("kept", [False, True])
-def test_a_file_that_lmdb_left_short_opens_whole(tmp_path: Path, caplog: pytest.LogCaptureFixture, kept: bool) -> None:
+def test_file_that_lmdb_left_short_opens_intact(tmp_path: Path, caplog: pytest.LogCaptureFixture, kept: bool) -> None:
     store = make(tmp_path)
     put(store, b"k", kept=kept)
     leave_short(store)
@@ -107,7 +107,7 @@ def test_a_file_that_lmdb_left_short_opens_whole(tmp_path: Path, caplog: pytest.
     again.shutdown()
 
 
-def test_a_short_file_that_was_cut_as_well_is_damaged(tmp_path: Path) -> None:
+def test_short_file_that_was_also_truncated_is_damaged(tmp_path: Path) -> None:
     store = make(tmp_path)
     put(store, b"k", bytes(30_000), kept=True)
     leave_short(store)
@@ -116,7 +116,7 @@ def test_a_short_file_that_was_cut_as_well_is_damaged(tmp_path: Path) -> None:
         got(make(tmp_path), b"k")
 
 
-def test_those_who_only_read_a_short_file_leave_it_as_it_is(tmp_path: Path) -> None:
+def test_readers_leave_a_short_file_unchanged(tmp_path: Path) -> None:
     store = make(tmp_path / "store")
     put(store, b"k")
     leave_short(store)
@@ -156,7 +156,7 @@ def test_damage_of_any_page_is_either_noticed_or_harmless_at_the_first_start(tmp
 
 @pytest.mark.parametrize("version", [0, 1])
 @pytest.mark.parametrize("piece_bytes", [7, 4096, 10_000])
-def test_a_sound_copy_passes_in_pieces_of_any_size(tmp_path: Path, version: int, piece_bytes: int) -> None:
+def test_intact_copy_passes_in_chunks_of_any_size(tmp_path: Path, version: int, piece_bytes: int) -> None:
     with lmdb.open(str(tmp_path / "store"), max_dbs=2, lib_version=version) as environment:
         database = environment.open_db(b"records")
         with environment.begin(write=True, db=database) as txn:

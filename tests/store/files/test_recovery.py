@@ -76,7 +76,7 @@ def test_recovery_resumes_after_a_kill(store: Store) -> None:
     assert stored(store) == 501 and store.recovery_progress() == progress and got(store, CACHED[200]) is None
 
 
-def test_a_second_power_cut_drops_what_was_cached_behind_the_slices(store: Store) -> None:
+def test_second_power_cut_drops_records_cached_during_recovery(store: Store) -> None:
     store.recover_slice(100)
     put(store, CACHED[0], b"new")
     store.sync()
@@ -111,7 +111,7 @@ def test_a_copy_has_no_dropped_records(store: Store, tmp_path: Path) -> None:
         assert b"outdated" not in b"".join(copy)
 
 
-def test_a_slice_shrinks_until_the_disk_takes_it(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slice_shrinks_until_it_fits_the_disk(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     def commit(context: WriteContext, *rest: Any, original: Any = store._commit) -> None:
         if context.touched > 10:
             raise lmdb.DiskError("No space left on device")

@@ -58,7 +58,7 @@ def spoil(store: Store, position: int, size: int = PAGE) -> None:
         os.pwrite(file.fileno(), random.Random(position).randbytes(size), position)
 
 
-def test_a_refused_folder_is_saved_and_not_changed(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refused_folder_is_salvaged_without_being_changed(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     record, revision = store.read("get", 0, b"k0001"), store.read("status")["revision"]
     assert Folder(store.path).refusal() is None
     store._close()
@@ -79,12 +79,12 @@ def test_a_refused_folder_is_saved_and_not_changed(store: Store, monkeypatch: py
     new.shutdown()
 
 
-def test_a_sound_folder_is_reported_as_exact(store: Store) -> None:
+def test_intact_folder_is_reported_as_exact(store: Store) -> None:
     store.shutdown()
     assert "No damage was found" in run(store)
 
 
-def test_the_report_says_when_it_is_of_a_checkpoint(tmp_path: Path) -> None:
+def test_report_says_when_the_data_is_from_a_checkpoint(tmp_path: Path) -> None:
     store = make(tmp_path / "old")
     put(store, b"synced", kept=True)
     store.sync()
@@ -95,7 +95,7 @@ def test_the_report_says_when_it_is_of_a_checkpoint(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("part", ["meta pages", "catalogue", "root", "state file"])
-def test_records_are_found_without_the_pages_that_lead_to_them(store: Store, part: str) -> None:
+def test_records_are_found_without_their_branch_pages(store: Store, part: str) -> None:
     store.shutdown()
     with LmdbFile(store.folder.file(DATA_FILE)) as file:
         root = int.from_bytes(dict(file.main_records())[b"database0\0"][-8:], "little")

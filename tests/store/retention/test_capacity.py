@@ -43,7 +43,7 @@ def test_used_bytes_falls_on_deletion(make_store: MakeStore) -> None:
     assert used(store) == empty, "nothing is left, in the deadline index neither"
 
 
-def test_a_full_cache_evicts_and_goes_on(make_store: MakeStore) -> None:
+def test_full_cache_evicts_and_keeps_accepting_writes(make_store: MakeStore) -> None:
     store = make_store()
     for number in range(3_500):
         put(store, b"k%05d" % number, b"x" * 2_000)
@@ -54,7 +54,7 @@ def test_a_full_cache_evicts_and_goes_on(make_store: MakeStore) -> None:
     assert store.counters.evicted > 1_500 and store.counters.no_space == 0
 
 
-def test_long_timeouts_and_ever_new_keys_do_not_fill_the_store_with_its_own_index(make_store: MakeStore) -> None:
+def test_expiry_index_does_not_fill_the_store_under_key_churn(make_store: MakeStore) -> None:
     """Each evicted record leaves nothing behind, so a cache of short values and long keys lives for ever."""
     store = make_store(max_bytes=2 * MIB)
     week_ms = 7 * 86_400_000
@@ -93,7 +93,7 @@ def test_kept_records_are_never_evicted_and_deletes_make_room_again(make_store: 
     assert store.counters.no_space >= 6
 
 
-def test_evictable_ones_make_room_for_kept_ones(make_store: MakeStore) -> None:
+def test_evictable_records_make_room_for_kept_ones(make_store: MakeStore) -> None:
     store = make_store(max_bytes=2 * MIB)
     for number in range(600):
         put(store, b"cache%03d" % number, b"x" * 2_000)
@@ -103,7 +103,7 @@ def test_evictable_ones_make_room_for_kept_ones(make_store: MakeStore) -> None:
     assert counted(store, b"cache") < 500
 
 
-def test_a_value_that_can_never_fit_pushes_nothing_out(make_store: MakeStore) -> None:
+def test_value_that_can_never_fit_evicts_nothing(make_store: MakeStore) -> None:
     store = make_store(max_bytes=MIB)
     put(store, b"k", b"small")
     with pytest.raises(NoSpace):
@@ -120,7 +120,7 @@ def test_the_map_grows_when_it_is_smaller_than_the_data(make_store: MakeStore) -
     assert all(got(store, b"k%d" % number) == b"x" * MIB for number in range(20))
 
 
-def test_a_map_that_the_soft_limit_does_not_ask_to_grow_is_full(make_store: MakeStore) -> None:
+def test_transaction_that_overflows_the_map_raises_no_space(make_store: MakeStore) -> None:
     store = make_store(map_bytes=4 * MIB, max_bytes=3 * MIB, value_bytes_max=64)
     for number in range(1_000):
         put(store, b"k%06d" % number, b"x" * 64, kept=True)
@@ -148,7 +148,7 @@ def test_few_evictable_records_among_many_kept_ones_are_found(make_store: MakeSt
     assert counted(store) == number
 
 
-def test_groups_of_similar_keys_all_have_their_turn(make_store: MakeStore) -> None:
+def test_eviction_reaches_every_group_of_similar_keys(make_store: MakeStore) -> None:
     """Eviction must not always hit the first keys of the largest group."""
     store = make_store(max_bytes=2 * MIB)
     groups = [b":1:views.decorators.cache.page.", b":1:session", b"zz:1:user:"]
@@ -202,7 +202,7 @@ def test_values_of_many_sizes_do_not_let_the_file_outgrow_the_limit(make_store: 
     assert sum(file.stat().st_blocks * 512 for file in store_folder.iterdir()) < FILE_SHARE_MAX * 8 * MIB
 
 
-def test_a_large_write_that_must_not_be_done_evicts_and_changes_no_more_than_that(make_store: MakeStore) -> None:
+def test_refused_large_write_stores_nothing_and_spares_kept_records(make_store: MakeStore) -> None:
     store = make_store(max_bytes=2 * MIB)
     for number in range(400):
         put(store, b"kept%03d" % number, b"x" * 3_000, kept=True)

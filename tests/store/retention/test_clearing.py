@@ -39,7 +39,7 @@ def fill(store: Store, number: int, every: int) -> None:
 @pytest.mark.parametrize(
     ("number", "every"), [(0, 2), (9, 2), (10, 2), (11, 2), (95, 2), (95, 40), (95, 1), (95, 1000)]
 )
-def test_slices_delete_and_count_what_one_operation_would(
+def test_sliced_clear_deletes_and_counts_like_one_operation(
     store: Store, tmp_path: Path, number: int, every: int
 ) -> None:
     fill(store, number, every)
@@ -53,7 +53,7 @@ def test_slices_delete_and_count_what_one_operation_would(
     whole.shutdown()
 
 
-def test_names_lose_their_expiries_with_their_records(store: Store) -> None:
+def test_key_expiries_are_cleared_with_their_records(store: Store) -> None:
     fill(store, 50, 2)
     store.write("set_expiry", 0, b"001", 60_000)
     store.write("set_expiry", 0, b"002", 60_000)
@@ -74,14 +74,14 @@ def test_others_write_between_slices(store: Store, monkeypatch: pytest.MonkeyPat
     assert len(slices) > 5 and got(store, b"051") == b"v"
 
 
-def test_a_call_in_the_middle_of_a_write_clears_at_once(store: Store) -> None:
+def test_reentrant_clear_runs_at_once(store: Store) -> None:
     fill(store, 95, 2)
     with store.exclusive(1):  # as a signal handler finds it
         assert clearing.clear_evictable(store, 0, 1) == 47
     assert clearing.clear_evictable(store, 0, 1) == 0
 
 
-def test_on_a_full_disk_it_goes_in_slices(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clear_runs_in_slices_on_a_full_disk(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     """What one transaction frees takes a list of pages, for which there may be no room."""
     fill(store, 95, 1000)
 

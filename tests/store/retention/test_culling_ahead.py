@@ -14,7 +14,7 @@ def cull(key: bytes, records_max: int = 6, frequency: int = 3) -> tuple[object, 
     return ("batch", [("cull", 0, [key], records_max, frequency), set_call(key)])
 
 
-def test_a_cull_becomes_the_keys_that_go(make: Make) -> None:  # noqa: F811
+def test_cull_is_resolved_to_an_explicit_eviction(make: Make) -> None:  # noqa: F811
     store = make()
     for number in range(6):
         write(store, set_call(b"old%d" % number))
@@ -31,7 +31,7 @@ def test_a_cull_becomes_the_keys_that_go(make: Make) -> None:  # noqa: F811
     assert store.read("exists", 0, b"kept") and store.read("exists", 0, b"new") and store.read("exists", 0, b"last")
 
 
-def test_a_small_disk_is_named_where_nothing_may_go(make: Make) -> None:  # noqa: F811
+def test_small_disk_is_named_when_nothing_is_evictable(make: Make) -> None:  # noqa: F811
     store = make(max_bytes=16 * MIB)
     for number in range(40):
         write(store, set_call(b"kept%d" % number, bytes(60_000), kept=True))

@@ -43,7 +43,7 @@ def fill(store: Store, number: int, times: float, expire: int | None = None) -> 
     return following
 
 
-def test_what_is_used_stays_whatever_its_timeout(make_store: MakeStore) -> None:
+def test_used_records_stay_whatever_their_timeout(make_store: MakeStore) -> None:
     store = make_store()
     hour_ms = 3_600_000
     number = fill(store, 0, 1)
@@ -72,7 +72,7 @@ def test_among_few_large_records_those_in_use_stay(make_store: MakeStore) -> Non
     assert store.counters.evicted > 250
 
 
-def test_where_sizes_differ_the_large_ones_of_little_use_make_room(make_store: MakeStore) -> None:
+def test_large_rarely_used_records_are_evicted_first(make_store: MakeStore) -> None:
     store = make_store()
     for number in range(2_000):
         put(store, b"page%05d" % (number * 7919 % 10_000), b"x" * (20_000 if number % 4 == 0 else 200))
@@ -129,7 +129,7 @@ def test_a_full_store_makes_room_for_many_writes_at_a_time(
     assert store.read("status")["used_bytes"] < 4.2 * MIB
 
 
-def test_the_fill_is_known_from_the_last_commit_and_within_a_transaction(make_store: MakeStore) -> None:
+def test_used_bytes_agree_between_last_commit_and_transaction(make_store: MakeStore) -> None:
     store = make_store()
     fill(store, 0, 0.5, 60_000)
     store.write("set", 1, b"elsewhere", val(PAGE * 10), None, "always")
@@ -138,7 +138,7 @@ def test_the_fill_is_known_from_the_last_commit_and_within_a_transaction(make_st
         assert environment.used_bytes(txn, has_written=False) == environment.used_bytes(txn) > MIB
 
 
-def test_expired_records_go_first(make_store: MakeStore) -> None:
+def test_expired_records_are_evicted_first(make_store: MakeStore) -> None:
     store = make_store()
     for index in range(100):
         put(store, b"old%02d" % index, PAGE, 1)
@@ -206,7 +206,7 @@ def test_a_damaged_usage_file_is_replaced(make_store: MakeStore, store_folder: P
     assert store.counters.no_space == 0
 
 
-def test_without_a_usage_file_the_oldest_records_go(make_store: MakeStore, store_folder: Path) -> None:
+def test_oldest_records_are_evicted_without_a_usage_file(make_store: MakeStore, store_folder: Path) -> None:
     store = make_store()
     store_folder.mkdir(exist_ok=True)
     (store_folder / USAGE_FILE).mkdir()  # nothing can be written there
@@ -215,7 +215,7 @@ def test_without_a_usage_file_the_oldest_records_go(make_store: MakeStore, store
     assert sum(got(store, b"page%07d" % page) is not None for page in range(number - 200, number)) > 180
 
 
-def test_scores_rise_with_uses_and_fall_behind_with_evictions(tmp_path: Path) -> None:
+def test_scores_rise_with_use_and_decay_with_evictions(tmp_path: Path) -> None:
     usage = Usage(str(tmp_path), MIB)
     assert usage.score(0, b"a") == UNKNOWN
     usage.begin(MIB, 1_000)
@@ -243,7 +243,7 @@ def test_reads_are_counted_for_all_processes(make_store: MakeStore, store_folder
     assert Usage(str(store_folder), 2 * MIB).figures()["hits"] == 3
 
 
-def test_culling_leaves_what_it_may_not_cull_out_of_account(make_store: MakeStore) -> None:
+def test_culling_ignores_non_evictable_records_and_leases(make_store: MakeStore) -> None:
     store = make_store()
     for index in range(200):
         put(store, b"kept%03d" % index, b"x", kept=True)
@@ -263,7 +263,7 @@ def test_culling_leaves_what_it_may_not_cull_out_of_account(make_store: MakeStor
 
 
 @pytest.mark.parametrize("other_bytes", [1, 2, 4])
-def test_what_is_read_on_another_node_stays(make_store: MakeStore, tmp_path: Path, other_bytes: int) -> None:
+def test_records_read_on_another_node_are_not_evicted(make_store: MakeStore, tmp_path: Path, other_bytes: int) -> None:
     """Whoever leads learns it from the others, whatever size their tables have."""
     store = make_store()
     names = [b"session%02d" % index for index in range(20)]
@@ -286,7 +286,7 @@ def test_what_is_read_on_another_node_stays(make_store: MakeStore, tmp_path: Pat
     assert counted(store, b"session") == len(names)
 
 
-def test_without_a_table_nothing_is_told_or_learned(tmp_path: Path) -> None:
+def test_no_usage_is_shared_without_a_table(tmp_path: Path) -> None:
     usage = Usage(str(tmp_path), MIB)
     assert usage.recent(0) is None
     usage.learn(4_096, 0, b"\1")
@@ -294,7 +294,7 @@ def test_without_a_table_nothing_is_told_or_learned(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 2**9])
-def test_a_table_that_is_much_smaller_teaches_nothing(tmp_path: Path, size: int) -> None:
+def test_scores_from_a_much_smaller_table_are_ignored(tmp_path: Path, size: int) -> None:
     """Each of its scores would stand for many keys, and to write them all would hold up the leader."""
     usage = Usage(str(tmp_path), 2 * MIB)
     usage.begin(MIB, 0)

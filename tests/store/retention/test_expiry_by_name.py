@@ -37,7 +37,7 @@ def has_deadline(store: Store, key: bytes) -> bool:
     return store.read("ttl", 0, key) > 0
 
 
-def test_who_has_no_expiries_never_looks_for_one(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_without_expiries_never_looks_one_up(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     looked: list[Any] = []
     monkeypatch.setattr(expiry_by_name, "fold", lambda *args: looked.append(args))
     monkeypatch.setattr(expiry_by_name, "own_deadline", lambda *args: looked.append(args))
@@ -105,7 +105,7 @@ def test_a_store_of_a_release_without_expiries_gets_them(tmp_path: Path) -> None
     new.shutdown()
 
 
-def test_upkeep_finds_and_deletes_what_has_fired(store: Store) -> None:
+def test_upkeep_deletes_records_whose_expiry_has_fired(store: Store) -> None:
     put(store, b"k", kept=True)
     put(store, b"stays")
     for key, expiry in [(b"k", 1), (b"nobody", 1), (b"stays", DAY_MS)]:
@@ -159,7 +159,7 @@ def test_a_process_with_fewer_databases_leaves_the_expiries_of_the_others(tmp_pa
     many.shutdown()
 
 
-def test_expiries_take_room_and_give_it_back(store: Store) -> None:
+def test_expiries_use_space_and_release_it(store: Store) -> None:
     before = store.read("status")["used_bytes"]
     for number in range(2000):
         store.write("set_expiry", 0, b"%0100d" % number, DAY_MS)

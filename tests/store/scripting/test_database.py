@@ -64,7 +64,7 @@ def test_methods(run: Run, expression: str, wanted: Any) -> None:
         assert result == wanted
 
 
-def test_what_is_stored(run: Run, store: Store) -> None:
+def test_stored_forms(run: Run, store: Store) -> None:
     stored = {"'x'": Tag.TEXT, "'\\xff'": Tag.BYTES, "5": Tag.INTEGER, "5.0": Tag.FLOAT, "true": Tag.BOOLEAN}
     for source, tag in stored.items():
         run(f"function f() db:set('k', {source}) end", flags=4)
@@ -88,7 +88,7 @@ def test_compressed_payloads_are_read_and_pickles_are_opaque(run: Run, store: St
     assert unpack_header(store.read("get", 0, b"l"))[:2] == (Tag.PICKLE, 3)
 
 
-def test_a_prefix_is_all_that_a_script_sees(run: Run, store: Store) -> None:
+def test_script_sees_only_its_prefix(run: Run, store: Store) -> None:
     store.write("set", 0, b"other", (2, 0, b"x"), None, "always")
     source = "function f() db:set('a', 1) db:set('b', 2) local c = db:cursor() c:jump_back() local k = {} for key in db:each() do k[#k + 1] = key end return {k, c:key(), db:count(), db:clear()} end"  # noqa: E501
     assert run(source, prefix=b"mine:") == [["a", "b"], "b", 2, 2]
@@ -126,7 +126,7 @@ def test_cursors(run: Run) -> None:
     ]
 
 
-def test_listings_go_on_from_page_to_page(run: Run) -> None:
+def test_listings_continue_across_pages(run: Run) -> None:
     source = """
     function f()
       for i = 1, 450 do db:set(string.format("k%03d", i), i) end
@@ -140,7 +140,7 @@ def test_listings_go_on_from_page_to_page(run: Run) -> None:
     assert run(source) == [450, 450 * 451 // 2, 450, 300, 450, 50]
 
 
-def test_large_pages_are_cut_by_their_bytes_and_go_on(run: Run) -> None:
+def test_large_pages_are_split_by_size(run: Run) -> None:
     source = "function f() for i = 1, 5 do db:set('k' .. i, ('x'):rep(700000)) end local n = 0 for _, v in db:each() do n = n + #v end return n end"  # noqa: E501
     assert run(source) == 3_500_000
 

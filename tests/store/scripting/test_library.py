@@ -169,7 +169,7 @@ def test_a_record_of_another_kind_is_refused_and_left(library: Callable[..., Any
         assert store.read("get", 0, b"k") == before
 
 
-def test_murmur_is_murmur(library: Callable[..., Any]) -> None:
+def test_murmur_matches_known_hashes(library: Callable[..., Any]) -> None:
     def murmur(data: bytes) -> int:
         mask, multiplier = 2**64 - 1, 0xC6A4A7935BD1E995
         total = len(data) * multiplier & mask
@@ -214,7 +214,7 @@ TOKYO = [
 ]
 
 
-def test_tokyos(run: Callable[..., Any], store: Store) -> None:
+def test_tokyo_library(run: Callable[..., Any], store: Store) -> None:
     store.write("set", 0, b"kitten", (2, 0, b"small"), None, "always")
     for function, arguments, wanted in TOKYO:
         if wanted is FAILS:

@@ -48,7 +48,7 @@ def cache_of(node: RunningNode, **options: Any) -> KeyspaceCache:
     return KeyspaceCache(node.location, {"OPTIONS": {"timeout_ms": 60_000, **options}})
 
 
-def test_a_nodes_own_scripts_are_there_for_every_client(node: RunningNode) -> None:
+def test_node_scripts_are_available_to_every_client(node: RunningNode) -> None:
     cache = cache_of(node)
     assert cache.script("visit", {"page": "a"}, time_ms=LONG_MS) == 1
     engine = remote_engine(node.location)
@@ -64,7 +64,7 @@ def test_a_nodes_own_scripts_are_there_for_every_client(node: RunningNode) -> No
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_a_node_does_not_start_with_scripts_that_are_not_right(tmp_path: Path) -> None:
+def test_node_does_not_start_with_invalid_scripts(tmp_path: Path) -> None:
     (tmp_path / "bad.lua").write_text("function f(")
     for path, message in ((tmp_path / "bad.lua", r"bad\.lua:1"), (tmp_path / "none.lua", "cannot be read")):
         with pytest.raises(NodeDidNotStart, match=message), running_node(scripts=path):
@@ -72,7 +72,7 @@ def test_a_node_does_not_start_with_scripts_that_are_not_right(tmp_path: Path) -
 
 
 @pytest.mark.exhaustive
-async def test_others_go_on_while_a_script_does_not_end(node: RunningNode) -> None:
+async def test_endless_script_does_not_block_other_clients(node: RunningNode) -> None:
     """On the same connection: answers come in any order."""
     cache = cache_of(node)
     await cache.aload_script("function endless() while true do end end")
@@ -143,9 +143,7 @@ COUNT = script_call(
 )
 
 
-async def test_a_script_that_holds_the_log_lets_go_of_it(
-    store: Store, log: LocalLog, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_script_releases_the_log_barrier(store: Store, log: LocalLog, monkeypatch: pytest.MonkeyPatch) -> None:
     """All scripts run while nobody else may write; everybody else's writes are done all the same, before and after."""
     monkeypatch.setattr(runner_module, "FREE_ATTEMPTS", 0)
     service = ScriptService(store, log, asyncio.get_running_loop())
@@ -166,7 +164,7 @@ async def held(log: LocalLog) -> Hold:
     return turn
 
 
-async def test_writes_wait_for_who_holds_the_log(store: Store, log: LocalLog) -> None:
+async def test_writes_wait_while_a_script_holds_the_log(store: Store, log: LocalLog) -> None:
     done: list[Any] = []
     log.propose([("clear", 0, True)], 100, done.append)
     while not log._groups:
@@ -186,7 +184,7 @@ async def test_writes_wait_for_who_holds_the_log(store: Store, log: LocalLog) ->
     assert await waiting == 11
 
 
-async def test_who_gives_up_waiting_holds_nothing(store: Store, log: LocalLog) -> None:
+async def test_waiter_that_times_out_does_not_hold_the_log(store: Store, log: LocalLog) -> None:
     granted: list[Any] = []
     first, second = await held(log), log.hold(granted.append)
     log.release_hold(second)
@@ -214,7 +212,7 @@ async def test_errors_come_back_as_errors(store: Store, log: LocalLog, monkeypat
     assert issubclass(Overloaded, KeyspaceError)
 
 
-async def test_a_script_that_comes_again_is_not_run_again(store: Store, log: LocalLog) -> None:
+async def test_retried_script_is_not_run_again(store: Store, log: LocalLog) -> None:
     """While it runs, and afterwards; also when its copy would find nothing to do."""
     service = ScriptService(store, log, asyncio.get_running_loop())
     session = store.log_time_ms().to_bytes(8, "big") + b"s" * 16

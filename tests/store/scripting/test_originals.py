@@ -234,7 +234,7 @@ def test_tokyos_functions(tokyo: Run, expression: str, wanted: Any) -> None:
 
 
 @pytest.mark.parametrize("mode", ["url", "base", "hex", "zlib", "deflate", "gzip", "bzip", "xml"])
-def test_codecs_there_and_back(tokyo: Run, mode: str) -> None:
+def test_codecs_round_trip(tokyo: Run, mode: str) -> None:
     text = '<a & "b">\n ü' * 50
     assert tokyo(f"_codec('~{mode}', _codec('{mode}', key))", text) == text
     assert tokyo(f"_codec('{mode}', key)", text) != text
@@ -242,7 +242,7 @@ def test_codecs_there_and_back(tokyo: Run, mode: str) -> None:
         tokyo(f"_codec('~{mode}', 'xy')" if mode not in ("url", "xml") else "_codec('rot13', key)")
 
 
-def test_what_does_not_exist_is_refused_by_name(tokyo: Run, kyoto: Run) -> None:
+def test_unsupported_functions_are_refused_by_name(tokyo: Run, kyoto: Run) -> None:
     for call in ("_glob('*')", "_stat('/')", "_remove('x')", "_mkdir('x')", "_sleep(1)", "_eval('x')"):
         with pytest.raises(ScriptFailed, match=rf"{call.partition('(')[0]} does not exist here: "):
             tokyo(call)
@@ -274,12 +274,12 @@ def test_methods_are_called_with_a_colon(kyoto: Run) -> None:
 
 
 @pytest.mark.parametrize(("library", "name"), [("tokyo", "_put"), ("tokyo", "unpack"), ("kyoto", "__kyototycoon__")])
-def test_clients_call_what_files_define(run: Run, library: str, name: str) -> None:
+def test_clients_call_functions_defined_in_files(run: Run, library: str, name: str) -> None:
     with pytest.raises(UnknownScript):
         run(KT, ["a", "b"] if library == "tokyo" else {}, name, library=library)
 
 
-def test_a_code_says_that_a_function_failed(run: Run, store: Store) -> None:
+def test_return_code_signals_failure(run: Run, store: Store) -> None:
     source = f"{KT}function f(inmap) db:set('a', 1) return inmap.code and tonumber(inmap.code) end"
     for code, name in {1: "RVENOIMPL", 2: "RVEINVALID", 3: "RVELOGIC", 4: "RVEINTERNAL", 9: "9"}.items():
         with pytest.raises(ScriptFailed, match=f"f returned {name}"):
@@ -289,13 +289,13 @@ def test_a_code_says_that_a_function_failed(run: Run, store: Store) -> None:
     assert store.read("get", 0, b"a") is not None
 
 
-def test_parameters_can_say_it_too(run: Run) -> None:
+def test_parameter_list_selects_the_calling_convention(run: Run) -> None:
     source = "function f(inmap, outmap) outmap.x = inmap.x / 2 return 0 end function g(parameters) return parameters.x / 2 end"
     assert run(source, {"x": 4}) == {"x": "2"}
     assert run(source, {"x": 4}, "g") == 2.0
 
 
-def test_files_of_both_kinds_beside_each_other(store: Store) -> None:
+def test_kyoto_and_tokyo_files_coexist(store: Store) -> None:
     own = "function f(parameters) return {n = db:increment('n'), x = parameters.x} end function both() return {own = 1} end"
     theirs = f"{KT}function g(a, b) b.n = db.n return 0 end function both(a, b) b.theirs = 1 return 0 end"
     sources = [("own.lua", own), ("theirs.lua", theirs)]
@@ -310,7 +310,7 @@ def test_files_of_both_kinds_beside_each_other(store: Store) -> None:
     assert call("") == ["both", "g"] and call("", -1) == ["both", "f"]
 
 
-def test_what_is_stored(kyoto: Run, store: Store) -> None:
+def test_stored_forms(kyoto: Run, store: Store) -> None:
     for lua, tag in {
         "5": Tag.INTEGER,
         "'5'": Tag.INTEGER,
@@ -351,7 +351,7 @@ def test_tokyos_writes_keep_expiries_that_others_set(tokyo: Run, store: Store) -
     assert store.read("ttl", 0, b"n") == -1
 
 
-def test_what_was_read_in_any_database_must_still_be_true(store: Store) -> None:
+def test_reads_in_every_database_are_validated_at_commit(store: Store) -> None:
     source = f"{KT}function f() db.a = (kt.dbs[3].a or 0) + 1 return 0 end"
     made = script_call(0, "f", {}, sources=[("t.lua", source)], time_ms=LONG_MS)
     attempts: list[int] = []
@@ -421,7 +421,7 @@ def test_the_stash_has_a_limit(tokyo: Run, monkeypatch: pytest.MonkeyPatch) -> N
         assert tokyo("_stashput('a', key)", "x" * 400) is True
 
 
-def test_lines_for_the_log(run: Run, tokyo: Run, caplog: pytest.LogCaptureFixture) -> None:
+def test_log_output(run: Run, tokyo: Run, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "django_keyspace.scripts")
     source = f"""{KT}if kt.thid == 0 then kt.log('system', 'loaded') end
     kt.log('info', 'each time')

@@ -81,25 +81,25 @@ NEW_IN_RANGE = ("incr", 0, b"n-other", 1, 0, None, 0)
 
 
 @pytest.mark.parametrize(("sources", "between", "wanted"), [(INCREMENT, OTHER, 31), (READ_RANGE, NEW_IN_RANGE, 2)])
-def test_a_script_that_was_overtaken_runs_again(store: Store, sources: Any, between: Any, wanted: int) -> None:
+def test_script_is_rerun_after_a_conflict(store: Store, sources: Any, between: Any, wanted: int) -> None:
     disturber = Disturber(store, [between], times=3)
     assert increment(ScriptRunner(store, disturber), sources) == wanted
     assert (disturber.commits, disturber.held) == (4, 0)
 
 
-def test_what_it_did_not_read_does_not_stop_it(store: Store) -> None:
+def test_writes_to_unread_keys_cause_no_conflict(store: Store) -> None:
     disturber = Disturber(store, [("set", 0, b"other", (2, 0, b"x"), None, "always")], times=1)
     assert increment(ScriptRunner(store, disturber)) == 1
     assert disturber.commits == 1
 
 
-def test_after_some_times_nobody_else_may_write(store: Store) -> None:
+def test_repeated_conflicts_lead_to_an_exclusive_run(store: Store) -> None:
     disturber = Disturber(store, [OTHER], times=100)
     assert increment(ScriptRunner(store, disturber)) == 10 * runner_module.FREE_ATTEMPTS + 1
     assert (disturber.commits, disturber.held) == (runner_module.FREE_ATTEMPTS, 1)
 
 
-def test_a_script_that_is_overtaken_even_then_gives_up(store: Store) -> None:
+def test_script_gives_up_after_a_conflict_in_the_exclusive_run(store: Store) -> None:
     disturber = Disturber(store, [OTHER], times=100, also_exclusive=True)
     with pytest.raises(ScriptConflict, match="Nothing was changed"):
         increment(ScriptRunner(store, disturber))
@@ -131,7 +131,7 @@ def test_one_snapshot_and_the_scripts_own_writes(store: Store) -> None:
     assert asked.is_set()
 
 
-def test_what_cannot_be_stored_is_an_error(store_folder: Path) -> None:
+def test_unstorable_value_is_an_error(store_folder: Path) -> None:
     store = open_store(store_folder, StoreOptions(max_bytes=2**20, value_bytes_max=2**18))
     runner = ScriptRunner(store)
     with pytest.raises(NoSpace):
@@ -141,7 +141,7 @@ def test_what_cannot_be_stored_is_an_error(store_folder: Path) -> None:
         increment(runner, [("big.lua", "function f() db:set('k', ('x'):rep(300000)) end")])
 
 
-def test_nobody_else_writes_meanwhile_and_the_map_may_grow(store_folder: Path) -> None:
+def test_exclusive_run_blocks_other_writers_and_can_grow_the_map(store_folder: Path) -> None:
     store = open_store(store_folder, StoreOptions(map_bytes=2**20, max_bytes=2**26))
     with store.exclusive(10) as write_many:
         with pytest.raises(LockTimeout):
@@ -169,7 +169,7 @@ def _in_a_thread(work: Callable[[], Any]) -> Any:
     return outcome[0]
 
 
-def test_a_script_lets_go_of_its_snapshot_when_others_need_quiet(store: Store) -> None:
+def test_script_releases_its_snapshot_on_request(store: Store) -> None:
     """A fork or a growing map must not wait for a script: the script begins anew."""
     source = "function f() local n = 0 while db:get('go') == nil do n = n + 1 if n > 100 then break end end while db:get('go') == nil do end return 'done' end"  # noqa: E501
     thread_outcome: list[Any] = []
@@ -190,7 +190,7 @@ def test_a_script_lets_go_of_its_snapshot_when_others_need_quiet(store: Store) -
     assert thread_outcome == ["done"]
 
 
-def test_errors_of_lmdb_do_not_get_out(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lmdb_errors_are_translated(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     runner = ScriptRunner(store)
     calls: list[int] = []
 
@@ -221,7 +221,7 @@ def test_without_lupa_the_error_names_the_extra(store: Store, monkeypatch: pytes
         increment(runner)
 
 
-def test_values_travel() -> None:
+def test_value_encoding_round_trips() -> None:
     for value in (
         None,
         True,

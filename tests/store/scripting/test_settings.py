@@ -14,7 +14,7 @@ from django_keyspace.store.scripting import read_sources
 from tests.store.scripting.conftest import LONG_MS
 
 
-def test_scripts_of_the_settings_are_there_for_every_cache(tmp_path: Path, store_folder: Path) -> None:
+def test_scripts_from_the_settings_are_available_to_every_cache(tmp_path: Path, store_folder: Path) -> None:
     (tmp_path / "one.lua").write_text("function one() return 1 end function both() return 'settings' end")
     cache = KeyspaceCache(str(store_folder), {})
     for paths in (tmp_path, str(tmp_path / "one.lua"), [tmp_path / "one.lua"]):
@@ -33,7 +33,7 @@ def test_wrong_settings_are_errors(store_folder: Path, paths: Any) -> None:
         KeyspaceCache(str(store_folder), {}).script("f")
 
 
-def test_a_folder_as_other_systems_leave_it(tmp_path: Path) -> None:
+def test_byte_order_marks_and_hidden_files_are_ignored(tmp_path: Path) -> None:
     (tmp_path / "A.LUA").write_bytes(b"\xef\xbb\xbffunction a() end")
     (tmp_path / "._A.LUA").write_bytes(b"\0\x05\x16\x07")
     assert read_sources([tmp_path]) == [("A.LUA", "function a() end")]

@@ -78,13 +78,13 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(database, "WRITTEN_BYTES_MAX", 8 * 2**20)
 
 
-def test_there_are_enough_of_them() -> None:
+def test_there_are_enough_hostile_scripts() -> None:
     assert sum(map(len, (ENDLESS, GREEDY, REFUSED, NOT_LUA, TAMPERING))) >= 150
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scripts", batches(ENDLESS))
-def test_endless(run: Callable[..., Any], kept: Callable[[], Any], scripts: dict[str, str]) -> None:
+def test_endless_scripts_are_stopped(run: Callable[..., Any], kept: Callable[[], Any], scripts: dict[str, str]) -> None:
     for name, body in scripts.items():
         with pytest.raises((ScriptTimeout, ScriptLimit)) as caught:
             run(wrapped(body), time_ms=SHORT_MS)
@@ -93,7 +93,9 @@ def test_endless(run: Callable[..., Any], kept: Callable[[], Any], scripts: dict
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scripts", batches(GREEDY))
-def test_greedy(run: Callable[..., Any], kept: Callable[[], Any], small_limits: None, scripts: dict[str, str]) -> None:
+def test_memory_hungry_scripts_are_stopped(
+    run: Callable[..., Any], kept: Callable[[], Any], small_limits: None, scripts: dict[str, str]
+) -> None:
     for name, body in scripts.items():
         with pytest.raises((ScriptLimit, ScriptFailed)) as caught:
             run(wrapped(body))
@@ -101,7 +103,9 @@ def test_greedy(run: Callable[..., Any], kept: Callable[[], Any], small_limits: 
 
 
 @pytest.mark.parametrize("scripts", batches(REFUSED))
-def test_refused(run: Callable[..., Any], kept: Callable[[], Any], scripts: dict[str, str]) -> None:
+def test_forbidden_scripts_are_refused(
+    run: Callable[..., Any], kept: Callable[[], Any], scripts: dict[str, str]
+) -> None:
     for name, body in scripts.items():
         with pytest.raises(ScriptError) as caught:
             run(wrapped(body))
@@ -127,7 +131,7 @@ def test_nothing_leaks_into_the_next_script(run: Callable[..., Any], store: Stor
     assert run(SANE) == before
 
 
-def test_others_go_on_while_a_script_does_not_end(run: Callable[..., Any], store: Store) -> None:
+def test_endless_script_does_not_block_others(run: Callable[..., Any], store: Store) -> None:
     """Reads, writes and other scripts, while one holds a worker until it is stopped."""
     ended: list[Exception] = []
 

@@ -54,7 +54,9 @@ def answer(context: WriteContext, call: Any) -> Any:
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(before=st.lists(CALLS, max_size=12), within=st.lists(CALLS, max_size=25), undone=st.lists(CALLS, max_size=4))
-def test_the_same_as_a_write_transaction(store: Store, before: list[Any], within: list[Any], undone: list[Any]) -> None:
+def test_view_matches_a_write_transaction(
+    store: Store, before: list[Any], within: list[Any], undone: list[Any]
+) -> None:
     store.write("clear", 0, True)
     store.write_many(before)
     with store.snapshot() as snapshot:
@@ -76,7 +78,7 @@ def test_the_same_as_a_write_transaction(store: Store, before: list[Any], within
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(before=st.lists(CALLS, max_size=12), within=st.lists(CALLS, max_size=8), between=st.lists(CALLS, max_size=2))
-def test_conditions_hold_unless_an_answer_would_have_been_another(
+def test_conditions_hold_only_while_reads_are_unchanged(
     store: Store, before: list[Any], within: list[Any], between: list[Any]
 ) -> None:
     """What was read is the same as long as the conditions hold, and they hold as long as nothing was written."""
@@ -130,7 +132,7 @@ def test_a_range_that_was_read_must_not_change(store: Store, forward: bool) -> N
         assert store.write("atomic", before, [])[0] is holds, call
 
 
-def test_a_blind_write_is_overtaken_by_nobody(store: Store) -> None:
+def test_blind_write_never_conflicts(store: Store) -> None:
     with store.snapshot() as snapshot:
         view = ViewTransaction(snapshot.txn, snapshot.environment.databases[0])
         view.is_watching = False

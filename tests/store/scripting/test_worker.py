@@ -41,7 +41,7 @@ def order(source: str, *arguments: Any, memory_bytes: int = 16 * MIB, function: 
     return worker._ORDER.pack(memory_bytes, 5) + request
 
 
-def test_orders_are_carried_out_until_the_input_ends(
+def test_requests_are_processed_until_the_input_ends(
     frames: list[Any], prelude: bytes, libraries: worker.Libraries, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answers = [encode(41), b"Eno"]
@@ -71,7 +71,9 @@ def test_orders_are_carried_out_until_the_input_ends(
     ]
 
 
-def test_no_memory_at_all_is_a_limit(frames: list[Any], prelude: bytes, libraries: worker.Libraries) -> None:
+def test_tiny_memory_limit_is_reported_as_a_limit(
+    frames: list[Any], prelude: bytes, libraries: worker.Libraries
+) -> None:
     assert worker.run(order("function f() end", memory_bytes=1000), prelude, libraries, lua54)[0] == b"X"
 
 
@@ -82,13 +84,13 @@ def test_libraries(libraries: worker.Libraries) -> None:
     assert libraries.fetch(b"../values.py") == libraries.fetch(7) == b""
 
 
-def test_python_has_no_attributes_for_lua() -> None:
+def test_lua_cannot_access_python_attributes() -> None:
     runtime = lua54.LuaRuntime(encoding=None, attribute_filter=worker.refuse_attribute)
     with pytest.raises(AttributeError):
         runtime.execute(b"local f = ... return f.__globals__", worker.run)
 
 
-def test_what_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_sets_its_resource_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     import resource
 
     given: dict[Any, tuple[int, int]] = {}

@@ -64,7 +64,7 @@ def test_a_worker_that_died_meanwhile_is_replaced(store: Store, workers: pool.Wo
 
 
 @pytest.mark.exhaustive
-def test_a_worker_that_dies_at_work_costs_its_script(store: Store, workers: pool.WorkerPool) -> None:
+def test_worker_that_dies_fails_its_script(store: Store, workers: pool.WorkerPool) -> None:
     runner = ScriptRunner(store, workers=workers)
     runner.run(call("function f() end"))
     (pid,) = workers.pids()
@@ -96,7 +96,7 @@ def test_a_frozen_worker_is_stopped_in_time(store: Store, workers: pool.WorkerPo
     assert has_ended(pid)
 
 
-def test_a_worker_is_replaced_after_so_many_scripts(
+def test_worker_is_recycled_after_its_script_limit(
     store: Store, workers: pool.WorkerPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pool, "RUNS_MAX", 2)
@@ -107,7 +107,7 @@ def test_a_worker_is_replaced_after_so_many_scripts(
     assert has_ended(first)
 
 
-def test_who_finds_no_worker_waits_and_then_gives_up(workers: pool.WorkerPool, store: Store) -> None:
+def test_waiting_for_a_free_worker_times_out(workers: pool.WorkerPool, store: Store) -> None:
     taken = [workers.take(time.monotonic() + 60) for _ in range(2)]
     with pytest.raises(ScriptTimeout, match="2 workers were busy"):
         ScriptRunner(store, workers=workers).run(call("function f() end", 50))
@@ -259,7 +259,7 @@ os.write(1, " ".join(told).encode())
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the filter is Linux's")
 @pytest.mark.parametrize("how", ["with a filter", "without a filter"])
-def test_code_that_broke_out_of_lua_can_start_and_open_nothing_also_as_root(how: str) -> None:
+def test_code_that_escaped_lua_cannot_spawn_or_open_even_as_root(how: str) -> None:
     folder = str(Path(pool.__file__).parent)
     told = subprocess.run([sys.executable, "-c", TRIES, folder, how], capture_output=True, text=True, timeout=60)
     words = told.stdout.split()
@@ -270,7 +270,7 @@ def test_code_that_broke_out_of_lua_can_start_and_open_nothing_also_as_root(how:
         assert words[2] == "BlockingIOError"
 
 
-def test_a_system_that_cannot_keep_it_from_starting_processes_is_told_of(caplog: pytest.LogCaptureFixture) -> None:
+def test_missing_process_limit_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     pool._warn_of_processes.cache_clear()
     pool._warn_of_processes()
     pool._warn_of_processes()

@@ -53,7 +53,7 @@ def use(store: Store) -> None:
     store.write("batch", [("get", 0, b"news"), ("delete", 0, b"none")])
 
 
-def test_calls_are_counted_while_somebody_watches(store: Store) -> None:
+def test_calls_are_counted_while_watched(store: Store) -> None:
     with watch_folder(store.path, 60) as counts:
         assert counts() == {}
         store.count_if_watched()
@@ -86,7 +86,7 @@ def test_another_process_counts_too(store: Store) -> None:
         assert counts() == {(0, b"news"): [8, 0]}, "a process that has ended keeps its counts"
 
 
-def test_a_killed_watcher_is_over_in_time(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_of_a_killed_process_expires(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     watch = watch_folder(store.path, 60)
     watch.__enter__()
     store.count_if_watched()
@@ -104,7 +104,7 @@ def test_a_killed_watcher_is_over_in_time(store: Store, monkeypatch: pytest.Monk
         assert counts() == {(0, b"news"): [1, 0]}
 
 
-def test_a_later_watch_begins_at_nothing(store: Store) -> None:
+def test_later_watch_starts_at_zero(store: Store) -> None:
     for _ in range(2):
         with watch_folder(store.path, 60) as counts:
             store.count_if_watched()
@@ -112,7 +112,7 @@ def test_a_later_watch_begins_at_nothing(store: Store) -> None:
             assert counts() == {(0, b"news"): [1, 0]}
 
 
-def test_a_full_table_counts_the_keys_that_it_has(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_table_keeps_counting_its_existing_keys(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(call_counts, "KEYS_MAX", 2)
     with watch_folder(store.path, 60) as counts:
         store.count_if_watched()
@@ -136,7 +136,7 @@ def test_without_room_nothing_is_counted(store: Store, monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("cut", [lambda data: data[:-1], lambda data: b"", lambda data: b"\xff" * 40])
-def test_files_that_are_not_whole(store: Store, cut: Callable[[bytes], bytes]) -> None:
+def test_truncated_files(store: Store, cut: Callable[[bytes], bytes]) -> None:
     with watch_folder(store.path, 60) as counts:
         store.count_if_watched()
         got(store, b"news")
@@ -145,7 +145,7 @@ def test_files_that_are_not_whole(store: Store, cut: Callable[[bytes], bytes]) -
         assert counts() == {}
 
 
-def test_what_a_call_uses() -> None:
+def test_keys_that_a_call_reads_and_writes() -> None:
     once = ("once", b"s" * 16, 1, 1, False, ("set", 0, b"a", (1, 0, b"x"), None, "always"), None)
     atomic = ("atomic", [], [("get", 1, b"b"), ("delete", 1, b"c")])
     assert list(calls_by_key(once)) == [(0, b"a", True)]

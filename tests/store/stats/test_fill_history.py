@@ -12,7 +12,7 @@ from django_keyspace.store.stats import fill_history
 from django_keyspace.store.stats.fill_history import HISTORY_FILE, KEPT, History
 
 
-def test_a_line_a_minute_of_all_processes(tmp_path: Path) -> None:
+def test_one_row_a_minute_for_all_processes(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     store.write("set", 0, b"a", (1, 0, b"1"), None, "always")
     first, second = History(store), History(store)  # as two processes have them
@@ -28,7 +28,7 @@ def test_a_line_a_minute_of_all_processes(tmp_path: Path) -> None:
     forget_store(store)
 
 
-def test_it_keeps_a_day(tmp_path: Path) -> None:
+def test_history_covers_one_day(tmp_path: Path) -> None:
     for number in range(2 * KEPT + 10):
         fill_history.add(str(tmp_path), {"records": number, "hits": None})
     found = fill_history.read(str(tmp_path))
@@ -37,7 +37,7 @@ def test_it_keeps_a_day(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"x", b"x" * 1000])
-def test_any_file_will_do(tmp_path: Path, content: bytes) -> None:
+def test_any_file_content_is_tolerated(tmp_path: Path, content: bytes) -> None:
     (tmp_path / HISTORY_FILE).write_bytes(content)
     assert len(fill_history.read(str(tmp_path))) == len(content) // 56
     assert fill_history.read(str(tmp_path / "missing")) == []

@@ -11,7 +11,7 @@ from django_keyspace.store.stats.slow_calls import SLOW_FILE, describe, note_in_
 VALUE = (1, 0, b"secret")
 
 
-def test_what_is_noted(tmp_path: Path) -> None:
+def test_recorded_calls(tmp_path: Path) -> None:
     note_in_folder(str(tmp_path), [("set", 3, b"a\x1b", VALUE, None, "always")], 0.5)
     note_in_folder(
         str(tmp_path), [("set_many", 0, [(b"%d" % n, VALUE) for n in range(9)], None), ("delete", 1, b"b")], 1.5
@@ -30,7 +30,7 @@ def test_keys_of_operations() -> None:
     assert describe(("unheard of", 1)) == (None, [])
 
 
-def test_the_file_stays_small_and_may_be_anything(tmp_path: Path) -> None:
+def test_file_stays_small_and_any_content_is_tolerated(tmp_path: Path) -> None:
     for _ in range(1_500):
         note_in_folder(str(tmp_path), [("get", 0, b"k" * 100)], 1)
     sizes = [path.stat().st_size for path in tmp_path.iterdir()]
