@@ -1,4 +1,4 @@
-"""Tests of the compiled package: they leave out what can only be tried on the source.
+"""Skips the tests that cannot run against the compiled package.
 
 Compiled code calls the functions of compiled modules directly and has their constants built in, so that it does not notice when a
 test replaces one. Such a test is skipped at that moment, and says what it wanted to replace.
@@ -30,7 +30,7 @@ def is_replaceable(target: Any, name: str) -> bool:
     """Whether the package notices when a test puts something else there."""
     if inspect.ismodule(target):
         found = getattr(target, name, None)
-        # What comes from elsewhere is looked up by its name at each call.
+        # Names from uncompiled modules are looked up at each call.
         return not _is_compiled(target.__name__) or (
             callable(found) and not _is_compiled(getattr(found, "__module__", None))
         )

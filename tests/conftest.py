@@ -73,7 +73,7 @@ settings.load_profile("steady")
 
 @pytest.fixture(autouse=True)
 def same_draws(request: pytest.FixtureRequest) -> None:
-    """What is drawn at random, such as the records that eviction compares, is the same whenever a test runs."""
+    """Seed ``random`` with the test's id, so that draws such as eviction samples are reproducible."""
     random.seed(request.node.nodeid)
 
 

@@ -10,7 +10,7 @@ import tempfile
 
 
 def _temporary_folder() -> str:
-    """Name a folder that goes when this very process exits; a forked child that exits leaves it alone.
+    """Name a folder that is deleted when this process exits, but not when a forked child does.
 
     Whoever opens a cache makes it: tools that only read these settings and end without a farewell leave nothing behind.
     """

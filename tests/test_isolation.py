@@ -1,4 +1,4 @@
-"""What sites use in their own tests: places of their own for each process, with Django's runner and with pytest."""
+"""Test isolation for sites: temporary stores for each process, with Django's runner and with pytest."""
 
 from __future__ import annotations
 

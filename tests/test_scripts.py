@@ -83,7 +83,7 @@ def test_python_is_too_old(machine: Machine) -> None:
 
 
 def test_python_of_the_variable_is_too_old(machine: Machine) -> None:
-    """PYTHON is taken at its word: a newer one on PATH does not replace it silently."""
+    """PYTHON is respected: a newer one on PATH does not replace it silently."""
     machine.add_stub("python3.12", "3.12")
     old = machine.add_stub("old-python", "3.10")
     done = machine.run(PYTHON=str(old))
@@ -111,7 +111,7 @@ def test_venv_module_is_missing(machine: Machine) -> None:
 
 
 def test_unsuitable_candidates_are_skipped(machine: Machine) -> None:
-    """One that does not start, one without venv and one too old are there; the one that does is asked to make it."""
+    """One Python does not start, one lacks venv and one is too old. The suitable one creates the environment."""
     machine.add("python3.14", "exit 127")
     machine.add_stub("python3.13", "3.13", has_venv=False)
     machine.add("python3.12", 'case "$*" in *"-m venv"*) exit 7 ;; *ensurepip*) ;; *) echo 3.12 ;; esac')

@@ -67,7 +67,7 @@ def _does_nothing(body: list[ast.stmt]) -> bool:
 
 
 def rule_no_swallowed_errors(module: Module) -> list[str]:
-    """Nobody hides every error: neither by `except Exception: pass` nor by `suppress(Exception)`."""
+    """No code hides all errors with `except Exception: pass` or `suppress(Exception)`."""
     found = []
     for node in ast.walk(module.tree):
         if isinstance(node, ast.ExceptHandler) and _names_everything(node.type) and _does_nothing(node.body):
@@ -145,7 +145,7 @@ def test_documents_name_no_local_paths() -> None:
     "name", ["", ".store", ".operations", ".protocol.frames", ".exceptions", ".node", ".client.remote"]
 )
 def test_imports_work_without_django(name: str) -> None:
-    """What the doors promise, seen from outside: these import in a fresh process and bring no Django with them."""
+    """The modules that promise not to need Django import in a fresh process without loading it."""
     code = f"import sys, {PACKAGE}{name}; sys.exit('django' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr or f"{PACKAGE}{name} imports Django"

@@ -1,1 +1,1 @@
-"""Tests of the Django face that do not depend on the engine."""
+"""Tests of the cache backend that do not depend on the engine."""

@@ -15,14 +15,14 @@ from django_keyspace.testing import RunningNode, running_node
 
 @pytest.fixture(scope="session")
 def lasting_node() -> Iterator[RunningNode]:
-    """A node that no test ends."""
+    """A node that stays up for all tests."""
     with running_node() as node:
         yield node
 
 
 @pytest.fixture(params=["embedded", pytest.param("node", marks=pytest.mark.node)])
 def location(request: pytest.FixtureRequest, store_folder: Path) -> str:
-    """Where the cache lies: a folder, or a node. It is empty."""
+    """An empty cache location: a folder or a node."""
     if request.param == "embedded":
         return str(store_folder)
     node: RunningNode = request.getfixturevalue("lasting_node")

@@ -1,4 +1,4 @@
-"""Do something at each line of a piece of work, as signals and the garbage collector may."""
+"""Runs a callback at each line of a function, as signal handlers and the garbage collector can."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def interrupt() -> None:
 
 
 class _Line:
-    """Counts the lines of the package that a thread runs, and does something at one of them."""
+    """Counts the lines of the package that a thread runs, and runs a callback at one of them."""
 
     def __init__(self, number: int, act: Callable[[], object]) -> None:
         self.left = number
         self._act = act
-        self._before = sys.gettrace()  # that of a measurement of coverage
+        self._before = sys.gettrace()  # the coverage tracer, if any
 
     def __call__(self, frame: FrameType, event: str, argument: Any) -> Any:
         if not frame.f_code.co_filename.startswith(PACKAGE):

@@ -1,4 +1,4 @@
-"""What backend objects share: engines, descriptors, status per task; unreadable records as counted misses."""
+"""State that cache objects share (engines, descriptors), the status per task, and unreadable records."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_ten_thousand_cache_objects_use_no_descriptors_or_threads(store_folder: 
     before, threads = descriptors(), set(threading.enumerate())
     objects = [make(store_folder) for _ in range(10_000)]
     assert all(cache.get("k") == 1 for cache in objects[::100])
-    # Fewer is no fault of theirs: what an earlier test began may end now.
+    # The count may drop: threads of an earlier test can end now.
     assert descriptors() <= before and set(threading.enumerate()) <= threads
     assert len({id(cache._alias_state) for cache in objects}) == 1
     assert len(alias._by_identity) <= 256

@@ -1,4 +1,4 @@
-"""System checks: what they say about settings and folders, and that they open nothing."""
+"""System checks for settings and folders. They must not open a store."""
 
 from __future__ import annotations
 
@@ -218,7 +218,7 @@ def test_replicas(settings: Any, tmp_path: Path, consistency: str, place: str, i
     location = "keyspace://127.0.0.1:7080,127.0.0.1:7081/0"
     settings.CACHES = {"default": {"BACKEND": BACKEND, "LOCATION": location, "OPTIONS": options}}
     assert [message.id for message in checks.check_aliases()] == ids
-    # With one address, it may be a node that runs alone: then all reads are answered there.
+    # A single address may be a standalone node, whose replica serves all reads.
     settings.CACHES["default"]["LOCATION"] = "keyspace://127.0.0.1:7080/0"
     assert [message.id for message in checks.check_aliases()] == [name for name in ids if name != "keyspace.I001"]
 

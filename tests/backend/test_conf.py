@@ -1,4 +1,4 @@
-"""Settings: locations, options, and the errors that name what was meant."""
+"""Parsing of locations and options, and the errors for invalid ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is in use stays in a full cache, on each engine: sessions, counters, guards and locks."""
+"""A full cache keeps the records in use, on each engine: sessions, counters, guards and locks."""
 
 from __future__ import annotations
 

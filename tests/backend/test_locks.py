@@ -1,4 +1,4 @@
-"""Locks among threads, tasks and processes: who holds them, what the tokens say, and what is left when somebody goes."""
+"""Locks across threads, tasks and processes: exclusion, fencing tokens, and cleanup after a holder dies."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_lock_of_a_killed_process_is_free_when_its_lease_expires(
     actor.kill()
     lock = cache.lock("job", wait=60)
     assert lock.acquire(0) is False
-    cache.pexpire("lock:job", 100)  # the lease was long, so that none of this can come too late
+    cache.pexpire("lock:job", 100)  # the lease was long so that it could not expire earlier
     assert lock.acquire() is True
 
 
@@ -111,7 +111,7 @@ def test_a_cancelled_waiter_leaves_the_lock_alone(cache: KeyspaceCache) -> None:
 
 
 def test_cancelled_acquisition_leaves_no_lease(cache: KeyspaceCache) -> None:
-    """The operation was sent, and nobody waits for its answer: whether it was done is not known, so it is undone."""
+    """The operation was sent but its outcome is unknown, so it is undone."""
 
     async def main() -> None:
         for turns in range(12):
@@ -149,7 +149,7 @@ def test_a_block_that_is_cancelled_releases_its_lock(cache: KeyspaceCache) -> No
 
 
 def test_waiting_tasks_do_not_block_the_loop(cache: KeyspaceCache, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The loop that they wait on releases the lock, which it could not do if one of them held it up."""
+    """The lock is released on the same loop, which would be impossible if a waiter blocked it."""
     monkeypatch.setattr(
         effects,
         "time",
@@ -224,7 +224,7 @@ def test_ctrl_c_while_waiting_and_while_holding_leaves_nothing(
         raise KeyboardInterrupt
 
     with cache.lock("job"):
-        with monkeypatch.context() as patch:  # of this module alone: others sleep, too
+        with monkeypatch.context() as patch:  # patch only this module: other code sleeps too
             patch.setattr(effects, "time", SimpleNamespace(**{**vars(time), "sleep": interrupt}))
             with pytest.raises(KeyboardInterrupt):
                 cache.lock("job").acquire()

@@ -1,4 +1,4 @@
-"""The session's token: what it holds, how it travels in a cookie, and that nobody else's counts."""
+"""The session token: its content, its cookie, and the rejection of foreign tokens."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def cookie_of(response: HttpResponse) -> str | None:
 
 
 def page(index: int | None = None, cluster: str = "c1") -> View:
-    """A view that writes, if it is given the index of its write, and says what its reads would ask for."""
+    """A view that records a write at the given index, if any, and returns the index that its reads would require."""
 
     def view(request: HttpRequest) -> HttpResponse:
         before = seen_index(cluster)

@@ -37,7 +37,7 @@ def _no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def cache_of(node: RunningNode, **options: Any) -> KeyspaceCache:
-    # Not the time of the readers below: aliases with the same options share a circuit breaker.
+    # Use another timeout than the readers below: aliases with the same options share a circuit breaker.
     return KeyspaceCache(node.location, {"OPTIONS": {"timeout_ms": 30_000, "on_error": "miss"} | options})
 
 

@@ -1,4 +1,4 @@
-"""Single flight, stale values and memoize among threads, tasks and processes, and in trouble."""
+"""Single flight, stale values and memoize across threads, tasks and processes, and during outages."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.waiting import await_condition
 
 @pytest.fixture
 def local(store_folder: Path) -> KeyspaceCache:
-    """A cache on a folder, for what does not depend on the place."""
+    """A cache on a folder, for tests that do not depend on the engine."""
     return KeyspaceCache(str(store_folder), {})
 
 
@@ -102,7 +102,7 @@ def test_stale_value_is_served_while_one_caller_refreshes(cache: KeyspaceCache) 
     with ThreadPoolExecutor(1) as pool:
         maker = pool.submit(cache.get_or_set, "k", slow, 30, stale_timeout=60)
         assert started.wait(30)
-        # Whoever waited for the new value would wait for ever.
+        # A caller that waited for the new value would hang.
         assert [cache.get_or_set("k", slow, 30, stale_timeout=60) for _ in range(20)] == ["old"] * 20
         assert asyncio.run(cache.aget_or_set("k", slow, 30, stale_timeout=60)) == "old"
         finish.set()
@@ -405,7 +405,7 @@ def test_the_name_of_a_function_is_in_its_keys(local: KeyspaceCache) -> None:
 
 
 class Report:
-    """Has methods that are remembered."""
+    """Has memoized methods."""
 
     cache: KeyspaceCache
     calls = 0

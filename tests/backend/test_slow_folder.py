@@ -1,4 +1,4 @@
-"""Calls of a site that took long are noted in the folder of its store."""
+"""Slow calls are recorded in the store's folder."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def test_slow_calls_are_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     opened = open_store(tmp_path)
     engine = EmbeddedEngine(opened)
     engine.execute("set", 0, b"quick", (1, 0, b"v"), None, "always")
-    slow: Any = 0.0  # from now on each call is
+    slow: Any = 0.0  # from now on every call counts as slow
     monkeypatch.setattr(store_module, "SLOW_S", slow)
     monkeypatch.setattr(embedded, "SLOW_S", slow)
     engine.write("set", 0, b"slow", (1, 0, b"v"), None, "always")

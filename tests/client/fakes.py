@@ -1,4 +1,4 @@
-"""Nodes that do what a test says, on real sockets: a cluster's wire without a cluster."""
+"""Scripted fake nodes on real sockets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A proxy that forgets connections as firewalls and load balancers do: nothing passes any more, and neither side is told."""
+"""A proxy that silently drops connections, as firewalls and load balancers do."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""A node's store and what it says of it, in a process of its own, doing what a test says.
+"""A node's store and freshness file in a separate process that the test controls.
 
-The test's process may not have the same store open twice, and a node that is killed has to be another process. It is the node's
-own state machine and file of freshness; only the loop, the network and the time are the test's.
+A process cannot open the same store twice, and killing a node needs another process. The state machine and the freshness file
+are real; the test replaces only the loop, the network and the clock.
 
-Run as a module it is that process: one Python literal per line in, one out.
+Run as a module, it reads one Python literal per line and answers with one.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Neighbour:
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
     def begin(self, folder: Path, map_bytes: int = 2**24) -> None:
-        """Begin another life, in a process that may have had others.
+        """Start another run of the node, possibly in the same process.
 
         Arguments:
             folder: the node's data folder; made if it is missing.
@@ -69,13 +69,13 @@ class Neighbour:
         return ast.literal_eval(line)
 
     def put(self, key: bytes, payload: bytes = b"v", expire: Any = None) -> int:
-        """Store a value, and say so. The index."""
+        """Store a value and publish it. Returns the index."""
         index = self.ask("apply", [("set", 0, key, (1, 0, payload), expire, "always")])
         self.ask("tell", {})
         return int(index)
 
     def tell(self, **fields: Any) -> None:
-        """Write how fresh it is: now, unless the fields say something else."""
+        """Publish a current freshness record, with the given fields overridden."""
         self.ask("tell", fields)
 
     def facts(self) -> dict[str, Any]:
@@ -83,7 +83,7 @@ class Neighbour:
         return dict(self.ask("facts"))
 
     def kill(self) -> None:
-        """As a crash does it."""
+        """Kill the process, as in a crash."""
         self.process.send_signal(signal.SIGKILL)
         self.close()
 
@@ -154,7 +154,7 @@ class Life:
         }
 
     def install(self) -> int:
-        """Have a store made from a snapshot take the place of this one, and say nothing of it yet."""
+        """Replace the store with one made from a snapshot, without publishing that yet."""
         with self.machine.copy() as copy:
             made = Snapshot(copy.index, 1, MEMBERS, copy.log_ms, "c1")
             self.snapshots.build(made, copy)

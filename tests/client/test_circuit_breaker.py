@@ -1,4 +1,4 @@
-"""The circuit breaker: when it opens, what passes, and that a node which refuses is a node which answers."""
+"""The circuit breaker: when it opens, which calls pass, and that a refusal is not a failure."""
 
 from __future__ import annotations
 

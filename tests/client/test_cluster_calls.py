@@ -1,4 +1,4 @@
-"""The client of a cluster on real sockets, blocking and on event loops, with nodes that do what a test says."""
+"""The cluster client, sync and async, against scripted nodes on real sockets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Exactly once: copies, broken connections, kills, forks, and the sessions of a client."""
+"""Exactly-once writes: duplicates, broken connections, kills, forks, and client sessions."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ both_ways = pytest.mark.parametrize("do", [blocking, on_a_loop])
 
 
 class Proxy:
-    """Between clients and a node; does not take the bytes as they are.
+    """A proxy between clients and a node that tampers with the traffic.
 
     Arguments:
         node: where to connect to.
@@ -203,7 +203,7 @@ def test_killed_between_commit_and_answer(do: Call, node: RunningNode, through: 
 
 
 def test_many_sequences_at_a_time(shared_node: RunningNode, engine: RemoteEngine, through: Any) -> None:
-    """More than one session may have under way, in threads and on a loop, while connections break."""
+    """More writes than a session may have in flight, from threads and a loop, while connections break."""
     proxy, unlucky = through(shared_node)
     amount = SESSION_WINDOW + 500
 
@@ -260,7 +260,7 @@ def test_fork_without_hooks_is_detected(monkeypatch: pytest.MonkeyPatch) -> None
     taken = mine.take()
     assert taken is not None
     monkeypatch.setattr("django_keyspace.client.deduplication.process_id", lambda: -1)
-    assert mine.take() is None  # the child has met no node
+    assert mine.take() is None  # the child has not connected to a node
     mine.met(1_000)
     other = mine.take()
     assert other is not None and other[0].id != taken[0].id
@@ -286,7 +286,7 @@ def test_expired_session_is_renewed_silently(do: Call, age_s: float, engine: Rem
 
 def test_sequences_and_the_lowest_outstanding_one() -> None:
     mine = Sessions()
-    assert mine.take() is None  # no node was met
+    assert mine.take() is None  # no node was contacted yet
     mine.met(1_700_000_000_000)
     places = [mine.take() for _ in range(4)]
     session = places[0][0]
@@ -317,7 +317,7 @@ def test_idle_session_is_not_reused() -> None:
     mine.met(1_000)
     session, sequence, _ = mine.take()
     session.used_s -= deduplication.IDLE_S_MAX + 1
-    assert mine.take()[0] is session  # something is out: the lowest must be told
+    assert mine.take()[0] is session  # a write is outstanding, so the session must be kept
     mine.give_back(session, sequence)
     mine.give_back(session, 2)
     session.used_s -= deduplication.IDLE_S_MAX + 1

@@ -1,4 +1,4 @@
-"""Connections that the network has forgotten without telling either side."""
+"""Connections that the network has dropped silently."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ def pools(cache: KeyspaceCache) -> list[BlockingPool]:
 
 
 def check_nothing_is_left(cache: KeyspaceCache) -> None:
-    """No session number is out, and each connection of the pool waits for a request as new ones do."""
+    """No sequence number is outstanding, and every pooled connection is idle and clean."""
     session = cache._alias_state.safe_engine._sessions._current
     assert session is None or session.lowest() is None
     for pool in pools(cache):

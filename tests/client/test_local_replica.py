@@ -1,4 +1,4 @@
-"""Reads beside a node: the same answers as the node's, and a network whenever something is not as it should be."""
+"""Reads from a local replica match the node's, and fall back to the network on any problem."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ FAR = ("from afar", 1, 2, "n9")
 
 
 class Cluster:
-    """In place of the network: answers every read with the same words, and notes it."""
+    """Replaces the network: records every read and gives it a fixed reply."""
 
     def __init__(self, cluster: str | None = None) -> None:
         self.endpoints = (Endpoint("127.0.0.1", 7080),)
@@ -91,12 +91,12 @@ class Site:
         return self.engine.execute("at", level, index, staleness_ms, call)
 
     def got(self, key: bytes, level: str = "dirty", **options: Any) -> Any:
-        """What is under a key beside the node; "from afar" if the network answered."""
+        """Read a key through the replica. Returns "from afar" if the network answered."""
         record = self.at(level, "get", 0, key, **options)[0]
         return record[HEADER_BYTES:] if isinstance(record, bytes) else record
 
     def until(self, look: Callable[[], bool]) -> None:
-        """Read until something holds: threads work beside."""
+        """Read until a condition holds, while background threads work."""
         deadline_s = threading.Event()
         for _ in range(WAIT_S * 100):
             self.got(b"a")
@@ -223,18 +223,18 @@ def test_read_goes_remote_when_the_replica_is_too_stale(site: Site) -> None:
     site.neighbour.put(b"a")
     site.open()
     site.neighbour.tell(age_ms=5_000)
-    site.later_ms = 20  # so that it looks again
+    site.later_ms = 20  # forces a new check
     assert site.got(b"a", staleness_ms=4_999) == "from afar"
     assert site.got(b"a", staleness_ms=WAIT_S * 1000) == b"v"
     assert 5_000 <= site.at("dirty", "get", 0, b"a")[2] <= WAIT_S * 1000
     site.later_ms = 1_000
     assert site.at("dirty", "get", 0, b"a")[2] >= 5_900, "it grows older by itself"
-    site.neighbour.tell(age_ms=2**53)  # nobody knows
+    site.neighbour.tell(age_ms=2**53)  # unknown staleness
     site.later_ms = 1_100
     assert site.got(b"a", staleness_ms=2**40) == "from afar" and site.got(b"a") == b"v"
 
 
-# --- When it is of no use
+# --- Unusable replicas --
 
 
 LEAVING = {
@@ -284,7 +284,7 @@ def test_replaced_store_is_dropped_at_the_next_read(site: Site) -> None:
     site.neighbour.put(b"a", b"old")
     copy = site.open()
     assert site.got(b"a") == b"old"
-    assert site.neighbour.ask("install") == 2  # nothing was told yet
+    assert site.neighbour.ask("install") == 2  # not published yet
     site.neighbour.ask("apply", [("set", 0, b"a", (1, 0, b"new"), None, "always")])
     assert site.got(b"a") == "from afar"
     site.neighbour.tell()
@@ -344,7 +344,7 @@ def test_a_wiped_node(site: Site) -> None:
     shutil.rmtree(site.neighbour.folder)
     site.neighbour.begin(site.neighbour.folder)
     site.neighbour.put(b"a", b"new")
-    site.later_ms = STALE_MS + 1_000  # the file that is mapped is nobody's
+    site.later_ms = STALE_MS + 1_000  # the mapped file has no writer any more
     assert site.got(b"a") == "from afar"
     site.until(lambda: "which LOCATION does not name" in str(site.replica.last_error))
     site.far.cluster.id = site.neighbour.facts()["cluster"]
@@ -398,7 +398,7 @@ def test_each_reason_is_logged_with_a_rate_limit(site: Site, caplog: pytest.LogC
     assert len(caplog.records) == 1 and "over the network" in caplog.text
 
 
-# --- What LMDB asks for
+# --- LMDB's requirements
 
 
 def test_a_map_that_the_node_has_grown(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -453,7 +453,7 @@ def test_a_forked_worker_reads_too(site: Site) -> None:
     site.open()
     assert site.got(b"a") == b"before"
     site.neighbour.put(b"a", b"after")
-    # A fork of a large process may take its time, and the neighbour has said its word.
+    # Forking a large process can be slow, and the neighbour publishes only once.
     site.stopped_ns = clock.boot_ns()
     child = os.fork()
     if not child:
@@ -468,7 +468,7 @@ def test_a_forked_worker_reads_too(site: Site) -> None:
 
 @pytest.fixture
 def open_folder() -> Iterator[Path]:
-    """A folder that others may pass, unlike pytest's own."""
+    """A folder that other users may traverse, unlike pytest's own."""
     with tempfile.TemporaryDirectory() as folder:
         os.chmod(folder, 0o711)
         yield Path(folder)
@@ -510,7 +510,7 @@ def test_threads_read_while_the_store_is_replaced_again_and_again(site: Site) ->
     done = threading.Event()
 
     def is_found_again() -> bool:
-        site.neighbour.tell()  # as a node does all the time: the search may take longer than one word of it holds
+        site.neighbour.tell()  # as a real node does: discovery may outlast one freshness record
         return site.replica.copy is not None
 
     def work() -> None:
@@ -532,7 +532,7 @@ def test_threads_read_while_the_store_is_replaced_again_and_again(site: Site) ->
             site.neighbour.put(b"a", b"%d" % number)
             if number % 10 == 0:
                 site.neighbour.ask("install")
-                # "session" is of this process: what it read far away is of no cluster.
+                # The session belongs to this process, and its remote read is tied to no cluster.
                 site.until(is_found_again)
     finally:
         done.set()
@@ -542,7 +542,7 @@ def test_threads_read_while_the_store_is_replaced_again_and_again(site: Site) ->
     assert site.neighbour.ask("readers") < 20
 
 
-# --- How it is found
+# --- Discovery -----
 
 
 def test_reads_do_not_wait_for_replica_discovery(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -669,10 +669,10 @@ def test_stronger_consistency_levels_have_no_fast_path(site: Site) -> None:
 
 
 def open_files() -> list[str]:
-    """What this process has open, where the system tells; the same name may stand there twice."""
+    """The files that this process has open, if the system reports them. Names may repeat."""
     found = []
     for number in os.listdir("/proc/self/fd") if os.path.isdir("/proc/self/fd") else ():
-        with contextlib.suppress(OSError):  # it was the listing's own
+        with contextlib.suppress(OSError):  # the descriptor of the listing itself
             found.append(os.readlink(f"/proc/self/fd/{number}"))
     return sorted(name for name in found if name.startswith("/") and not name.startswith("/proc"))
 

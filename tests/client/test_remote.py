@@ -57,7 +57,7 @@ both_ways = pytest.mark.parametrize("do", [blocking, on_a_loop])
 
 @pytest.fixture
 def nowhere() -> Iterator[Endpoint]:
-    """An address that nobody listens at, nor can while the test runs."""
+    """An address that is reserved for the test and has no listener."""
     with socket.socket() as holder:
         holder.bind(("127.0.0.1", 0))
         yield Endpoint("127.0.0.1", holder.getsockname()[1])
@@ -71,7 +71,7 @@ def open_descriptors() -> int:
 needs_proc = pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts descriptors in /proc")
 
 
-# --- Nodes that are not there, or are someone else
+# --- Unreachable and foreign nodes ---------------
 
 
 @both_ways
@@ -204,7 +204,7 @@ async def test_node_that_is_stopped_in_mid_call(way: str, node: RunningNode) -> 
     with pytest.raises(DeadlineExceeded, match="300 ms"):
         await ask("get", 0, b"k")
     node.send_signal(signal.SIGCONT)
-    while await answer_of(ask, "exists", 0, b"k"):  # the write had arrived, and is done now
+    while await answer_of(ask, "exists", 0, b"k"):  # the write arrived and is applied now
         await asyncio.sleep(0.005)
 
 
@@ -212,7 +212,7 @@ async def test_node_that_is_stopped_in_mid_call(way: str, node: RunningNode) -> 
 async def test_write_to_a_node_that_dies_for_good_has_an_unknown_outcome(way: str, node: RunningNode) -> None:
     ask = asking(engine_for(node, timeout_ms=1_000), way)
     assert await answer_of(ask, "exists", 0, b"k") is False
-    # The node is stopped with the request in its socket, then killed: nobody can know.
+    # The node is stopped with the request in its socket, then killed: the outcome is unknown.
     node.send_signal(signal.SIGSTOP)
     asyncio.get_running_loop().call_later(0.2, node.kill)
     with pytest.raises(UnknownOutcome):
@@ -230,7 +230,7 @@ def test_reads_and_new_writes_survive_a_restart_of_the_node(node: RunningNode) -
         put(engine, b"k2")  # the pooled connection is dead, which is seen before anything is sent
         end()
         node.start()
-        assert engine.execute("exists", 0, b"k") is True  # seen by the read itself, which is done again
+        assert engine.execute("exists", 0, b"k") is True  # the read notices the dead connection and is retried
 
 
 @pytest.mark.slow
@@ -248,7 +248,7 @@ async def test_restart_under_one_event_loop(node: RunningNode) -> None:
 @pytest.mark.slow
 @pytest.mark.exhaustive
 def test_clean_restart_under_load_loses_and_duplicates_nothing(node: RunningNode) -> None:
-    """A goodbye tells which writes were not done: they are sent to the next process, so every call succeeds once."""
+    """The goodbye identifies the unapplied writes. They go to the next process, so every call succeeds once."""
     engine = engine_for(node)
     done, failed, stop = [0] * 4, [], threading.Event()
 
@@ -257,7 +257,7 @@ def test_clean_restart_under_load_loses_and_duplicates_nothing(node: RunningNode
             try:
                 engine.execute("incr", 0, b"n", 1, 0, None, 0)
                 done[worker] += 1
-            except NoConnection:  # there was no node for longer than a call tries
+            except NoConnection:  # the node was down for longer than a call retries
                 time.sleep(0.01)
             except KeyspaceError as error:
                 failed.append(error)
@@ -324,7 +324,7 @@ print(interrupted)
 
 def test_interrupted_call_does_not_affect_later_calls(shared_node: RunningNode) -> None:
     """What a task queue's time limit does: an exception out of a signal handler, between request and answer."""
-    # Not measured: an exception within the measuring code would leave its lock taken for ever.
+    # Without coverage: an exception inside the tracer would leave its lock held.
     environment = {name: word for name, word in os.environ.items() if not name.startswith("COVERAGE_")}
     done = subprocess.run(
         [sys.executable, "-c", INTERRUPTS, shared_node.location],
@@ -444,7 +444,7 @@ def test_a_thousand_loops_leak_no_descriptor(engine: RemoteEngine) -> None:
 @needs_proc
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 def test_loops_that_are_only_closed_leak_no_descriptor(engine: RemoteEngine) -> None:
-    """Nobody told these loops to shut down their generators: the next loop cleans up after them."""
+    """These loops never shut down their generators, so the next loop cleans up after them."""
     before = open_descriptors()
     for _ in range(100):
         loop = asyncio.new_event_loop()

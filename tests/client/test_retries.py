@@ -1,4 +1,4 @@
-"""The way of a call through a cluster, without sockets: whom it asks, in which order, and how it ends."""
+"""Routing of calls in a cluster, without sockets: the order of nodes, retries and final errors."""
 
 from __future__ import annotations
 
@@ -172,7 +172,7 @@ def outcome_of(call: Callable[[], Any]) -> Any:
         return type(error)
 
 
-# --- Whom a call asks
+# --- Choice of node -
 
 SAFE_TABLE: list[tuple[str, dict[str, str], str, int]] = [
     # what happens, what the nodes do, who is asked, how many pauses
@@ -526,7 +526,7 @@ def test_standalone_node_and_other_cluster_are_rejected() -> None:
     assert cluster.id == "c2", "the first one has not answered for long: it is gone"
 
 
-# --- Whatever the nodes do
+# --- Arbitrary node behavior
 
 WORDS = st.sampled_from(
     ["ok", "dead", "frozen", "broken", "->", "->a", "->b", "->c", "overloaded", "leadership-lost", "no-leader", "too-stale"]

@@ -1,4 +1,4 @@
-"""The client without its sockets: locations, what is said, and what follows a failure."""
+"""The client without sockets: locations, messages and retry limits."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def test_engine_needs_an_endpoint() -> None:
         RemoteEngine([])
 
 
-# --- What is said on a connection
+# --- Messages on a connection ---
 
 NODE = NodeHello(1, "n1", None, databases=16, value_bytes_max=1000, frame_bytes_max=2000)
 
@@ -209,7 +209,7 @@ def test_link_accepts_write_indexes_only_if_it_asked_for_them() -> None:
             other.receive(encode((3, "ok", True, 7, 8) if other is link else (3, "ok", True, 7)))
 
 
-# --- What follows a failure
+# --- Retries --------------
 
 
 def attempts(name: str = "get", deadline_at_s: float = 105.0) -> Attempts:
@@ -315,7 +315,7 @@ def test_results_of_another_shape_are_a_protocol_error(name: str, result: object
 
 
 def looking(leader_timeout_ms: int, deadline_at_s: float = 105.0) -> Attempts:
-    """A call that began at 100 s and may look for a node for so long."""
+    """A call that began at 100 s, with the given leader timeout."""
     return Attempts("get", HERE, deadline_at_s, 5000, leader_timeout_ms, jitter=lambda: 0.5)
 
 

@@ -1,4 +1,4 @@
-"""Reads beside a node that runs alone: its store has whatever was answered, so safe reads come from there, too."""
+"""The local replica of a standalone node has every acknowledged write, so it serves safe reads too."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ Site = Callable[..., KeyspaceCache]
 
 @pytest.fixture(scope="module")
 def alone() -> Iterator[RunningNode]:
-    """A node that no test ends."""
+    """A node that stays up for all tests."""
     with running_node() as node:
         yield node
 
@@ -98,7 +98,7 @@ def test_acknowledged_writes_are_readable_at_once(alone: RunningNode, site: Site
     assert cache.get_many(["b", "c", "d"]) == {"b": 1, "c": [2]} and cache.list_keys("b") == ["b"]
     assert cache.has_key("c") and cache.count() >= 3 and cache.ttl("b") > 0
     assert far._alias_state.replica is None
-    if replica(cache).fallbacks == fallbacks:  # unless the machine held the node up for seconds
+    if replica(cache).fallbacks == fallbacks:  # unless the machine stalled the node for seconds
         assert replica(cache).reads == reads + 206
     assert cache.status()["replica"]["is_safe"] is True
 
@@ -386,7 +386,7 @@ def test_nothing_of_a_wiped_store_is_read_once_the_next_node_serves(site: Site) 
     with running_node() as node:
         cache = site(node)
         done = threading.Event()
-        life = 0  # which one serves without the old record; 0 while that is there
+        life = 0  # the run that serves without the old record; 0 until it is gone
         errors: list[BaseException] = []
 
         def look() -> bool:
@@ -394,7 +394,7 @@ def test_nothing_of_a_wiped_store_is_read_once_the_next_node_serves(site: Site) 
             before = life
             try:
                 found = cache.get("a")
-            except KeyspaceError:  # no node serves, or none did just now
+            except KeyspaceError:  # no node is serving, or none was a moment ago
                 return False
             assert not (before and before == life and found == "old"), "of the life before"
             return True

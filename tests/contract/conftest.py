@@ -1,7 +1,7 @@
-"""Fixtures of the contract: a place per engine, operations and cache methods by both faces, and proof that they ran.
+"""Fixtures for the contract tests: a place per engine, and sync and async access to operations and cache methods.
 
-``@covers("get", ...)`` names what a test is the contract test of. The fixtures check that the test really used it, and
-``test_coverage.py`` that nothing of the tables is without one.
+``@covers("get", ...)`` names what a test covers. The fixtures check that the test really used it, and ``test_coverage.py``
+checks that every operation and method has such a test.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def long_lived(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[s
 
 
 CHOICE = "KEYSPACE_ENGINES"
-"""Environment variable with the engines to hold the tests against, separated by commas; without it, all but ``ON_REQUEST``."""
+"""Environment variable with the engines to test, separated by commas; without it, all but ``ON_REQUEST``."""
 
 
 def _params(names: Iterable[str]) -> list[Any]:
@@ -54,7 +54,7 @@ _PARAMS = _params(ENGINES)
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """The tests of this folder are held against more engines than those elsewhere that use the same places."""
+    """Run this folder's tests on more engines than other tests that use the same places."""
     if "place" in metafunc.fixturenames:
         wider = pytest.mark.parametrize("place", _params([*ENGINES, *GUARDED]), indirect=True)
         metafunc.definition.add_marker(wider)  # a marker takes the place of the fixture's own parameters

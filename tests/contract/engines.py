@@ -1,7 +1,7 @@
-"""What the contract is held against: one entry of ``ENGINES`` each. Another engine is one class and one line.
+"""The engines that the contract tests run on. A new engine is one class and one entry of ``ENGINES``.
 
-A place is where data lies: it can make an engine and settings for a cache, and it can be emptied. Places that are costly
-to make (a process) live as long as the test session of a worker.
+A place holds data: it creates engines and cache settings, and it can be emptied. Places that need a process last for the whole
+test session of a worker.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ ELSEWHERE = "KEYSPACE_DISPOSABLE_NODE"
 
 
 NOTHING = ("exists", 0, b"nothing")
-"""A read whose answer nobody wants."""
+"""A read whose result is ignored."""
 
 
 class Place:
@@ -88,7 +88,7 @@ class Place:
         """Wait until a dirty read sees what was written, on whichever copy."""
 
     def reads_beside(self, consistency: str) -> int | None:
-        """How many reads were answered beside a node so far; None: those of caches of this consistency never are."""
+        """The number of reads served by a local replica so far. None if this consistency level never uses one."""
         return None
 
     def empty(self) -> None:
@@ -135,7 +135,7 @@ class NodePlace(Place):
 
 
 class Beside:
-    """Mixed into a place beside a node whose store is read in this process. That is where reads come from, or tests fail."""
+    """Mixin for a place with a local replica in this process. Tests fail unless reads come from there."""
 
     _alias_state: AliasState
 
@@ -327,7 +327,7 @@ GUARDED: dict[str, Factory] = {
 """The same, for the tests of the contract itself only: what is built on the contract cannot tell them from a node."""
 
 ON_REQUEST = frozenset({"cluster-beside", "fleet", "fleet-beside", "elsewhere"})
-"""Engines that are left out unless somebody names them: much of what they do others do as well, or they need a program."""
+"""Engines that run only on request, because others cover most of their behavior or they need another program."""
 if IS_WINDOWS:
     ON_REQUEST |= {"node-beside", "cluster"}
 

@@ -1,4 +1,4 @@
-"""The two faces of a cache for tests that are written once: sync methods, and their a-twins on an event loop."""
+"""Runs one test against both faces of a cache: the sync methods, and their async twins on an event loop."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ class AsyncFace(Face):
         return self._last_read
 
     async def _noting(self, call: Any) -> Any:
-        """A task has a context of its own, so its status must be looked at inside of it."""
+        """A task has its own context, so its status must be read inside it."""
         try:
             return await call
         finally:

@@ -1,4 +1,4 @@
-"""Short words for the tests of operations: values as they are sent, records as they come back."""
+"""Helpers that build values and unpack records for the tests of operations."""
 
 from __future__ import annotations
 

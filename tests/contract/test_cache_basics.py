@@ -1,4 +1,4 @@
-"""Contract of the cache, by both faces: Django's own methods."""
+"""Contract of Django's own cache methods, sync and async."""
 
 from __future__ import annotations
 

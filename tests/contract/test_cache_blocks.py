@@ -1,4 +1,4 @@
-"""Contract of batch() and atomic(), by both faces."""
+"""Contract of batch() and atomic(), sync and async."""
 
 from __future__ import annotations
 

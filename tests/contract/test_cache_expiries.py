@@ -1,4 +1,4 @@
-"""Contract of the cache's methods for deadlines that hang on names."""
+"""Contract of the cache methods that set an expiry on a key name."""
 
 from __future__ import annotations
 

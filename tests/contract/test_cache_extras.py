@@ -1,4 +1,4 @@
-"""Contract of the cache, by both faces: the methods beyond Django's."""
+"""Contract of the cache methods beyond Django's, sync and async."""
 
 from __future__ import annotations
 
@@ -237,7 +237,7 @@ def test_delete_pattern_over_many_pages(face: Face) -> None:
 
 @covers("set_many")
 def test_iterating_while_keys_are_deleted(face: Face) -> None:
-    """A page ends at a key; that the key is gone when the next page is asked for must not cost another one."""
+    """A page ends at a key. Deleting that key before the next page must not skip another one."""
     cache = face.cache
     data = {f"k{number:04}": 1 for number in range(2_500)}
     face.set_many(data)

@@ -1,4 +1,4 @@
-"""Text that one client stores compressed and another one as it is: equal everywhere."""
+"""Compressed and uncompressed text compare as equal everywhere."""
 
 from __future__ import annotations
 

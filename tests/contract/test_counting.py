@@ -1,4 +1,4 @@
-"""Contract of the operations that build on what is there: incr, incr_float, append."""
+"""Contract of the read-modify-write operations: incr, incr_float, append."""
 
 from __future__ import annotations
 

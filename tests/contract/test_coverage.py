@@ -1,4 +1,4 @@
-"""Nothing of the tables is without a contract test: operations, and the cache's public methods with their twins."""
+"""Every operation and every public cache method has a contract test, and every method an async twin."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Contract of deadlines that hang on a key's name, and of what can set a deadline that is usually kept."""
+"""Contract of expiries on key names, and of setting a deadline in operations that usually keep it."""
 
 from __future__ import annotations
 
@@ -216,7 +216,7 @@ def test_past_expiry_fires_at_once(do: Do, expiry: Any) -> None:
 
 @covers("set_expiry", "remove_expiry", "clear_expiries")
 def test_fired_expiry_is_removed(do: Do) -> None:
-    hang(do, b"nobody", 1)  # first: it has fired when the others have
+    hang(do, b"nobody", 1)  # set first, so it fires before the others
     for key in (b"a", b"b", b"c", b"d"):
         put(do, key)
         hang(do, key, 1)

@@ -118,7 +118,7 @@ def test_replica_reads_are_served_locally(make_face: Any, place: Place, consiste
         after = place.reads_beside(consistency)
         return before is None or after is None or after >= before + 6
 
-    await_condition(is_there, wait_s=30)  # a node that is held up for two seconds is left for a moment
+    await_condition(is_there, wait_s=30)  # a replica is dropped briefly if its node stalls for two seconds
 
 
 @pytest.mark.parametrize("consistency", LEVELS)
@@ -131,7 +131,7 @@ def test_an_alias_of_each_consistency_reads_what_it_wrote(make_face: Any, consis
     face.set("object", {"a": 1})
     assert face.cas("object", {"a": 1}, {"a": 2}) is True, "what decides about a write is never an old answer"
     if consistency == "dirty":
-        return  # promises nothing about when it sees that
+        return  # this level does not promise when the write is visible
     assert face.get("a") == "1" and face.get_many(["a", "n"]) == {"a": "1", "n": 2}
     assert face.get("object") == {"a": 2} and face.list_keys() == ["a", "n", "object"]
     assert face.ttl("missing") == 0 and face.get("missing", "default") == "default"

@@ -1,4 +1,4 @@
-"""Contract of locks, single flight and memoize, by both faces: what one caller after the other sees."""
+"""Contract of locks, single flight and memoize for sequential callers, sync and async."""
 
 from __future__ import annotations
 
@@ -224,11 +224,11 @@ def test_failed_computation_releases_the_lease(face: Face) -> None:
 def test_one_caller_refreshes_while_others_get_the_stale_value(face: Face) -> None:
     assert face.get_or_set("k", "old", 0.001, stale_timeout=60) == "old"
     await_condition(lambda: face.pttl("k") <= 60_000)
-    # Somebody makes the new value:
+    # Another caller is computing the new value:
     face.set("flight:k", "somebody", 30)
     assert face.get_or_set("k", "new", 30, stale_timeout=60) == "old"
     face.delete("flight:k")
-    # Nobody does:
+    # No caller is computing it:
     assert face.get_or_set("k", "new", 30, stale_timeout=60) == "new"
     assert face.get_or_set("k", "newer", 30, stale_timeout=60) == "new"
     assert about(face.pttl("k"), 90_000)

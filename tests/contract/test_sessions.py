@@ -1,4 +1,4 @@
-"""Contract of once and expire_sessions: a write that comes again is not done again."""
+"""Contract of once and expire_sessions: a retried write is not applied twice."""
 
 from __future__ import annotations
 

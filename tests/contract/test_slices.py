@@ -1,4 +1,4 @@
-"""Contract of deletions that are larger than others should wait for: they go in slices, and answer as one would."""
+"""Contract of large deletions: they run in slices and return the same result as one operation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fixtures for models: an alias on each engine, and queries by both faces."""
+"""Fixtures for models: an alias on each engine, and sync and async queries."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from django_keyspace.store.record import payload_of, unpack_header
 
 
 def listed(engine: Any, database: int, prefix: bytes) -> dict[bytes, bytes]:
-    """All records of the store whose keys begin so, by key."""
+    """All records of the store with this key prefix, by key."""
     keys: list[bytes] = []
     after, more = b"", True
     while more:

@@ -1,4 +1,4 @@
-"""What Django does for every model works for a key-value model, or is named; and models written for 0.1.0 still load."""
+"""Django's model hooks work on key-value models or are reported, and models written for 0.1.0 still load."""
 
 from __future__ import annotations
 

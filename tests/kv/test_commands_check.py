@@ -105,7 +105,7 @@ def test_drift_is_found_and_repaired(make: Callable[[Raw], None], kind: str, num
         error
         == f"Problems that remain: {number}. Run keyspace_reindex if the model has changed, or this command with --fix."
     )
-    assert listed(raw.storage.runtime.engine, raw.storage.database, b"") == before  # looking writes nothing
+    assert listed(raw.storage.runtime.engine, raw.storage.database, b"") == before  # checking writes nothing
     said, error = check("samples.Person", fix=True)
     assert f"{number} {kind}; {number} repaired." in said
     assert error is None

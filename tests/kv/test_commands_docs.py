@@ -1,4 +1,4 @@
-"""The pages about models have every flag of the commands, and everything that they find."""
+"""The pages about models document every flag of the commands and every kind of drift."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``keyspace_reindex``: indexes that come later hold everything, whatever happens while they are built."""
+"""``keyspace_reindex`` builds complete indexes despite concurrent writes and interruptions."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_a_new_index_gets_all_objects() -> None:
 
 
 def test_objects_that_lack_the_field() -> None:
-    """They get its default, and it is stored: one that is worked out anew each time must not leave entries behind."""
+    """They get the default, and it is stored: a computed default must not leave stale entries."""
     books(15)
     numbers = iter(range(1000))
     book = define(shelf=f.IntegerField(default=lambda: next(numbers)), meta={"indexes": ["shelf"]})
@@ -165,7 +165,7 @@ def test_reindex_resumes_after_a_kill(visits: Any, tmp_path: Path) -> None:
     (noted,) = json.loads(mark.read_text()).values()
     assert noted["done"] == 30 and bytes.fromhex(noted["last"]).endswith(book._meta.make_key("b029"))
     assert ready(book) == frozenset()
-    book(title="a before it", pages=3).save()  # written behind the place where it was
+    book(title="a before it", pages=3).save()  # sorts before the resume position
     visits.pages, visits.kill_at = 0, None
     reindex(mark=str(mark))
     assert visits.pages == 2  # of five
@@ -231,7 +231,7 @@ def test_concurrent_writers() -> None:
                 book(title=f"b{number * 37 % 200:03}", pages=number % 5).save(force=True)
                 book.objects.filter(title=f"b{number * 11 % 200:03}").update(pages=kv.F("pages") + 1)
                 book.objects.filter(title=f"b{number * 17 % 200:03}").delete()
-        except Exception as error:  # the test must hear of it
+        except Exception as error:  # reported to the test
             failures.append(error)
 
     writer = threading.Thread(target=write)

@@ -1,4 +1,4 @@
-"""``keyspace_dump_models`` and ``keyspace_load_models``: what is written comes back, and bad lines are told."""
+"""``keyspace_dump_models`` and ``keyspace_load_models``: objects round-trip, and bad lines are reported."""
 
 from __future__ import annotations
 
@@ -199,7 +199,7 @@ def test_existing_objects_are_overwritten_or_kept(written: Any) -> None:
     assert load(file) == "Loaded 2 objects.\n"
     assert [(obj.text, obj.rank) for obj in Note.objects.all()] == [("note 1", 0), ("note 2", 0)]
     assert [obj.pk for obj in Note.objects.filter(rank=9)] == []
-    assert Note.objects.create().pk == 3  # behind the ids of the file
+    assert Note.objects.create().pk == 3  # continues after the ids in the file
 
 
 def test_signals_say_raw(written: Any) -> None:

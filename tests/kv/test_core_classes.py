@@ -1,4 +1,4 @@
-"""How classes become models: Meta, inheritance, what is refused and with which words, and the system checks."""
+"""Model classes: Meta, inheritance, invalid definitions and their errors, and the system checks."""
 
 from __future__ import annotations
 
@@ -206,7 +206,7 @@ def test_checks_of_aliases_and_prefixes(tmp_path: Any) -> None:
     assert check(database=1) == []
     (message,) = check(database=1, durability="interval")
     assert message.id == "keyspace.W101" and "CACHES['other']" in message.msg
-    assert check(database=-1) == []  # which check_aliases tells
+    assert check(database=-1) == []  # check_aliases reports this one
     assert list(tmp_path.iterdir()) == []
     assert checks.check_models in check_registry.registered_checks and Tags.models in checks.check_models.tags
     assert checks.check_models(app_configs=[]) == []

@@ -1,4 +1,4 @@
-"""Saving one object: insert, update, conflicts with both versions, unique values, signals, deleting; by both faces."""
+"""Saving one object, sync and async: insert, update, conflicts, unique values, signals and deletion."""
 
 from __future__ import annotations
 
@@ -157,7 +157,7 @@ def test_unique_values(alias: Place, ask: Ask) -> None:
         ask(account("bob", street="ann"), "save")
     assert caught.value.fields == ("city", "street")
     bob = account("bob")
-    ask(bob, "save")  # None is no value that somebody could have
+    ask(bob, "save")  # None is never a duplicate
     ask(account("eve"), "save")
     bob.email = "a@example.org"
     with pytest.raises(kv.DuplicateValue):
@@ -232,7 +232,7 @@ def test_an_object_that_changed_in_place_is_not_stale(alias: Place, ask: Ask) ->
     ask(ann, "save")
     assert (ann.money, Account.objects.get(pk="ann").city) == (2, "Thun")
     Account.objects.get(pk="ann").incr("money")
-    ask(ann, "incr", "money")  # it has seen its own addition, but not the other's city or what else there may be
+    ask(ann, "incr", "money")  # it has seen its own increment, but not the other changes
     with pytest.raises(kv.Conflict):
         ask(ann, "save")
 
@@ -269,7 +269,7 @@ def test_automatic_ids(alias: Place, ask: Ask) -> None:
         assert note.pk is None
         ask(note, "save")
     assert [note.pk for note in notes] == [1, 2]
-    Note(id=3).save()  # by hand: the count goes on behind it
+    Note(id=3).save()  # an explicit id: the counter continues after it
     ask(note := Note(), "save")
     assert note.pk == 4
     Note(id=9).save()

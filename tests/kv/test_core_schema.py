@@ -1,4 +1,4 @@
-"""What is stored, and what becomes of it when the class changes: fields come and go, versions, indexes that are new."""
+"""The stored form, and schema changes: added and removed fields, versions and new indexes."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ def test_a_class_that_does_not_know_an_index_drops_it(alias: Place, ask: Ask) ->
     indexed = define(meta={"indexes": ["pages"]})
     indexed.objects.create(title="Emma", pages=5)
     plain = define()
-    ask(plain.objects.get(), "incr", "pages")  # behind the index's back, if it were still trusted
+    ask(plain.objects.get(), "incr", "pages")  # would leave the index stale if it were still trusted
     again = define(meta={"indexes": ["pages"]})
     assert [each.pk for each in again.objects.filter(pages=6)] == ["Emma"]
     assert list(again.objects.filter(pages=5)) == []

@@ -1,4 +1,4 @@
-"""Timeouts per class and object: records and their index entries end together, and what has ended is nowhere."""
+"""Timeouts per class and object: records and their index entries expire together."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_touch(alias: Place, ask: Ask) -> None:
     other = Ticket.objects.get(pk="a")
     assert ask(ticket, "touch", 77)
     other.price = 5
-    ask(other, "save")  # nor is one of somebody else: nothing but the deadline was changed, and that stays
+    ask(other, "save")  # nor is another's touch: it changed only the deadline, which is kept
     assert ask(other, "ttl") <= 77
     other.delete()
     assert ask(ticket, "touch", 60) is False

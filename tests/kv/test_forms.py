@@ -50,7 +50,7 @@ class Book(kv.Model):
         return f"/books/{self.title}/"
 
 
-registry.forget(Book)  # other tests look at all models that there are
+registry.forget(Book)  # other tests inspect all registered models
 
 
 class BookForm(kv.ModelForm):
@@ -147,7 +147,7 @@ def test_conflict_found_during_validation() -> None:
     assert form.errors.as_data()["__all__"][0].code == "conflict"
     assert form.non_field_errors() == ["Another user has changed this object. Reload the page to see the changes."]
     assert (form.conflict.mine.pages, form.conflict.stored.pages, form.conflict.stored.tags) == (6, 7, ["theirs"])
-    # Shown again as it is, it stays a conflict; only who goes on from the stored version may write.
+    # Resubmitting unchanged is still a conflict; only a form based on the stored version may write.
     assert not BookForm(form.data, instance=Book.objects.get()).is_valid()
     again = form.on_top_of_stored()
     assert again.is_valid() and again["pages"].value() == "6"
@@ -156,7 +156,7 @@ def test_conflict_found_during_validation() -> None:
 
 
 def test_conflict_between_validation_and_save() -> None:
-    """Between validation and saving."""
+    """The other write comes between validation and saving."""
     emma()
     form = BookForm(data(BookForm(instance=Book.objects.get()), pages="6"), instance=Book.objects.get())
     assert form.is_valid()
@@ -203,7 +203,7 @@ def test_a_value_is_taken_between_validation_and_saving(changes: dict[str, Any],
 
 
 def test_form_without_a_revision_skips_the_conflict_check() -> None:
-    """A form of one's own making, without the hidden field."""
+    """A custom form without the hidden field."""
     emma()
     sent = data(BookForm(instance=Book.objects.get()), pages="6")
     del sent["revision"]

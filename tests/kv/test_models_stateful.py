@@ -1,4 +1,4 @@
-"""Random operations on the objects of a model beside a dict; after each, records, indexes and queries are compared.
+"""Random operations on the objects of a model and on a dict; after each, records, indexes and queries are compared.
 
 The bytes in the store are compared, too: exactly one record per object, exactly the entries that the objects' values call
 for, and nothing else under the model's prefix.
@@ -77,7 +77,7 @@ class Things(RuleBasedStateMachine):
     def empty(self) -> None:
         self.place.engine.execute("clear", MODELS_BASE, True)
 
-    # --- what may happen ----------------------------------------------------------------------------------------------
+    # --- rules --------------------------------------------------------------------------------------------------------
 
     def is_taken(self, label: str | None, code: str) -> bool:
         """Whether another object has the label."""
@@ -164,7 +164,7 @@ class Things(RuleBasedStateMachine):
             self.rows[thing.code] = {**self.rows[thing.code], "score": score}
         assert Thing.objects.bulk_update(things, ["score"]) == len(things)
 
-    # --- what must hold -----------------------------------------------------------------------------------------------
+    # --- invariants ---------------------------------------------------------------------------------------------------
 
     @rule(first=ROWS, second=ROWS, name=st.sampled_from(list(VALUES)), descends=st.booleans())
     def ask(self, first: Row, second: Row, name: str, descends: bool) -> None:

@@ -1,4 +1,4 @@
-"""Query sets: lazy, chained, sliced, shown, pickled; what they answer and change, by both faces, on every engine."""
+"""Query sets, sync and async, on every engine: laziness, chaining, slicing, pickling, reads and writes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def names(query: Any) -> list[str]:
     return [found.name for found in query]
 
 
-# --- asking -----------------------------------------------------------------------------------------------------------
+# --- reading ----------------------------------------------------------------------------------------------------------
 
 
 def test_querysets_are_lazy_and_cached() -> None:
@@ -199,7 +199,7 @@ def test_first_last_earliest_and_latest(ask: Ask) -> None:
         ask(Person.objects, "latest")
 
 
-# --- figures ----------------------------------------------------------------------------------------------------------
+# --- aggregates -------------------------------------------------------------------------------------------------------
 
 
 def test_counts(ask: Ask) -> None:
@@ -378,7 +378,7 @@ def test_other_alias(alias: Place) -> None:
     assert other.count() == 1 and Person.objects.count() == 2
 
 
-# --- what a query must not answer -------------------------------------------------------------------------------------
+# --- results that a query must omit -----------------------------------------------------------------------------------
 
 
 def test_entries_of_gone_and_changed_records_are_not_found(alias: Place) -> None:
@@ -470,7 +470,7 @@ def test_scans_warn(alias: Place) -> None:
             assert len(Person.objects.filter(city__contains="e").order_by("age")) == 4
         with warnings.catch_warnings():
             warnings.simplefilter("error")
-            assert len(Person.objects.all()) == 8  # nothing is looked at in vain
+            assert len(Person.objects.all()) == 8  # no object is read needlessly
             assert len(Person.objects.filter(name__startswith="p")) == 8
 
 

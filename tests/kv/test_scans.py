@@ -1,4 +1,4 @@
-"""Scans that work on whole pages find what a look at each object finds."""
+"""Scans over whole pages find the same objects as a check of each object."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ KINDS = ("folder", "node", CLUSTER)
 
 @dataclass(frozen=True)
 class Place:
-    """Where commands work: its kind, what ``--location`` says, and a way to look beside the commands."""
+    """A target for commands: its kind, its ``--location``, and direct access to its data."""
 
     kind: str
     location: str

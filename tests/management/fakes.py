@@ -1,4 +1,4 @@
-"""A cluster that only answers operators: what its nodes say, and what changes of the members do to that."""
+"""A fake cluster that answers only administrative requests: node status and membership changes."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def status(name: str, role: str = "follower", **facts: Any) -> dict[str, Any]:
 
 
 def alone(name: str = "n1") -> dict[str, Any]:
-    """What a node says that runs alone."""
+    """The status of a standalone node."""
     cluster_facts = status(name).keys() - {"node", "role", "cluster", "address", "release", "protocol", "entry_version"}
     kept = {"process", "uptime_ms", "is_draining", "connections", "requests", "disk_free_bytes", "store", "no_leader"}
     found = {key: value for key, value in status(name).items() if key not in cluster_facts - kept}

@@ -1,4 +1,4 @@
-"""Backups of what is used, and what is made of them again."""
+"""Backups of stores in use, and restores."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_one_database_alone(place: Place, tmp_path: Path) -> None:
 
 
 def test_backup_contains_all_acknowledged_writes(place: Place, tmp_path: Path) -> None:
-    """While others write, each backup has all that was acknowledged when it began, and one moment of two keys."""
+    """Under concurrent writes, each backup has all writes acknowledged before it began, and is a consistent snapshot."""
     written, ends = [0], threading.Event()
 
     def write() -> None:
@@ -178,7 +178,7 @@ def test_backup_from_each_member(request: pytest.FixtureRequest, tmp_path: Path)
     assert ran.error is not None and "n1, n2, n3" in ran.error
 
 
-# --- Files that are not whole, and folders that are not empty -------------------------------------------------------------
+# --- Damaged files and non-empty folders ----------------------------------------------------------------------------------
 
 
 @pytest.fixture

@@ -59,7 +59,7 @@ def test_invalid_numbers(tmp_path: Path, nodes: int, port: int | None) -> None:
         make_plan(tmp_path, nodes, port)
 
 
-# --- Pictures ---------------------------------------------------------------------------------------------------------
+# --- Display ----------------------------------------------------------------------------------------------------------
 
 
 class Terminal(io.StringIO):

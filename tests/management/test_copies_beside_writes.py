@@ -1,4 +1,4 @@
-"""A node goes on writing while a client reads a copy of it slowly, also where a transaction has to be aborted."""
+"""A node keeps writing while a client slowly reads a copy of its store, even if a transaction must be aborted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Records on their way from one place to another: every kind of place to every other."""
+"""``keyspace_copy`` between all kinds of locations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is made of what nodes say: who leads, why nobody does, what else is wrong."""
+"""Diagnosis from the nodes' status: the leader, the reason if there is none, and warnings."""
 
 from __future__ import annotations
 

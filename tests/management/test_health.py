@@ -1,4 +1,4 @@
-"""``keyspace_status``: how a place is, and the exit codes that monitoring takes from it."""
+"""``keyspace_status``: the health of a store, and the exit codes for monitoring."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``keyspace_import``: what arrives, what is left out, going on after a break, and what it says about bad input."""
+"""``keyspace_import``: imported and skipped records, resuming, and errors for bad input."""
 
 from __future__ import annotations
 

@@ -129,7 +129,7 @@ def test_values_arrive_as_they_were_or_not_at_all(old: str, request: pytest.Fixt
         session = SessionStore()
         session["user"] = "anna"
         session.save()
-    # What an old backend itself makes something else of is not for us to mend: pylibmc reads True as 1.
+    # We do not repair values that the old backend itself changes: pylibmc reads True as 1.
     values = {name: value for name, value in values.items() if same(caches["old"].get(name, ...), value)}
     for trusts in (False, True):
         import_all(old, trust_pickles=trusts)

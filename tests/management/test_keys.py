@@ -1,4 +1,4 @@
-"""Commands about single records, on each kind of place; and values that would like to be more than text."""
+"""Commands for single records on each kind of location, and the escaping of values in their output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Alert rules and the dashboard: they load, and ask for nothing that no node says."""
+"""The alert rules and the dashboard load, and use only metrics that nodes export."""
 
 from __future__ import annotations
 

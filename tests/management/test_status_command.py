@@ -1,4 +1,4 @@
-"""``keyspace_status``: whom it asks, what it shows, and what it says when something is wrong."""
+"""``keyspace_status``: which nodes it queries, its output, and its errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is in a store, who uses it, and what was slow, on each kind of place."""
+"""The commands that show a store's contents, clients and slow calls, on each kind of location."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_slow_calls(place: Place) -> None:
 
 
 def test_counting_stops_after_watching(request: pytest.FixtureRequest) -> None:
-    """Messages are looked at while somebody asks, and only then."""
+    """Messages are inspected only while a command is watching."""
     node = request.getfixturevalue("one_node")
     engine = RemoteEngine(parse_location(node.location).endpoints, timeout_ms=20_000)
     for _ in range(3):

@@ -1,1 +1,1 @@
-"""Many processes on one embedded store: what is promised when they count, die, fork, fill it, stand still or lose it."""
+"""Many processes on one embedded store: concurrent counting, kills, forks, full stores, freezes and lost files."""

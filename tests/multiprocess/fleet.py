@@ -63,7 +63,7 @@ class Actor:
         self.errors.extend(self.process.stderr)
 
     def hear(self, timeout_s: float = ANSWER_S) -> Any:
-        """What the process says next."""
+        """Return the next message from the process."""
         try:
             said = self._said.get(timeout=timeout_s)
         except queue.Empty:
@@ -80,7 +80,7 @@ class Actor:
         self.process.stdin.flush()
 
     def result(self, timeout_s: float = ANSWER_S) -> Any:
-        """What the process says next, after which it must end well."""
+        """Return the next message, after which the process must exit cleanly."""
         said = self.hear(timeout_s)
         self.end(timeout_s)
         return said
@@ -151,7 +151,7 @@ class Fleet:
         return self.start(part, **arguments).result(timeout_s)
 
     def dismiss(self) -> list[str]:
-        """End what still runs. Answers the command lines of processes that nobody here knew of."""
+        """Kill the remaining processes. Returns the command lines of those that the fleet did not know."""
         for actor in self.actors:
             actor.kill()
         deadline = monotonic() + 5

@@ -1,4 +1,4 @@
-"""The map grows, the data file goes or changes, the power fails, two containers share a folder: under processes at work."""
+"""Busy processes while the map grows, the data file is deleted or replaced, the power fails, or containers share a folder."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_processes_switch_to_a_replaced_data_file_within_seconds(fleet, folder, 
     elif how == "deleted":
         data.unlink()
     else:
-        os.rename(folder, tmp_path / "gone")  # in one step: the processes make new files there meanwhile
+        os.rename(folder, tmp_path / "gone")  # atomically: the processes keep creating files there
         shutil.rmtree(tmp_path / "gone")
     for actor in actors:
         _ask_until(actor, "new" if how == "replaced" else None)

@@ -28,7 +28,7 @@ def test_kills_in_mid_write_lose_nothing_acknowledged(fleet, folder, durability,
         record_property(name, told[name])
 
     assert told["wrong"] == []
-    assert told["slots"] == []  # the one who looked had no transaction, and the dead ones' slots are free
+    assert told["slots"] == []  # the checker had no transaction, and the slots of the dead are free
     assert told["kills"] >= kills
     assert told["verified"] >= kills // 20
     assert told["writes"] > kills  # they did die while they were writing

@@ -1,4 +1,4 @@
-"""The reader table: slots of the dead are found and freed, and LMDB's files are never opened by us."""
+"""The reader table: slots of dead processes are freed, and the package never opens LMDB's files itself."""
 
 from __future__ import annotations
 

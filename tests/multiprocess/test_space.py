@@ -1,4 +1,4 @@
-"""The file stays small beside idle readers; full stores and full disks answer clearly, and come back."""
+"""The file stays small with idle readers. Full stores and full disks give clear errors and recover."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def _file_bytes(folder: str) -> int:
 def test_idle_readers_do_not_grow_the_file(fleet, folder, make_cache):
     cache = make_cache()
     cache.set_many({f"key{number}": b"x" * 100 for number in range(1000)})
-    for number in range(200):  # the pages that overwriting turns over are there
+    for number in range(200):  # allocates the pages that overwriting cycles through
         cache.set(f"key{number}", b"y" * 100)
     before = _file_bytes(folder)
     readers = [fleet.start("storing.read_and_idle", folder=folder) for _ in range(2)]

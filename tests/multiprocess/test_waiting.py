@@ -1,4 +1,4 @@
-"""A writer that is stopped in mid-write holds nobody up for longer than they may wait."""
+"""A writer that is stopped in mid-write blocks other processes only until their timeout."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_stopped_writer_blocks_others_only_until_their_deadline(fleet, folder):
     stopped.tell("go")
     _wait_until_stopped(stopped)
 
-    for _ in range(2):  # the second time, the wait of the first is still under way
+    for _ in range(2):  # the second time, the first wait is still pending
         for actor in waiting:
             actor.tell("write")
         for actor in waiting:

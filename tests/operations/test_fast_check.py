@@ -1,4 +1,4 @@
-"""The quick look at a call that comes over the wire: it lets nothing through that ``check_call`` would refuse."""
+"""The fast check of incoming calls accepts nothing that ``check_call`` would refuse."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_ordinary_calls_pass_the_fast_check(call: tuple[Any, ...]) -> None:
 
 @pytest.mark.parametrize("call", ORDINARY, ids=lambda call: " ".join((call[0], *[part[0] for part in inner_of(call)])))
 def test_fast_check_accepts_no_invalid_argument(call: tuple[Any, ...]) -> None:
-    """Each part of each call, also those of the call in a once, is replaced by each odd one."""
+    """Each argument of each call, including the call inside a once, is replaced by each odd value."""
     inside = 0
     for position in range(len(call)):
         for odd in ODD:

@@ -1,4 +1,4 @@
-"""Short words for the tests of the store."""
+"""Helpers for the tests of the store."""
 
 from __future__ import annotations
 

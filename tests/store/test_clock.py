@@ -72,7 +72,7 @@ def test_a_store_that_moves_to_another_machine_keeps_its_records(
     state = tmp_path / "store" / "keyspace.json"
     state.write_text(json.dumps({**json.loads(state.read_text()), "boot_id": "another machine's"}))
     clocks.boot_ms += uptime_ms
-    clocks.wall_ms += 2 * HOUR_MS  # the way took so long
+    clocks.wall_ms += 2 * HOUR_MS  # the move took this long
     again = make(tmp_path)
     assert (got(again, b"week"), got(again, b"hour")) == (b"v", None)
     assert again.read("ttl", 0, b"week") == (7 * 24 - 2) * HOUR_MS

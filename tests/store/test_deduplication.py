@@ -115,7 +115,7 @@ def test_store_from_before_sessions_gets_the_table(tmp_path: Path) -> None:
 
 
 def test_another_process_may_write_in_between(tmp_path: Path, store: Store) -> None:
-    """What is remembered of sessions counts only while nobody else has committed."""
+    """The cached sessions are valid only until another process commits."""
     session = session_id(store)
     assert once(store, session, 1) == 1
     store._last_commit = (0, ())  # as it looks after another process's commit
@@ -214,7 +214,7 @@ def test_sessions_end_by_log_time(store: Store, clocks: Clocks) -> None:
     assert store.write("expire_sessions", [old, busy]) == 1
     with store.snapshot() as snapshot:
         assert snapshot.txn.stat(snapshot.environment.sessions)["entries"] == 1
-    with pytest.raises(SessionExpired):  # swept: its birth says that it may have been here
+    with pytest.raises(SessionExpired):  # swept: its creation time shows that it may have existed
         once(store, old, 1, again=True)
     assert once(store, busy, 2, again=True) == 2
 

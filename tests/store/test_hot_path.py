@@ -10,7 +10,7 @@ from tests.store.helpers import got, put, small_options
 
 
 def test_a_store_has_no_dictionary_of_its_own(tmp_path: Path) -> None:
-    """CPython keeps up to some thirty attributes in the object itself. With more, every look at one takes longer."""
+    """CPython stores about thirty attributes inline. With more, every attribute access is slower."""
     store = Store(str(tmp_path / "store"), small_options())
     put(store, b"k", b"v")
     assert got(store, b"k") == b"v"

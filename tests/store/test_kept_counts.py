@@ -1,4 +1,4 @@
-"""Counts of records that must not be dropped outlive a process that knows fewer databases; so does the word of their loss."""
+"""Counts of non-evictable records survive a process that knows fewer databases, and so does the report of their loss."""
 
 from __future__ import annotations
 

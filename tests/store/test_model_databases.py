@@ -1,4 +1,4 @@
-"""The sub-stores that models live in: beside the numbered databases, untouched by what clears and evicts those."""
+"""The databases of models: separate from the numbered ones, and unaffected by clearing or eviction there."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A lone node's store, read by another process: the time by which it hides what has expired."""
+"""A standalone node's store, read by another process: the clock that decides expiry."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def test_node_time_is_used_when_it_is_ahead(folder: Path) -> None:
 
 
 def test_replica_reads_count_as_uses(tmp_path: Path) -> None:
-    """The visitor was there before the store began to fill."""
+    """The reader opened the store before it began to fill."""
     node = WRITING % (str(tmp_path / "store"), MIB)
     with subprocess.Popen(
         [sys.executable, "-c", node], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True

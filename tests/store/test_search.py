@@ -1,4 +1,4 @@
-"""Searching: many keys at once find what single keys would, literal beginnings, and what happens without the extra."""
+"""Key search: chunks match like single keys, literal prefixes, and the error without the extra."""
 
 from __future__ import annotations
 

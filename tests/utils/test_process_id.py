@@ -43,7 +43,7 @@ def test_children_know_their_own_id_however_they_were_forked() -> None:
 
 
 class Page(mmap.mmap):
-    """Memory of a system that takes some advice."""
+    """A memory mapping that accepts only some ``madvise`` options."""
 
     taken: frozenset[int] = frozenset()
 

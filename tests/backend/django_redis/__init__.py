@@ -1,1 +1,1 @@
-"""What a site needs when it comes from django-redis."""
+"""Tests of compatibility with django-redis."""

@@ -1,4 +1,4 @@
-"""Values to records and back: exact types, serializers, signatures, compression, and what an alias must not read."""
+"""Encoding and decoding of values: types, serializers, signatures, compression, and records that must be rejected."""
 
 from __future__ import annotations
 
@@ -346,7 +346,7 @@ def test_incompressible_data_is_skipped_without_an_attempt(monkeypatch: pytest.M
 
 
 def test_zlib_reads_and_replaces_the_faster_compressor(monkeypatch: pytest.MonkeyPatch) -> None:
-    """There is a wheel of it for usual processors only, and earlier releases know zlib alone."""
+    """The faster library has wheels only for common processors, and earlier releases know only zlib."""
     pages = ["<li class='item'><p>text</p></li>" * 100, "Съешь же ещё этих мягких булок. " * 50, "x" * 600]
     crowded = Codec(make_config("/nowhere", {}), lacks_room=lambda: True)
     fast = [crowded.encode(page) for page in pages]

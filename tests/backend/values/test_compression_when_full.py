@@ -25,7 +25,7 @@ class Node:
 
 
 class Now:
-    """A clock, and threads that are done at once."""
+    """A clock, and threads that run synchronously."""
 
     seconds = 100.0
 

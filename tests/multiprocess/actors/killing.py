@@ -1,4 +1,4 @@
-"""A process that has never opened the store forks writers and kills them in mid-write, many times, and looks at what remains."""
+"""A process that never opens the store forks writers, kills them in mid-write, and checks the remaining data."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Writer:
                     self.acknowledged = int(line)
 
     def kill(self) -> None:
-        """End it at once, and take in its last words."""
+        """Kill the writer, and read its last acknowledgements."""
         os.kill(self.pid, signal.SIGKILL)
         _, status = os.waitpid(self.pid, 0)
         assert os.WIFSIGNALED(status), f"writer {self.number} had ended by itself: {status}"
@@ -145,7 +145,7 @@ def _check(folder: str, durability: str, writer: Writer) -> tuple[int, list[str]
 
 
 def _verify(folder: str, durability: str) -> dict[str, Any]:
-    """Let LMDB's verifier look at a copy, and count reader slots that nobody living uses."""
+    """Run LMDB's verifier on a copy, and count the reader slots of dead processes."""
     store = open_store(folder, StoreOptions(durability=durability, lock_wait_ms=30_000))
     store.write("incr", 2, b"checks", 1, 0, None, 0)
     store.check_readers()
@@ -162,7 +162,7 @@ def kill_writers(folder: str, durability: str, kills: int, verify_every: int, se
     """Kill writers until there were so many kills; tell what was found after each."""
     chance = random.Random(seed)
     counts = dict.fromkeys(range(WRITERS), 0)
-    shared = [0, 0]  # acknowledged, and perhaps done besides
+    shared = [0, 0]  # acknowledged, and possibly applied in addition
     wrong: list[str] = []
     verified = 0
     began = monotonic()

@@ -1,4 +1,4 @@
-"""Processes that take locks and make values."""
+"""Processes that acquire locks and compute values."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def acquire(location: str, times: int) -> None:
     for _ in range(times):
         with cache.lock("job", timeout=60, wait=60) as lease:
             tokens.append(lease.token)
-            number = cache.get("counter", 0)  # not atomic: the lock alone keeps others from the same number
+            number = cache.get("counter", 0)  # not atomic: only the lock prevents a duplicate number
             cache.set("counter", number + 1, None)
             found.append(number)
     say({"tokens": tokens, "found": found})
@@ -46,7 +46,7 @@ def get_or_set(location: str, name: str, options: dict[str, Any], slow_s: float)
 
 
 def die(location: str, how: str) -> None:
-    """Hold a lock, or a lease to make a value, until somebody kills this process."""
+    """Hold a lock, or a single flight lease, until this process is killed."""
     cache = make(location)
 
     def hold() -> None:

@@ -191,7 +191,7 @@ def use_while_replaced(folder: str, writing: bool) -> None:
 
 
 def write_unsynced(folder: str, options: dict[str, Any]) -> None:
-    """Write, and die without a goodbye."""
+    """Write, and die without closing the store."""
     cache = make_cache(folder, **options)
     cache.set("key", "value")
     say("written")

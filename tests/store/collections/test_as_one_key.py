@@ -1,4 +1,4 @@
-"""A collection with pages comes and goes as one key, and leaves no page behind."""
+"""A collection with pages is created and deleted as one key, and leaves no page behind."""
 
 from __future__ import annotations
 

@@ -131,7 +131,7 @@ CALLS: dict[str, Callable[[Store], Any]] = {
 def test_an_exception_at_any_line_leaves_nothing_behind(store: Store, name: str) -> None:
     call = CALLS[name]
     number = 0
-    kept = []  # whoever keeps the exception keeps its frames, and what they refer to
+    kept = []  # a kept exception keeps its frames and their references alive
 
     def interrupt() -> None:
         raise TimeLimit
@@ -211,7 +211,7 @@ def test_a_time_limit_that_is_an_os_error_passes_through_at_any_line(
         put(store, b"kept", kept=True)
         if name == "checkpoint":
             store.mark_clean()
-        store._next_refresh_ms = store._next_file_check_ms = 0  # so that a read looks at the folder
+        store._next_refresh_ms = store._next_file_check_ms = 0  # forces a read to check the folder
 
     before, swallowed = signal.signal(signal.SIGUSR1, time_limit), []
     try:
@@ -232,7 +232,7 @@ def test_a_time_limit_that_is_an_os_error_passes_through_at_any_line(
 
 
 def test_reentrant_writes_are_applied_first(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As from a signal handler or a destructor, with what each of them is told."""
+    """Nested writes, as from a signal handler or a destructor, and their results."""
     admit, told = store._admission.admit, []
 
     def interrupted(context: Any, calls: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Who holds an old state of a store is noticed, once, and nobody else is."""
+"""A long-running reader is reported once, and other readers are not."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What waits for others: the writer lock, the writer thread, the upkeep, and the registry of stores."""
+"""Concurrency in a store: the writer lock, the writer thread, the upkeep, and the registry of stores."""
 
 from __future__ import annotations
 
@@ -452,7 +452,7 @@ def test_more_databases_can_be_asked_for_later(store_folder: Path) -> None:
     assert figures["records_by_database"] == figures["kept_records_by_database"] == [1, 0, 0, 0, 1]
 
 
-# ------------------------------------------------------------------------------------------------------ second attempts
+# --- retries ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("error", [lmdb.BadTxnError("mixed snapshots"), lmdb.MapResizedError("grown elsewhere")])

@@ -27,7 +27,7 @@ def test_values_that_fit_one_by_one_are_not_refused_as_a_group(tmp_path: Path) -
         release.wait(30)
 
     try:
-        store.submit([("delete", 0, b"nothing")], hold_up)  # while the thread stands here, the others gather
+        store.submit([("delete", 0, b"nothing")], hold_up)  # the other writes queue up while the thread is blocked here
         assert lock_taken.wait(30)
         for number in range(40):
             store.submit([("set", 0, b"k%d" % number, (1, 4, b"v" * 100_000), None, "always")], collect)

@@ -1,4 +1,4 @@
-"""A daemon closes every descriptor, and other files get the numbers: nobody writes into a stranger's file."""
+"""A daemon closes all descriptors and their numbers are reused: the package must not write to the wrong file."""
 
 from __future__ import annotations
 

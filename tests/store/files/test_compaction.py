@@ -1,4 +1,4 @@
-"""A data file that has grown far beyond its data is replaced by a smaller one, and nobody writes to the old one."""
+"""A data file that has grown far beyond its data is replaced by a smaller one, and no process writes to the old one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A disk that fails once: the sync that did not happen is remembered, and LMDB's surrender lasts for one call."""
+"""Transient disk errors: a failed sync is remembered, and a fatal LMDB error affects only one call."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ def test_damage_that_looks_like_a_lost_race_is_found_by_the_call_that_meets_it(
     store = make(tmp_path)
     for number in range(3):
         put(store, b"%d" % number, kept=kept)
-    # The root page of the database, as a program writes over it that takes the file for its own.
+    # Overwrite the database's root page, as a program would that mistook the file for its own.
     data = (tmp_path / DATA_FILE).read_bytes()
     pages = [page for page in range(2, len(data) // 4096) if b"\x01\x002" in data[page * 4096 : (page + 1) * 4096]]
     with open(tmp_path / DATA_FILE, "r+b") as file:

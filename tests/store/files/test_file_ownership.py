@@ -1,4 +1,4 @@
-"""Whose the files are that root makes, and that no file gets the number of standard output."""
+"""Ownership of the files that root creates. No file may get the descriptor of standard output."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_files_created_by_root_belong_to_the_store_owner(of_the_site: Path) -> N
 
 @as_root
 def test_files_left_by_root_are_returned_to_the_owner(of_the_site: Path) -> None:
-    """Files of an earlier release that belong to root since a command of root's."""
+    """An earlier release left files owned by root after root ran a command."""
     store = Store(str(of_the_site), small_options())
     put(store, b"k")
     store.shutdown()

@@ -56,7 +56,7 @@ def test_a_new_store_is_private_and_complete(tmp_path: Path) -> None:
 def test_unreadable_boot_id_is_not_mistaken_for_a_reboot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
-    """A cache with unsynced writes starts empty after a boot; being out of files is none."""
+    """A cache with unsynced writes starts empty after a reboot. Running out of descriptors must not look like one."""
     store = make(tmp_path)
     put(store, b"k")
     kill(store)
@@ -393,7 +393,7 @@ def test_errors_of_lmdb_are_explained(tmp_path: Path, monkeypatch: pytest.Monkey
     assert "reader slots" in str(explained(lmdb.ReadersFullError))
     assert "owner or the permissions" in str(explained(lmdb.Error, errno.EACCES))
     assert "ulimit -n" in str(explained(lmdb.Error, errno.EMFILE))
-    # What says that there was no room says it although there is by now; what may be anything, only where there is none.
+    # ENOSPC means a full disk even if space is free again. An ambiguous error means that only while the disk is full.
     for kind, code, with_room in [
         (lmdb.DiskError, errno.ENOSPC, NoSpace),
         (lmdb.Error, errno.ENOSPC, NoSpace),

@@ -1,4 +1,4 @@
-"""Files that a cleaner of temporary folders removes, and boots that cannot be told apart: the store is whole, its lock is one."""
+"""The store keeps its data and its single lock when small files are deleted or the boot id is unknown."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whether a data file has every page that is in use: a file that LMDB has left short is whole, one that was cut is not."""
+"""Checks that a data file has every used page: a file that LMDB left short is intact, a truncated one is not."""
 
 from __future__ import annotations
 

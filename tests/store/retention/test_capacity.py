@@ -169,7 +169,7 @@ def test_eviction_reaches_every_group_of_similar_keys(make_store: MakeStore) -> 
 def test_large_writes_do_not_let_the_file_outgrow_the_limit(
     make_store: MakeStore, store_folder: Path, records: int, size_bytes: int
 ) -> None:
-    """LMDB uses no page again in the transaction that frees it: room for a large write is made in earlier ones."""
+    """LMDB cannot reuse a page in the transaction that frees it, so earlier ones make room for a large write."""
     store = make_store(max_bytes=8 * MIB)
     draw = Random(1)
     for _ in range(min(3 * 8 * MIB // (records * size_bytes) + 3, 60)):
@@ -182,7 +182,7 @@ def test_large_writes_do_not_let_the_file_outgrow_the_limit(
 
 @pytest.mark.slow
 def test_the_first_evictions_of_a_larger_store_stay_small(make_store: MakeStore, store_folder: Path) -> None:
-    """They write pages, and the file grows by them. Nothing must follow from that: more of them would let it grow further."""
+    """Evictions write pages and grow the file. That must not trigger more evictions, which would grow it further."""
     store, value = make_store(max_bytes=32 * MIB), Random(1).randbytes(1_000)
     evicted = most = 0
     for number in range(20_000):

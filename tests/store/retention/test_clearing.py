@@ -1,4 +1,4 @@
-"""Clearing a cache beside records that stay: in slices, between which others write."""
+"""Clearing a cache that also has non-evictable records: it runs in slices, and others can write between them."""
 
 from __future__ import annotations
 

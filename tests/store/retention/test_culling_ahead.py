@@ -1,4 +1,4 @@
-"""What the leader of a log decides about ``cull``: the keys that are logged, and what it says when a disk sets the limit."""
+"""The leader resolves ``cull`` to logged evictions, and reports when the disk sets the limit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a full store evicts: seldom used records, whoever used them, and never a lease."""
+"""A full store evicts rarely used records, counting the uses of all processes, and never a lease."""
 
 from __future__ import annotations
 
@@ -264,7 +264,7 @@ def test_culling_ignores_non_evictable_records_and_leases(make_store: MakeStore)
 
 @pytest.mark.parametrize("other_bytes", [1, 2, 4])
 def test_records_read_on_another_node_are_not_evicted(make_store: MakeStore, tmp_path: Path, other_bytes: int) -> None:
-    """Whoever leads learns it from the others, whatever size their tables have."""
+    """The leader learns the uses from the other nodes, whatever the size of their tables."""
     store = make_store()
     names = [b"session%02d" % index for index in range(20)]
     for name in names:

@@ -1,6 +1,6 @@
-"""Scripts that nobody should write. Each defines a function ``f``, which first writes what must not stay.
+"""Hostile scripts. Each defines a function ``f`` that begins with a write, which must be rolled back.
 
-Those of one table end in the same way. In the table of harmless ones, the attack is in vain: the function returns.
+The scripts of one table fail in the same way. In the table of harmless ones, the attack has no effect and the function returns.
 """
 
 from __future__ import annotations

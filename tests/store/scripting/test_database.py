@@ -1,4 +1,4 @@
-"""Each method of ``db``, beside what it leaves in the store."""
+"""Each method of ``db`` and its effect on the store."""
 
 from __future__ import annotations
 

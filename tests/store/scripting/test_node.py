@@ -1,4 +1,4 @@
-"""Scripts on a node: its own, those that come with a call, and everybody else's calls meanwhile."""
+"""Scripts on a node: preloaded ones, those sent with a call, and concurrent calls of other clients."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ COUNT = script_call(
 
 
 async def test_script_releases_the_log_barrier(store: Store, log: LocalLog, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All scripts run while nobody else may write; everybody else's writes are done all the same, before and after."""
+    """Every script runs exclusively. Other clients' writes still succeed before and after."""
     monkeypatch.setattr(runner_module, "FREE_ATTEMPTS", 0)
     service = ScriptService(store, log, asyncio.get_running_loop())
     scripts = [asyncio.create_task(ran(service, COUNT)) for _ in range(12)]
@@ -157,7 +157,7 @@ async def test_script_releases_the_log_barrier(store: Store, log: LocalLog, monk
 
 
 async def held(log: LocalLog) -> Hold:
-    """Hold the log; returns when nobody's write is under way."""
+    """Hold the log. Returns when no write is in flight."""
     granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     turn = log.hold(granted.set_result)
     await granted
@@ -170,7 +170,7 @@ async def test_writes_wait_while_a_script_holds_the_log(store: Store, log: Local
     while not log._groups:
         await asyncio.sleep(0)
     first = await held(log)
-    assert done  # holding begins when nothing is under way
+    assert done  # the hold begins when no write is in flight
     waiting = asyncio.create_task(proposed(log, ("incr", 0, b"k", 1, 0, None, 0)))
     granted: list[Any] = []
     second = log.hold(granted.append)
@@ -213,7 +213,7 @@ async def test_errors_come_back_as_errors(store: Store, log: LocalLog, monkeypat
 
 
 async def test_retried_script_is_not_run_again(store: Store, log: LocalLog) -> None:
-    """While it runs, and afterwards; also when its copy would find nothing to do."""
+    """Neither during the first run nor afterwards, even if the retry would find nothing to do."""
     service = ScriptService(store, log, asyncio.get_running_loop())
     session = store.log_time_ms().to_bytes(8, "big") + b"s" * 16
     first = [asyncio.create_task(ran(service, ("once", session, 1, 1, again, COUNT, None))) for again in (False, True)]
@@ -228,7 +228,7 @@ async def test_retried_script_is_not_run_again(store: Store, log: LocalLog) -> N
     assert await ran(service, ("once", session, 2, 1, True, take, None)) == 1
     assert await ran(service, ("once", session, 3, 1, True, take, None)) is None
     assert await ran(service, COUNT) == 1
-    # A late first copy of what was answered as a second one.
+    # The original request arrives after its retry was answered.
     assert await ran(service, ("once", session, 3, 1, False, take, None)) is None
     assert await ran(service, ("once", session, 1, 1, True, COUNT, None)) == 1
     assert await ran(service, COUNT) == 2

@@ -1,4 +1,4 @@
-"""From the call to the commit: what comes between, who waits for whom, and that nothing is counted twice."""
+"""Running a script: conflicts, retries, exclusive runs, and that no write is applied twice."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ READ_RANGE = [("count.lua", "function f() db:set('n' .. db:count('n'), 1) return
 
 
 class Disturber:
-    """An orderer of writes that lets somebody else write first.
+    """An orderer of writes that lets a competing write go first.
 
     Arguments:
         store: the real one.

@@ -1,4 +1,4 @@
-"""Hostile scripts: none takes the process, a write or another caller with it, and each says why it was stopped."""
+"""Hostile scripts cannot harm the process, the data or other callers, and each error says why the script was stopped."""
 
 from __future__ import annotations
 
@@ -152,9 +152,7 @@ def test_endless_script_does_not_block_others(run: Callable[..., Any], store: St
             assert run("function f() return db:increment('mine') end") == number + 1
         assert thread.is_alive() and not ended  # all of that while the other one ran
     finally:
-        for (
-            pid
-        ) in pool.pool.pids():  # an end to it before its time: the process goes, as it would in a shortage of memory
+        for pid in pool.pool.pids():  # kill the worker early, as the OOM killer would
             os.kill(pid, signal.SIGKILL)
         thread.join(60)
     assert len(ended) == 1

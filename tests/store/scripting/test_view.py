@@ -1,4 +1,4 @@
-"""A script's view of the store, beside a real write transaction: the same operations, the same answers."""
+"""A script's view of the store gives the same results as a real write transaction."""
 
 from __future__ import annotations
 

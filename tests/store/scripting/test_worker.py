@@ -1,4 +1,4 @@
-"""The worker's own code, in this process: what it answers, and what it gives up before it runs anything."""
+"""The worker's code, run in this process: its replies, and the limits that it sets before running a script."""
 
 from __future__ import annotations
 

@@ -201,7 +201,7 @@ def test_workers_end_with_their_process(store_folder: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["", "run(\"function f() ('a'):rep(40):find(('a-'):rep(40) .. 'b') end\", 1000)"])
 def test_workers_end_when_their_process_is_killed(store_folder: Path, source: str) -> None:
-    """An idle one sees the end of its input; one that never looks there has a limit of processor time."""
+    """An idle worker sees the end of its input. A busy one is stopped by its CPU time limit."""
     process = other_process(store_folder, f"print('go', flush=True)\n{source or 'sys.stdin.read()'}")
     try:
         assert process.stdout is not None

@@ -1,4 +1,4 @@
-"""The history of a store: a line a minute, whoever writes, and nothing that depends on it."""
+"""A store's fill history: one row a minute, shared by all processes. A damaged file does no harm."""
 
 from __future__ import annotations
 

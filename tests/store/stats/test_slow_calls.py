@@ -1,4 +1,4 @@
-"""Slow calls of a folder's store: what is noted, and that nothing depends on the file."""
+"""Recording slow calls of a folder's store. A damaged file does no harm."""
 
 from __future__ import annotations
 
