@@ -234,7 +234,7 @@ def test_read_goes_remote_when_the_replica_is_too_stale(site: Site) -> None:
     assert site.got(b"a", staleness_ms=2**40) == "from afar" and site.got(b"a") == b"v"
 
 
-# --- Unusable replicas --
+# --- Unusable replicas
 
 
 LEAVING = {
@@ -542,7 +542,7 @@ def test_threads_read_while_the_store_is_replaced_again_and_again(site: Site) ->
     assert site.neighbour.ask("readers") < 20
 
 
-# --- Discovery -----
+# --- Discovery
 
 
 def test_reads_do_not_wait_for_replica_discovery(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

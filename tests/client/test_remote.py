@@ -71,7 +71,7 @@ def open_descriptors() -> int:
 needs_proc = pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts descriptors in /proc")
 
 
-# --- Unreachable and foreign nodes ---------------
+# --- Unreachable and foreign nodes
 
 
 @both_ways

@@ -172,7 +172,7 @@ def outcome_of(call: Callable[[], Any]) -> Any:
         return type(error)
 
 
-# --- Choice of node -
+# --- Choice of node
 
 SAFE_TABLE: list[tuple[str, dict[str, str], str, int]] = [
     # what happens, what the nodes do, who is asked, how many pauses

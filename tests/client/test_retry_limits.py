@@ -123,7 +123,7 @@ def test_engine_needs_an_endpoint() -> None:
         RemoteEngine([])
 
 
-# --- Messages on a connection ---
+# --- Messages on a connection
 
 NODE = NodeHello(1, "n1", None, databases=16, value_bytes_max=1000, frame_bytes_max=2000)
 
@@ -209,7 +209,7 @@ def test_link_accepts_write_indexes_only_if_it_asked_for_them() -> None:
             other.receive(encode((3, "ok", True, 7, 8) if other is link else (3, "ok", True, 7)))
 
 
-# --- Retries --------------
+# --- Retries
 
 
 def attempts(name: str = "get", deadline_at_s: float = 105.0) -> Attempts:

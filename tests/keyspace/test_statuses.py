@@ -352,7 +352,7 @@ def test_outages_are_raised_if_configured(
     assert client.result.transport_status() == -102
 
 
-# --- A node that requires a secret --------
+# --- A node that requires a secret
 
 
 @pytest.mark.slow

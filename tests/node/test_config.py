@@ -185,7 +185,7 @@ def test_folder_that_is_a_file(tmp_path: Path) -> None:
         DataFolder(str(tmp_path / "file"), "n1")
 
 
-# --- Sources of options ------
+# --- Sources of options
 
 
 @pytest.fixture

@@ -233,7 +233,7 @@ class SimDisk:
     def free_bytes(self) -> int:
         return max(0, self.capacity_bytes - self.used_bytes)
 
-    # --- faults ---------------------------------------------------------------------------------------------
+    # --- faults
 
     def fail(self, kind: str, after: int = 0) -> None:
         """Let one operation fail: the first of that kind, such as ``eio_sync``, after so many."""
@@ -302,7 +302,7 @@ class SimDisk:
         assert isinstance(file, _File)
         del file.live[size_bytes:], file.kept[size_bytes:]
 
-    # --- internals -----------------------------------------------------------------------------------------
+    # --- internals
 
     @property
     def used_bytes(self) -> int:

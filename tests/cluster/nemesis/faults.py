@@ -22,7 +22,7 @@ def both(one: str, other: str) -> list[tuple[str, str]]:
     return [(one, other), (other, one)]
 
 
-# --- Process exits ---
+# --- Process exits
 
 
 def kill_leader(scene: Scene) -> None:

@@ -361,7 +361,7 @@ async def test_learner_must_have_the_same_store_options() -> None:
         await joined(members, node)
 
 
-# --- The data folder -------
+# --- The data folder
 
 
 def test_folder_persists_the_node_identity(tmp_path: Path) -> None:

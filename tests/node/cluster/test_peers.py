@@ -32,7 +32,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "REDIAL_MAX_S", 0.1)
 
 
-# --- Delivery --------
+# --- Delivery
 
 
 async def test_frames_arrive_in_order_with_their_sender(started: Any) -> None:
@@ -198,7 +198,7 @@ async def test_new_members_are_dialled_and_former_ones_are_not(started: Any) -> 
     assert not a.peers.connected()
 
 
-# --- Rejected peers -
+# --- Rejected peers
 
 
 @pytest.mark.parametrize(

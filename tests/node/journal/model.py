@@ -72,7 +72,7 @@ class Ordeal:
         self.journal = open_journal(self.disk)
         self.refused = 0
 
-    # --- normal operation --------------------------------------------------------------------------------------
+    # --- normal operation
 
     def append(self, count: int, back: int, data: int, raise_term: bool, commit: int) -> None:
         """Append entries, perhaps over the last ones, perhaps in a new term, and commit some."""
@@ -127,7 +127,7 @@ class Ordeal:
         if p.term >= term:
             self._do(after, lambda: self.journal.restore(after.snapshot))
 
-    # --- faults -----------------------------------------------------------------------------------------------
+    # --- faults
 
     def close(self) -> None:
         """A clean end and a new start."""
@@ -177,7 +177,7 @@ class Ordeal:
         self.random = before.random
         self._start()
 
-    # --- internals -----------------------------------------------------------------------------------------
+    # --- internals
 
     def _do(self, after: Promise, call: Callable[[], None], *, leaves_open: bool = True) -> None:
         self.attempt = after

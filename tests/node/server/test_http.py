@@ -113,7 +113,7 @@ def test_a_port_in_use_is_named(node: RunningNode, tmp_path: Path) -> None:
         pass
 
 
-# --- Access to the metrics -
+# --- Access to the metrics
 
 
 @pytest.mark.parametrize(

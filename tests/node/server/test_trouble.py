@@ -87,7 +87,7 @@ def test_ten_thousand_connections() -> None:
         full_house(limit - 500 - in_use)
 
 
-# --- Slow and vanishing clients --
+# --- Slow and vanishing clients
 
 
 @pytest.fixture(scope="module")

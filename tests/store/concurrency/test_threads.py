@@ -452,7 +452,7 @@ def test_more_databases_can_be_asked_for_later(store_folder: Path) -> None:
     assert figures["records_by_database"] == figures["kept_records_by_database"] == [1, 0, 0, 0, 1]
 
 
-# --- retries ----------------------------------------------------------------------------------------------------------
+# --- retries
 
 
 @pytest.mark.parametrize("error", [lmdb.BadTxnError("mixed snapshots"), lmdb.MapResizedError("grown elsewhere")])
