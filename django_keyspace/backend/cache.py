@@ -142,11 +142,11 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     def _execute(self, call: Call) -> Any:
         try:
             if call[0] in PLANNED:
-                answer = run_steps(self._plan(call), lambda step: self._send_operation(*step))
+                answer = run_steps(self._plan(call), self._send_step)
             else:
                 answer = self._send_operation(*call)
                 if call[0] in self._unchecked and checking.has_tagged_values(call, answer):
-                    answer = run_steps(self._checked(call, answer), lambda step: self._send_operation(*step))
+                    answer = run_steps(self._checked(call, answer), self._send_step)
         except KeyspaceError as error:
             answer = self._failed(call, error)
         else:
@@ -156,16 +156,23 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     async def _aexecute(self, call: Call) -> Any:
         try:
             if call[0] in PLANNED:
-                answer = await arun_steps(self._plan(call), lambda step: self._asend_operation(*step))
+                answer = await arun_steps(self._plan(call), self._asend_step)
             else:
                 answer = await self._asend_operation(*call)
                 if call[0] in self._unchecked and checking.has_tagged_values(call, answer):
-                    answer = await arun_steps(self._checked(call, answer), lambda step: self._asend_operation(*step))
+                    answer = await arun_steps(self._checked(call, answer), self._asend_step)
         except KeyspaceError as error:
             answer = self._failed(call, error)
         else:
             self._set_last_status(status_of_answer(answer))
         return answer
+
+    # Methods and not lambdas: a closure slows down every call of the function that contains it.
+    def _send_step(self, call: Call) -> Any:
+        return self._send_operation(*call)
+
+    async def _asend_step(self, call: Call) -> Any:
+        return await self._asend_operation(*call)
 
     def _plan(self, call: Call) -> Steps[Any]:
         entry_limit = (max(self._max_entries, 0), self._cull_frequency) if self._culls else None
@@ -226,7 +233,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             else:
                 record = self._read("get", self._database, full)
             if self._is_remote and record and record[0] == PLACEHOLDER:
-                record = run_steps(self._checked(("get",), record), lambda step: self._send_operation(*step))
+                record = run_steps(self._checked(("get",), record), self._send_step)
         except KeyspaceError as error:
             self._failed(("get", self._database, full), error)
         else:

@@ -304,7 +304,7 @@ class Codec:
         try:
             payload = self._dump(value)
         except Exception as error:
-            reraise_interrupt(error, lambda: self._dump(value))
+            reraise_interrupt(error, partial(self._dump, value))
             if isinstance(error, RecursionError):
                 raise CannotSerialize(
                     f"A {type(value).__name__} is nested too deeply to be stored. Nothing was changed."
@@ -382,7 +382,7 @@ class Codec:
             logger.error("Treating a damaged record as a miss: %s", error)
             raise Unreadable(str(error)) from error
         except Exception as error:
-            reraise_interrupt(error, lambda: self._load_again(record))
+            reraise_interrupt(error, partial(self._load_again, record))
             raise Unreadable(f"it cannot be loaded: {error!r}") from error
 
     def _decode_tagged(self, record: bytes, key: bytes) -> Any:
