@@ -88,6 +88,7 @@ def get_many(txn: Any, store: Environment, now_ms: int, database: int, keys: Seq
     """Return the records of many keys, in order. Raises :class:`ValueTooLarge` at a node's reply limit."""
     records: list[bytes | None] = []
     misses, room_bytes = 0, store.options.reply_bytes_max
+    is_limited = room_bytes != NO_LIMIT
     for record in map(txn.get, keys, repeat(None), repeat(store.databases[database])):
         if record is not None:
             tag, deadline_ms = tag_and_deadline(record)
@@ -96,7 +97,7 @@ def get_many(txn: Any, store: Environment, now_ms: int, database: int, keys: Seq
                     record = _with_checked_tags(txn, store, database, record)
                     misses += type(record) is not Current
                 records.append(record)
-                if (room_bytes := room_bytes - len(record)) < 0:
+                if is_limited and (room_bytes := room_bytes - len(record)) < 0:
                     raise reply_too_large(store.options.reply_bytes_max)
                 continue
         records.append(None)
