@@ -19,7 +19,7 @@ from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store.files.checkpoints import STAMP_KEY
 from django_keyspace.store.files.file_ownership import give_to_owner
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, NEW_SUFFIX, READERS_FILE, Folder
-from django_keyspace.store.files.page_check import LmdbFile
+from django_keyspace.store.files.page_check import LmdbFile, preset_page_size
 from django_keyspace.store.key_limit import STORED_KEY_BYTES_MAX, describe_long_key
 from django_keyspace.store.record import META_KEY, Flag
 from django_keyspace.store.retention.expiry import ENTRY_BYTES
@@ -55,6 +55,7 @@ def convert_if_foreign(folder: Folder) -> None:
         file.sync()
     _discard(new)
     try:
+        preset_page_size(new)
         _copy(folder.path, engine, new, [name.rstrip(b"\0") for name in main if name[0]], size_bytes)
         give_to_owner(new)
         if not folder.is_recovering:
