@@ -136,6 +136,7 @@ def test_a_node_serves_what_was_restored(place: Place, tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["folder", CLUSTER], indirect=True)
 @pytest.mark.exhaustive
+@pytest.mark.skipif(IS_WINDOWS, reason="restores a member of a cluster")
 def test_new_cluster_from_a_backup(place: Place, tmp_path: Path) -> None:
     fill(place)
     made = backed_up(place, tmp_path / "backup")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import re
 import shlex
 import sys
@@ -128,7 +129,9 @@ print("after:", held_since_startup.get("order"))
 def test_objects_of_migrations_last_as_long_as_the_test_database(tmp_path: Path) -> None:
     site = Site(tmp_path, has_model=True, settings="DATABASES['default']['TEST'] = {'NAME': BASE_DIR / 'test.db'}")
     assert "Applying shop.0001" in site.manage("test", "--keepdb", "-v2")
-    assert "Applying shop.0001" not in site.manage("test", "--keepdb", "-v2", "--parallel", "2")
+    # Only forked workers of Django's runner find the clones of an SQLite test database that has a file name.
+    workers = "2" if multiprocessing.get_all_start_methods()[0] == "fork" else "1"
+    assert "Applying shop.0001" not in site.manage("test", "--keepdb", "-v2", "--parallel", workers)
     site.pytest("--reuse-db")
 
 
