@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import multiprocessing
+import statistics
 import time
+import timeit
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +27,7 @@ def connect(location: str) -> KeyspaceCache:
     return KeyspaceCache(location, {"OPTIONS": {"timeout_ms": 30_000}})
 
 
-def read(location: str, shared: Any, options: dict[str, Any], checks_start: bool) -> None:
+def read(location: str, shared: Any, options: dict[str, Any], checks_start: bool, unit_s: float) -> None:
     """``shared`` has the database's row, the last row whose invalidation has returned, reads, stale reads, and a stop flag."""
     django.setup()
     computations.note_use()
@@ -35,7 +37,7 @@ def read(location: str, shared: Any, options: dict[str, Any], checks_start: bool
 
     def fragment() -> int:
         row = shared[0]
-        time.sleep(0.002)
+        time.sleep(4 * unit_s)
         computations.depends_on("row")
         return row
 
@@ -52,8 +54,11 @@ def race(location: str, halfway: Any = str, *, checks_start: bool = True) -> int
     """Return the number of stale reads."""
     context, cache = multiprocessing.get_context("spawn"), connect(location)
     shared = context.RawArray("q", 5)
+    # A computation must outlast an invalidation, or the two never overlap.
+    unit_s = max(0.0005, statistics.median(timeit.repeat(lambda: cache.invalidate_tags("row"), number=1, repeat=9)))
     readers = [
-        context.Process(target=read, args=(location, shared, options, checks_start)) for options in ({}, {"lock": 2})
+        context.Process(target=read, args=(location, shared, options, checks_start, unit_s))
+        for options in ({}, {"lock": 2})
     ]
     for reader in readers:
         reader.start()
@@ -65,7 +70,7 @@ def race(location: str, halfway: Any = str, *, checks_start: bool = True) -> int
                 shared[0] += 1
                 cache.invalidate_tags("row")
                 shared[1] = shared[0]
-                time.sleep(0.0005 * (change % 8))
+                time.sleep(unit_s * (change % 8))
             if change == CHANGES // 2:
                 halfway()
     finally:
