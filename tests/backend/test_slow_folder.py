@@ -23,7 +23,9 @@ def test_slow_calls_are_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(embedded, "SLOW_S", slow)
     engine.write("set", 0, b"slow", (1, 0, b"v"), None, "always")
     engine.execute("list", 0, b"s", b"", False, True, 10, True)
-    assert [(call["operation"], call["keys"]) for call in read_folder(str(tmp_path))][:2] == [
+    engine.execute("at", "safe", 0, None, ("list", 0, b"q", b"", False, True, 10, True))
+    assert [(call["operation"], call["keys"]) for call in read_folder(str(tmp_path))][:3] == [
+        ("list", ["q"]),
         ("list", ["s"]),
         ("set", ["slow"]),
     ]

@@ -14,7 +14,7 @@ from time import time_ns
 from typing import Any, Final, NamedTuple
 
 from django_keyspace._platform import replace_file
-from django_keyspace.operations import OPERATIONS, Call
+from django_keyspace.operations import OPERATIONS, Call, unwrap
 from django_keyspace.operations.collections import command_of
 from django_keyspace.store.files.file_ownership import create_file, ignore_os_errors
 
@@ -58,7 +58,7 @@ def slow_call(call: Call, seconds: float, client: str) -> SlowCall:
 
 def note_in_folder(folder: str, calls: Sequence[Call], seconds: float) -> None:
     """Record a slow transaction or read in the store's folder. Errors are ignored."""
-    call = calls[0] if len(calls) == 1 else ("batch", calls)
+    call = unwrap(calls[0]) if len(calls) == 1 else ("batch", calls)
     fields = slow_call(call, seconds, str(os.getpid()))._asdict()
     fields["keys"] = [key.decode(errors="surrogateescape") for key in fields["keys"]]
     path = os.path.join(folder, SLOW_FILE)
