@@ -218,4 +218,5 @@ def test_a_member_gets_past_a_large_reply_that_an_earlier_release_logged(
         assert not requests.native("atomic", (), calls)
         assert do(cluster, "incr", 0, b"count", 0, None, None, 0) == 1
         assert await_found(lambda: len(digests(cluster)) == 1 or None)
-        assert not any("unknown kind" in node.errors() for node in cluster.nodes.values())
+        logged = "\n".join(node.errors() for node in cluster.nodes.values())
+        assert [line for line in logged.splitlines() if "unknown kind" in line] == []

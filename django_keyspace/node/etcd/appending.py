@@ -125,6 +125,7 @@ class Appender:
         self._entry_bytes_max = entry_bytes_max
         self._waiting: deque[Entry] = deque()
         self._pieces = self._piece_offset = 0
+        self._last_piece: list[Compare] = []
         self._unanswered_since_ms: int | None = None
         self._may_be_applied = False
         self._request: _Request | None = None
@@ -205,9 +206,11 @@ class Appender:
             Compare(keys.head, value=pack_head(self._head))
             if self._head.index
             else Compare(keys.head, create_revision=0),
+            *self._last_piece,  # a restore may have lost it, and kept both lead and head
         ]
+        reads = [Read(request.puts[0].key, is_keys_only=True)] if request.pieces else []
         self._etcd.transact(
-            compares, request.puts, [Read(keys.head), Read(keys.lead)], partial(self._answered, request)
+            compares, [*request.puts, *reads], [Read(keys.head), Read(keys.lead)], partial(self._answered, request)
         )
 
     def _answered(self, request: _Request, answer: Done | EtcdError) -> None:
@@ -223,6 +226,8 @@ class Appender:
             self._lead,
         ]
         if answer.succeeded or was_applied:
+            pieces = answer.found[0] if request.pieces else ()
+            self._last_piece = [Compare(piece.key, create_revision=piece.create_revision) for piece in pieces]
             self._record(request)
             self.flush()
         else:

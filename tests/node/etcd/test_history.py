@@ -162,3 +162,19 @@ def test_a_newer_format_is_refused(make: Make) -> None:
     fleet.until(lambda: not fleet["n1"].is_up)
     assert "has format 2, but this release reads only format 1" in fleet["n1"].reason
     assert fleet.etcd.model.revision == revision, "the node wrote nothing"
+
+
+def test_an_entry_is_not_committed_after_a_restore_has_lost_one_of_its_pieces(fleet: Fleet) -> None:
+    leader, value = fleet.leader(), bytes(range(251)) * 2_400
+    fleet.etcd.model.request_bytes_max = 20_000
+    results = leader.propose(put(b"k", value), size_bytes=len(value))
+    fleet.until(lambda: leader.runtime._appender._pieces >= 1)
+    saved, pieces = fleet.etcd.save(), leader.runtime._appender._pieces
+    fleet.until(lambda: leader.runtime._appender._pieces > pieces + 1)
+    fleet.etcd.restore(saved)
+    fleet.until(lambda: results)
+    assert isinstance(results[0], KeyspaceError)
+    fleet.run(4_000)
+    write(fleet, 1, b"later")
+    fleet.settle()
+    assert {node.here(b"k") for node in fleet} == {b"later"}
