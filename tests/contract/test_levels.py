@@ -38,8 +38,8 @@ def test_reads_with_a_level_answer_what_plain_reads_answer(do: Do, level: str) -
         latest = do("at", "safe", 0, None, read)
         answer, index, age_ms, node = do("at", level, latest[1] if level == "session" else 0, 60_000, read)
         if level != "dirty":
-            assert answer == do(*read) == latest[0]
-        assert index > 0 and 0 <= age_ms <= 60_000 and type(node) is str
+            assert answer == do(*read) == latest[0] and index > 0
+        assert index >= 0 and 0 <= age_ms <= 60_000 and type(node) is str
 
 
 @covers("at")
@@ -88,9 +88,10 @@ def test_members_through_the_cache(face: Face, place: Place) -> None:
 def test_dirty_reads_report_their_position(face: Face) -> None:
     assert face.last_read_of_last_call is None or isinstance(face.last_read_of_last_call, LastRead)
     face.set("a", "1")
-    assert face.dirty_get("a", max_staleness_ms=60_000) in ("1", None)
+    value = face.dirty_get("a", max_staleness_ms=60_000)
     first = face.last_read_of_last_call
-    assert first.index > 0 and 0 <= first.age_ms <= 60_000
+    assert value is None or (value == "1" and first.index > 0)
+    assert first.index >= 0 and 0 <= first.age_ms <= 60_000  # a follower of a new log may have no entry yet
     assert face.dirty_list_keys(max_staleness_ms=60_000) in (["a"], [])
     assert face.last_read_of_last_call.index >= 0
 
