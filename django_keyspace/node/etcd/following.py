@@ -47,7 +47,7 @@ class Reader(Protocol):
         """Note that all existing entries were delivered, and the watch has started."""
 
     def lacks(self, index: int) -> None:
-        """Fetch a snapshot, because this entry was pruned. Reading stops until :meth:`Follower.follow`."""
+        """Fetch a snapshot, because this entry is missing from etcd. Reading stops until :meth:`Follower.follow`."""
 
     def fail(self, error: BaseException) -> None:
         """Stop the node, because the log is malformed."""
@@ -200,15 +200,16 @@ class Follower:
             self.follow()
             return
         (found,) = answer.found
-        if not found:
+        index, term, _, _ = logged.entry
+        # Besides pruning, a restore of etcd can leave a gap among the pieces that release 0.2.0 or earlier wrote.
+        if not found or found[-1].key != self._keys.part(index, term, len(pieces) + len(found) - 1):
             self.stop()
-            self._reader.lacks(logged.entry.index)
+            self._reader.lacks(index)
             return
         pieces += [one.value for one in found]
         if len(pieces) < logged.pieces:
             self._fetch(generation, logged, pieces)
             return
         self._is_fetching = False
-        index, term, _, _ = logged.entry
         self._reader.take(Entry(index, term, COMMANDS, b"".join(pieces)))
         self._deliver(generation)

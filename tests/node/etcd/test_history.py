@@ -178,3 +178,18 @@ def test_an_entry_is_not_committed_after_a_restore_has_lost_one_of_its_pieces(fl
     write(fleet, 1, b"later")
     fleet.settle()
     assert {node.here(b"k") for node in fleet} == {b"later"}
+
+
+@pytest.mark.parametrize("lost", [0, 5, -1])
+def test_a_node_copies_the_store_when_an_entry_lacks_a_piece(fleet: Fleet, lost: int) -> None:
+    """Releases up to 0.2.0 could commit such an entry after a restore of etcd."""
+    follower, value = fleet.followers()[0], bytes(range(251)) * 2_400
+    follower.end()
+    fleet.etcd.model.request_bytes_max = 20_000
+    write(fleet, 1, value)
+    (pieces,) = fleet.etcd.transact([], [Read(fleet.keys.parts(1), fleet.keys.parts(2))], []).found
+    fleet.etcd.transact([], [Delete(pieces[lost].key)], [])
+    follower.start()
+    fleet.until(lambda: not follower.is_up or follower.here(b"k") is not None)
+    assert follower.is_up, follower.reason
+    assert follower.here(b"k") == value
