@@ -34,6 +34,7 @@ from django_keyspace.protocol.frames import (
     Decoder,
     Encoder,
     FrameReader,
+    connection_error,
 )
 from django_keyspace.protocol.large_frames import LongFrame, long_frame
 
@@ -192,6 +193,9 @@ class PeerLink(asyncio.Protocol):
                     frames.append(self._decode(body))
                 elif first != ALIVE and (whole := self._take_piece(body, is_last=first == LAST)):
                     frames.append(self._decode(whole))
+            if frames and (refusal := connection_error(frames[-1])) is not None:  # nothing follows a refusal
+                del frames[-1]
+                raise refusal
         finally:
             if frames:
                 self._owner.link_frames(self, frames)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.exceptions import KeyspaceError, PeerRefused
+from django_keyspace.exceptions import KeyspaceError, NodeRemoved, PeerRefused
 from django_keyspace.node.cluster import link as links
 from django_keyspace.node.cluster import peers
 from django_keyspace.node.cluster.bootstrap import Applicant, ask
@@ -260,8 +260,21 @@ async def test_invalid_frame_closes_the_link(started: Any, caplog: pytest.LogCap
     a.peers.send(b.node, ("ack", 1))
     await until(lambda: not broken.is_up)
     assert "sent an invalid message" in caplog.text
+    assert "sent an invalid message" in str(broken.refusal), "the sender is told why"
     b.runtime.refuses = False
     await until_linked(a, b)
+
+
+async def test_a_removed_member_is_told_on_its_open_link(started: Any) -> None:
+    a, b = Node("a"), Node("b")
+    await started(a, b)
+    await until_linked(a, b)
+    link = b.peers._dialled[a.node]
+    a.peers._accepted[b.node].send(("ack", 1))
+    a.peers.set_membership(members_of(a, retired=[b.node]))
+    await until(lambda: not link.is_up)
+    assert isinstance(link.refusal, NodeRemoved)
+    assert b.runtime.received == [(a.node, ("ack", 1))]
 
 
 @pytest.mark.parametrize(
@@ -359,5 +372,5 @@ async def test_untrusted_or_missing_certificate_is_refused(
     context = ssl.create_default_context(cafile=certificates.ca)
     bare.peers._credentials = Credentials(None, context)
     await started(bare, membership=members_of(a, bare))
-    await until(lambda: "presented no certificate" in caplog.text)
+    await until(lambda: f"No link to node a at {a.address}: Node c presented no certificate" in caplog.text)
     assert not a.peers.connected()
