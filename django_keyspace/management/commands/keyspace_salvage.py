@@ -57,7 +57,8 @@ def _sentences(report: Report, source: str, target: str) -> Iterator[str]:
     if report.exact:
         yield "No damage was found: the copy is a consistent state of the store."
     else:
-        yield "Records may be missing or outdated, and atomic blocks incomplete. Check the data before you rely on it."
+        yield "Records may be missing, outdated or, rarely, under the wrong key, and atomic blocks may be incomplete."
+        yield "Check the data before you rely on it, and discard sessions."
     yield f"To use it, move {source} aside and put {target} in its place."
     if report.model_records and not report.exact:
         yield "Then repair the indexes: python manage.py keyspace_check_models --fix"
