@@ -20,14 +20,13 @@ from django_keyspace.exceptions import (
     error_from_code,
 )
 from django_keyspace.keyspace.commands import key_of
-from django_keyspace.operations import OPERATIONS, Call
+from django_keyspace.operations import OPERATIONS, Call, payload_bytes_of
 from django_keyspace.protocol.frames import OK
 
 PIECE_CALLS: Final = 2_000
 PIECE_BYTES: Final = 4 * 1024 * 1024
 _RETURNS: Final = frozenset({"remove", "cas"})
 """Writes whose answers contain the old value, which may be large."""
-_SENDS: Final = frozenset({"set", "cas"})
 _COMPRESSED_BYTES_MIN: Final = 8
 """No compressed payload is shorter."""
 
@@ -78,7 +77,7 @@ def _sizes(execute: Execute, piece: Sequence[Call], names: Set[str]) -> Sequence
     if names == {""}:
         sizes = [len(value[2]) for _, value in piece]
     else:
-        sizes = [len(call[1][2]) if is_pair(call) else len(call[3][2]) if call[0] in _SENDS else 0 for call in piece]
+        sizes = [len(call[1][2]) if is_pair(call) else payload_bytes_of(call) for call in piece]
     if names & _RETURNS:
         returning = [index for index, call in enumerate(piece) if call[0] in _RETURNS]
         lengths = [("length", piece[index][1], key_of(piece[index])) for index in returning]

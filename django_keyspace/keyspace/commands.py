@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, InvalidKey, MissingKey, WrongType
-from django_keyspace.operations import Call, Value, check_key, value_too_large
+from django_keyspace.operations import Call, Value, check_key, compared_key, value_too_large
 from django_keyspace.store.record import NATIVE_TAGS, Flag, Tag, inflate, payload_of, unchanged, unpack_header
 
 Text = str | bytes
@@ -135,10 +135,11 @@ def _old_value(call: Call, answer: Any, limit_bytes: int) -> bytes:
 def _swapped(call: Call, answer: Any, limit_bytes: int) -> bytes:
     swapped, record = answer
     if swapped:
-        payload: bytes = call[3][2]
+        value: Value = call[3]
+        _, _, payload = value
         return payload
     if record is None:
-        raise missing(call[2][1])
+        raise missing(compared_key(call))
     raise ConditionFailed("The stored value does not match the test value. Nothing was changed.")
 
 
@@ -169,6 +170,5 @@ OUTCOMES: Final[dict[str, Callable[[Call, Any, int], bytes]]] = {
 def key_of(call: Call) -> bytes:
     """Return a command's key: the old key of a rename, the prefix of a prune, and empty for clear_expiries."""
     if call[0] == "cas":
-        key: bytes = call[2][1]
-        return key
+        return compared_key(call)
     return call[2] if len(call) > 2 else b""

@@ -173,6 +173,23 @@ def presence_of(call: Call) -> str | None:
     return call[5] if call[0] == "set" else None
 
 
+def compared_key(call: Call) -> bytes:
+    """Return the key of a ``cas``, which is part of its condition."""
+    key: bytes = call[2][1]
+    return key
+
+
+def payload_bytes_of(call: Call) -> int:
+    """Return the size of the payload in a ``set``, ``append`` or ``cas``. Returns 0 for any other call."""
+    value = call[3] if call[0] in ("set", "append", "cas") else None
+    return 0 if value is None else len(value[2])
+
+
+def _created_by_cas(call: Call) -> list[bytes]:
+    _, _, condition, value, *_ = call
+    return [compared_key(call)] if condition[0] == "absent" and value is not None else []
+
+
 _CREATED_KEYS: Final[dict[str, Callable[[Call], list[bytes]]]] = {
     "set": lambda call: [] if presence_of(call) == "present" else [call[2]],
     "set_many": lambda call: [key for key, _ in call[2]],
@@ -180,7 +197,7 @@ _CREATED_KEYS: Final[dict[str, Callable[[Call], list[bytes]]]] = {
     "incr_float": lambda call: [] if call[4] is None else [call[2]],
     "append": lambda call: [call[2]],
     "collection_write": collections.created_keys,
-    "cas": lambda call: [call[2][1]] if call[2][0] == "absent" and call[3] is not None else [],
+    "cas": _created_by_cas,
 }
 """The operations that create records, and so count for ``max_bytes`` and ``MAX_ENTRIES``."""
 BLOCKS: Final = frozenset({"batch", "atomic"})
@@ -221,7 +238,7 @@ def named_keys(call: Call) -> list[bytes] | None:
         return list(call[2:])
     if name in collections.OPERATIONS:
         return collections.command_of(call).keys_of(call[3])
-    return [call[2][1]] if name == "cas" else None
+    return [compared_key(call)] if name == "cas" else None
 
 
 def created_keys(call: Call) -> list[bytes]:

@@ -8,7 +8,7 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace, error_from_code
-from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, Call
+from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, Call, payload_bytes_of
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, payload_of, unchanged, unpack_header
 from django_keyspace.store.tag_records import RESERVED_PREFIX, is_tagged
@@ -101,7 +101,7 @@ def write_all(write: Execute, calls: Iterable[Call]) -> list[Any]:
     portion: list[Call] = []
     size_bytes = 0
     for call in calls:
-        added = len(call[3][2]) if call[0] in ("set", "cas") else 0
+        added = payload_bytes_of(call)
         if portion and (size_bytes + added > BATCH_BYTES_MAX or len(portion) >= PAGE_ROWS_MAX):
             results += _write(write, portion)
             portion, size_bytes = [], 0

@@ -13,7 +13,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
 from django_keyspace.exceptions import NoSpace
-from django_keyspace.operations import OPERATIONS, Call, unwrap_once
+from django_keyspace.operations import OPERATIONS, Call, payload_bytes_of, unwrap_once
 from django_keyspace.operations.collections import command_of
 from django_keyspace.store import collections
 from django_keyspace.store.apply import apply, is_culling_write
@@ -111,6 +111,7 @@ class Admission:
         context.evictor = self._evictor
         limit, incoming = self._limit, 0  # another thread may lower the limit meanwhile; that applies to the next write
         for call in calls:
+            # Fast path: payload_bytes_of(), without the call
             incoming += len(call[3][2]) if call[0] == "set" else incoming_bytes(call)
         if incoming < self.room_bytes:
             return None  # nearly every write returns here; needs_plan() has the same check
@@ -359,8 +360,6 @@ def grows(call: Call) -> bool:
 def incoming_bytes(call: Call) -> int:
     """Estimate the bytes that an operation will add."""
     name = call[0]
-    if name in ("set", "append", "cas"):
-        return 0 if call[3] is None else len(call[3][2])
     if name == "set_many":
         return sum(map(len, map(_PAYLOAD, map(_VALUE, call[2])))) + _BESIDES_BYTES * len(call[2])
     if name in ("batch", "atomic"):
@@ -369,7 +368,7 @@ def incoming_bytes(call: Call) -> int:
         return incoming_bytes(unwrap_once(call))
     if name == "collection_write" and command_of(call).grows:
         return collections.incoming_bytes(call[2], call[3])
-    return 0
+    return payload_bytes_of(call)
 
 
 def written_keys(call: Call) -> int:
