@@ -23,9 +23,9 @@ class RateLimitedLog:
     def __init__(self, logger: logging.Logger, interval_s: float = INTERVAL_S) -> None:
         self._logger = logger
         self._interval_s = interval_s
-        self._said: dict[tuple[object, ...], tuple[float, int]] = {}
+        self._logged: dict[tuple[object, ...], tuple[float, int]] = {}
 
-    def say(self, level: int, kind: tuple[object, ...], message: str) -> None:
+    def log(self, level: int, kind: tuple[object, ...], message: str) -> None:
         """Log a message, unless one of its kind was logged a short time ago.
 
         Arguments:
@@ -34,16 +34,16 @@ class RateLimitedLog:
             message: the text.
         """
         now_s = monotonic()
-        said_s, hidden = self._said.get(kind, (float("-inf"), 0))
-        if now_s - said_s < self._interval_s:
-            self._said[kind] = said_s, hidden + 1
+        logged_s, hidden = self._logged.get(kind, (float("-inf"), 0))
+        if now_s - logged_s < self._interval_s:
+            self._logged[kind] = logged_s, hidden + 1
             return
-        if len(self._said) >= _REMEMBERED_MAX:
-            self._said.clear()
-        self._said[kind] = now_s, 0
+        if len(self._logged) >= _REMEMBERED_MAX:
+            self._logged.clear()
+        self._logged[kind] = now_s, 0
         self._logger.log(level, "%s%s", message, f" ({hidden} more times meanwhile)" if hidden else "")
 
     def forget(self, *beginning: object) -> None:
         """Stop suppressing the kinds that start with these items."""
-        for kind in [kind for kind in self._said if kind[: len(beginning)] == beginning]:
-            del self._said[kind]
+        for kind in [kind for kind in self._logged if kind[: len(beginning)] == beginning]:
+            del self._logged[kind]

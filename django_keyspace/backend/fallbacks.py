@@ -88,4 +88,4 @@ class OutageLog:
         """Count an error, and perhaps log it."""
         number = self.counts[error.code] = next(self._counters[error.code])
         message = f"{name} answers as if the store were empty ({error.code}, {number} so far): {error}"
-        self._log.say(logging.ERROR, (error.code,), message)
+        self._log.log(logging.ERROR, (error.code,), message)

@@ -151,7 +151,7 @@ class InvalidatingEngine(EffectRunner):
             self._ranges[self._clear] = failure
             consequence = "The cache will be cleared when the store is reachable again."
         message = f"More than {DELETES_MAX:,} invalidations are waiting for {self._config.location}. {consequence}"
-        self._log.say(logging.ERROR, (), message)
+        self._log.log(logging.ERROR, (), message)
 
     def _has_work(self) -> bool:
         return bool(self._keys or self._ranges or self._tags or self._releases)

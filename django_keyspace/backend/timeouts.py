@@ -83,13 +83,13 @@ def expire_of_backend_timeout(get_backend_timeout: Callable[[Any], Any], timeout
         timeout = timeout.total_seconds()
     elif timeout is not DEFAULT_TIMEOUT:
         make_expire(timeout)  # raises its own error for an invalid timeout
-    told = get_backend_timeout(timeout)
-    if isinstance(told, int | float) and not isinstance(told, bool):
+    seconds = get_backend_timeout(timeout)
+    if isinstance(seconds, int | float) and not isinstance(seconds, bool):
         now_s = time.time_ns() / 1e9
-        if told > now_s / 2:  # too large for a duration, so it is a timestamp
+        if seconds > now_s / 2:  # too large for a duration, so it is a timestamp
             # Store a duration: the store measures durations on a steady clock.
-            told = max(round(told - now_s, 3), 0)
-    return make_expire(told)
+            seconds = max(round(seconds - now_s, 3), 0)
+    return make_expire(seconds)
 
 
 def make_deadline(moment: datetime | float) -> Expire:

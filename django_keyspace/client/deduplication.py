@@ -73,12 +73,12 @@ class ClientSession:
         out = self.out
         while out:
             try:
-                place, sequence = next(iter(out.items()))
+                holder, sequence = next(iter(out.items()))
             except (RuntimeError, StopIteration):  # another write began or ended just now
                 continue
-            if place() is not None:
+            if holder() is not None:
                 return sequence
-            out.pop(place, None)  # its request was interrupted before it could release the sequence
+            out.pop(holder, None)  # its request was interrupted before it could release the sequence
         return None
 
 
@@ -112,18 +112,18 @@ class Sessions:
         else:
             self._clock = log_ms, monotonic()
 
-    def take(self, place: RequestRef | None = None) -> tuple[ClientSession, int, int] | None:
+    def take(self, holder: RequestRef | None = None) -> tuple[ClientSession, int, int] | None:
         """Take the next sequence.
 
         Arguments:
-            place: a reference to the request that takes it; None holds it until :meth:`give_back`.
+            holder: a reference to the request that takes it; None holds it until :meth:`give_back`.
         Returns:
             The session, the sequence, and the lowest outstanding one. None until a node that keeps sessions has been
             reached.
         """
         if self._pid != process_id():
             self.forget()
-        place = place or partial(bool)
+        holder = holder or partial(bool)
         while True:
             session, now_s = self._current, monotonic()
             if session is None or (now_s - session.used_s >= IDLE_S_MAX and not session.out):
@@ -132,19 +132,19 @@ class Sessions:
                     return None
                 session = self._current = ClientSession(clock[0] + int((now_s - clock[1]) * 1000))
             session.used_s = now_s
-            sequence = session.out[place]
+            sequence = session.out[holder]
             lowest = sequence if len(session.out) == 1 else session.lowest()  # usually no other write is outstanding
             if lowest is not None and sequence - lowest < SESSION_WINDOW:
                 return session, sequence, lowest
-            session.out.pop(place, None)
+            session.out.pop(holder, None)
             if self._current is session:
                 self._current = None
 
     def give_back(self, session: ClientSession, sequence: int) -> None:
         """Release a sequence number once its call has ended."""
-        for place, taken in session.out.copy().items():
+        for holder, taken in session.out.copy().items():
             if taken == sequence:
-                session.out.pop(place, None)
+                session.out.pop(holder, None)
 
     def ended(self, session: ClientSession) -> bool:
         """Note that a node refused a session: the next write starts a new one.

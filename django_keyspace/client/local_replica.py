@@ -256,7 +256,7 @@ class Replica:
 
     Arguments:
         engine: the engine for calls over the network.
-        place: the node's data folder, the Unix socket in it, or :data:`AUTO`.
+        path: the node's data folder, the Unix socket in it, or :data:`AUTO`.
         security: the credentials to present to nodes, and to require of them.
         quiet: True if the site did not ask for a replica, so that fallbacks log no warning.
 
@@ -267,9 +267,9 @@ class Replica:
         last_error: the reason for the latest fallback; None while local reads work.
     """
 
-    def __init__(self, engine: RemoteEngine, place: str, security: Security, quiet: bool = False) -> None:
+    def __init__(self, engine: RemoteEngine, path: str, security: Security, quiet: bool = False) -> None:
         self._engine = engine
-        self._place = place
+        self._path = path
         self._security = security
         self._level = logging.DEBUG if quiet else logging.WARNING
         self.reads = self.fallbacks = 0
@@ -409,8 +409,8 @@ class Replica:
 
     def _sockets(self) -> Iterator[str]:
         """Paths of Unix sockets where the node may be."""
-        if self._place != AUTO:
-            yield os.path.join(self._place, SOCKET_FILE) if os.path.isdir(self._place) else self._place
+        if self._path != AUTO:
+            yield os.path.join(self._path, SOCKET_FILE) if os.path.isdir(self._path) else self._path
             return
         cluster = self._engine.cluster
         endpoints = self._engine.endpoints if cluster is None else cluster.endpoints
@@ -430,7 +430,7 @@ class Replica:
         """Log why reads go over the network, each kind of reason at most once a minute."""
         self.last_error = str(error)
         message = f"Reads go over the network instead of to a local node's store: {error}"
-        self._logged.say(self._level, (type(error),), message)
+        self._logged.log(self._level, (type(error),), message)
 
 
 def is_on_this_host(endpoint: Endpoint) -> bool:
@@ -452,9 +452,9 @@ def is_on_this_host(endpoint: Endpoint) -> bool:
 _replicas: dict[tuple[RemoteEngine, str, Security, bool], Replica] = {}
 
 
-def replica_of(engine: RemoteEngine, place: str, security: Security, quiet: bool) -> Replica:
+def replica_of(engine: RemoteEngine, path: str, security: Security, quiet: bool) -> Replica:
     """Return the replica that this process's aliases share for a location and place. See :class:`Replica`."""
-    key = (engine, place, security, quiet)
+    key = (engine, path, security, quiet)
     return _replicas.get(key) or _replicas.setdefault(key, Replica(*key))
 
 

@@ -316,7 +316,7 @@ class Route(RetryLimits):
         # A client's position refers to the leader's list of changes.
         self._prefers_leader = prefers_leader or (request.name == "at" and request.arguments[3][0] == "changes")
         self._asked: set[Endpoint] = set()  # in this round
-        self._told: dict[Endpoint, KeyspaceError] = {}
+        self._errors: dict[Endpoint, KeyspaceError] = {}
 
     # --- routing
 
@@ -484,7 +484,7 @@ class Route(RetryLimits):
     def _judge(self, endpoint: Endpoint, failure: Failure, name: str) -> None:
         """Handle an attempt that failed or was refused. Raises any error that ends the call."""
         cluster, error, request = self._cluster, failure.error, self._request
-        self._last = self._told[endpoint] = error
+        self._last = self._errors[endpoint] = error
         self._asked.add(endpoint)
         self._reached = self._reached or failure.reached
         self._note_sent(name, endpoint, failure, request.has_session)
@@ -557,7 +557,7 @@ class Route(RetryLimits):
         self._rounds += 1
         last = self._last
         if not self._reached and not self.may_be_done:
-            for error in self._told.values():  # raise errors that a retry cannot fix
+            for error in self._errors.values():  # raise errors that a retry cannot fix
                 if not isinstance(error, TransportError) or isinstance(error, ProtocolError):
                     raise error
         if self._now_s >= self.connect_by_s:
@@ -599,11 +599,11 @@ class Route(RetryLimits):
 
     def _known(self) -> str:
         """Return the last answer or error of each node, as text."""
-        if not self._told:
+        if not self._errors:
             return "No node was asked, because none has answered recently."
         names = self._cluster.name_of
         return " ".join(
-            f"{names(endpoint) or 'The node'} at {endpoint}: {error}" for endpoint, error in self._told.items()
+            f"{names(endpoint) or 'The node'} at {endpoint}: {error}" for endpoint, error in self._errors.items()
         )
 
     def _no_connection(self) -> NoConnection:

@@ -22,5 +22,5 @@ def depends_on(context: template.Context, *tags: Any) -> str:
     computations.depends_on(*tags)
     if hasattr(context, "request") and all(each.fragment is not None for each in computations.enclosing()):
         message = "{% depends_on %} cannot tag pages: put 'django_keyspace.tags.TagMiddleware' first in MIDDLEWARE."
-        _log.say(logging.WARNING, (), message)
+        _log.log(logging.WARNING, (), message)
     return ""

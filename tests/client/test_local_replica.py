@@ -480,7 +480,7 @@ def test_only_members_of_the_group_can_read(site: Site, open_folder: Path) -> No
     site.neighbour.begin(folder)
     site.neighbour.put(b"a")
     site.far.cluster.id = site.neighbour.facts()["cluster"]
-    site.replica._place = str(folder)
+    site.replica._path = str(folder)
     (folder / "node.sock").touch()
     share(folder, folder / "store-1", group)
 
@@ -589,7 +589,7 @@ def test_auto_asks_the_nodes_of_this_host(site: Site, monkeypatch: pytest.Monkey
         return site.neighbour.facts()
 
     monkeypatch.setattr(module, "ask_node", ask)
-    site.replica._place = "auto"
+    site.replica._path = "auto"
     here = [Endpoint("127.0.0.1", 7080), Endpoint("192.0.2.1", 7080), Endpoint("127.0.0.1", 7081)]
     site.far.cluster.endpoints = tuple(here)
     assert site.open().node == "n1"

@@ -42,10 +42,10 @@ class RuntimeMutation:
 
 
 def answer_at_once(original: Any) -> Any:
-    def under_way(proposals: Any, index: int, term: int, group: Any) -> None:
+    def add_in_flight(proposals: Any, index: int, term: int, group: Any) -> None:
         proposals.answer(group, [True] * 1000)
 
-    return under_way
+    return add_in_flight
 
 
 def durable_at_once(original: Any) -> Any:
@@ -123,7 +123,7 @@ def call_it_refused(original: Any) -> Any:
     """Writes under way when leadership ends are said not to have been done."""
 
     def leadership_ended(proposals: Any, refusal: Any) -> None:
-        under_way, proposals._under_way = list(proposals._under_way.values()), {}
+        under_way, proposals._in_flight = list(proposals._in_flight.values()), {}
         for found in under_way:
             proposals.fail(found.group, refusal)
         original(proposals, refusal)
@@ -136,12 +136,12 @@ def any_entry_there(original: Any) -> Any:
 
     class Careless(original):  # type: ignore[misc]
         def leadership_ended(self, refusal: Any) -> None:
-            kept, self._under_way = self._under_way, {}
+            kept, self._in_flight = self._in_flight, {}
             super().leadership_ended(refusal)
-            self._under_way = kept
+            self._in_flight = kept
 
         def applied(self, index: int, term: int, results: Any) -> Any:
-            found = self._under_way.get(index)
+            found = self._in_flight.get(index)
             return super().applied(index, found.term if found is not None else term, [*results, *[True] * 1000])
 
     return Careless
@@ -295,7 +295,7 @@ TABLE = [
     RuntimeMutation(
         "answer-before-applied",
         "answers a write when its entry is proposed",
-        "node.replication.proposals.Proposals.under_way",
+        "node.replication.proposals.Proposals.add_in_flight",
         answer_at_once,
         0,
         "calm",

@@ -503,7 +503,7 @@ class Codec:
                 "A pickle with a wrong signature was not loaded: it was written under another SECRET_KEY, or tampered with."
             )
         else:
-            self._error_log.say(
+            self._error_log.log(
                 logging.ERROR,
                 (),
                 f"A non-evictable record in {self._config.location or 'the store'} has an unknown signature and was not loaded. "

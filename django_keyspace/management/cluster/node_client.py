@@ -96,8 +96,8 @@ def node_group_from(options: dict[str, Any]) -> NodeGroup:
         if options.get("location"):
             if options.get("using"):
                 raise ConfigurationError("Give --location or an alias, not both.")
-            return _place_of_location(options)
-        return _place_of_alias(options)
+            return _nodes_of_location(options)
+        return _nodes_of_alias(options)
     except KeyspaceError as error:
         raise CommandError(str(error)) from error
 
@@ -112,7 +112,7 @@ def _node_url(location: Any) -> str:
     return f"keyspace://{location}"
 
 
-def _place_of_location(options: dict[str, Any]) -> NodeGroup:
+def _nodes_of_location(options: dict[str, Any]) -> NodeGroup:
     location = _node_url(options["location"])
     found = parse_location(location)
     tls = {name: options[f"tls_{name}"] for name in ("ca", "cert", "key") if options.get(f"tls_{name}")}
@@ -131,7 +131,7 @@ def config_from(options: Mapping[str, Any]) -> Config:
     return alias_config(options.get("using") or "default")
 
 
-def _place_of_alias(options: Mapping[str, Any]) -> NodeGroup:
+def _nodes_of_alias(options: Mapping[str, Any]) -> NodeGroup:
     alias, config = options.get("using") or "default", config_from(options)
     if not config.is_remote:
         raise NotSupported(
@@ -158,7 +158,7 @@ def ask_all(nodes: NodeGroup, timeout_ms: int = ASK_TIMEOUT_MS) -> Answers:
         member for member in members if member["id"] not in met and member["address"] and member["address"] not in asked
     ]
     found.answers += _ask_each(nodes, [endpoint_of(member["address"]) for member in others], timeout_ms)
-    _name_the_silent(found, members)
+    _name_silent_nodes(found, members)
     found.answers.sort(key=lambda answer: (not answer.name, answer.name, str(answer.endpoint)))
     return found
 
@@ -183,7 +183,7 @@ def _ask(nodes: NodeGroup, endpoint: Endpoint, timeout_ms: int) -> Answer:
     return Answer(endpoint, status, name=status["node"], member_id=status.get("member_id") or status["node"])
 
 
-def _name_the_silent(found: Answers, members: Iterable[dict[str, Any]]) -> None:
+def _name_silent_nodes(found: Answers, members: Iterable[dict[str, Any]]) -> None:
     """Name the nodes that did not answer, from the other nodes' member lists."""
     met = {answer.member_id for answer in found.answers if answer.member_id}
     by_address = {member["address"]: member for member in members if member["id"] not in met}

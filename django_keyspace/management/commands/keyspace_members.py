@@ -135,15 +135,15 @@ class Command(KeyspaceCommand):
     def add(self, nodes: NodeGroup, options: Options) -> None:
         """Wait for a node that joins, and promote it."""
         name, give_up_s = options["member"], monotonic() + options["wait"]
-        told = False
+        has_explained = False
         while True:
             answers = ask_all(nodes, options["timeout"])
             known = _of_leader(answers)
             found = find(known, name)
             if found is not None:
                 break
-            if not told:
-                told = True
+            if not has_explained:
+                has_explained = True
                 addresses = [member["address"] for member in known["members"] if member["address"]]
                 self.stderr.write(
                     f"There is no member {name} yet. Waiting for you to run this on its host{_needs(nodes, options)}:\n  "

@@ -52,8 +52,8 @@ class LiveTable:
         self._stack = ExitStack()
         self._live: Any = None
         self._height = 0
-        self._said: list[tuple[Any, ...]] = []
-        self._said_s = 0.0
+        self._printed: list[tuple[Any, ...]] = []
+        self._printed_s = 0.0
 
     def __enter__(self) -> Self:
         if self._is_terminal:
@@ -112,9 +112,9 @@ class LiveTable:
             (answer.name, answer.facts.get("role"), answer.facts.get("term"), processes.get(answer.name))
             for answer in answers.answers
         ]
-        if state == self._said and now_s - self._said_s < LINE_INTERVAL_S:
+        if state == self._printed and now_s - self._printed_s < LINE_INTERVAL_S:
             return
-        self._said, self._said_s = state, now_s
+        self._printed, self._printed_s = state, now_s
         parts = [
             f"{row[0]} {row[1]}, term {row[2]}, applied {row[3]}, {row[5]} reads/s, {row[6]} writes/s" for row in rows
         ]

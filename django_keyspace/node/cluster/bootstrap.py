@@ -310,7 +310,7 @@ class Bootstrap:
                 )
             except NotYet as reason:
                 self._tell(str(reason))
-                self._log.say(
+                self._log.log(
                     logging.WARNING, (), f"Node {self._seeker.identity.node} has not joined a cluster yet. {reason}"
                 )
             else:
@@ -370,7 +370,7 @@ async def join(seeker: Applicant, addresses: Sequence[str], store: Callable[[Ide
             remedy = f" To remove it, run:\n  {seeker.remove(addresses)}" if REMOVE_FIRST in str(error) else ""
             raise type(error)(f"The node at {address} refused the request to join. {error}{remedy}") from error
         except KeyspaceError as error:
-            log.say(logging.WARNING, (address, type(error)), f"Cannot join through {address} yet: {error}")
+            log.log(logging.WARNING, (address, type(error)), f"Cannot join through {address} yet: {error}")
             if isinstance(error, NotLeader) and error.address and error.address != address:
                 hint = error.address
             else:

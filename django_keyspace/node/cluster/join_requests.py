@@ -38,13 +38,18 @@ class JoinHandler:
         address: its address.
         members: the runtime, which changes the membership.
         peers: the links, which show the members that are connected.
-        told: the addresses of ``--peer``, by the nodes' names.
+        configured: the addresses of ``--peer``, by the nodes' names.
     """
 
     def __init__(
-        self, identity: Identity, address: str, members: Changes, peers: Peers, told: Mapping[str, str] | None = None
+        self,
+        identity: Identity,
+        address: str,
+        members: Changes,
+        peers: Peers,
+        configured: Mapping[str, str] | None = None,
     ) -> None:
-        self._told = told or {}
+        self._configured = configured or {}
         self._identity = identity
         self._address = address
         self._members = members
@@ -77,7 +82,7 @@ class JoinHandler:
             logger.warning(
                 "A copy of the data folder of %s was started at %s and was refused.", peer.node, peer.address
             )
-        elif self._peers.was_moved and self._told.get(peer.name) == peer.address:
+        elif self._peers.was_moved and self._configured.get(peer.name) == peer.address:
             # The whole cluster was moved, and the leader was told where this member is.
             with contextlib.suppress(KeyspaceError):
                 self._members.require_leader()

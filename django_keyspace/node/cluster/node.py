@@ -172,8 +172,8 @@ class RaftMember(ServedMember):
     async def _find_out(self, listening: socket.socket, membership: Membership) -> Moved | None:
         """Ask the other members whether the folder was moved. Raises the errors of :meth:`settle`."""
         config, seeker = self.config, self._seeker()
-        told = [*(address for _, address in config.peers), *config.join]
-        relocation = Relocation(seeker, membership, told, self._report_waiting)
+        configured = [*(address for _, address in config.peers), *config.join]
+        relocation = Relocation(seeker, membership, configured, self._report_waiting)
         try:
             async with self._answering(listening, seeker.hello, relocation.answer):
                 return await relocation.run()
@@ -331,11 +331,11 @@ class RaftMember(ServedMember):
         """Warn if the flags disagree with the membership in the log, which always wins."""
         config, members = self.config, self.membership()
         names = {name_of(node) for node in members.members}
-        told = {config.node_id, *(name for name, _ in config.peers)}
-        if config.peers and names and names != told:
+        configured = {config.node_id, *(name for name, _ in config.peers)}
+        if config.peers and names and names != configured:
             logger.warning(
                 "--peer names %s, but the members of the cluster are %s. The flags are ignored; update them.",
-                ", ".join(sorted(told)),
+                ", ".join(sorted(configured)),
                 ", ".join(sorted(names)),
             )
         known = address_of(members, self._folder.identity.member_id)

@@ -117,7 +117,7 @@ class Peers:
         self._accepted: dict[str, PeerLink] = {}
         self._guests: set[PeerLink] = set()  # links that are in their handshake, or only send a request
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._wishes: dict[str, asyncio.Event] = {}  # set to dial a member at once
+        self._dial_now: dict[str, asyncio.Event] = {}  # set to dial a member at once
         self._ends: dict[PeerLink, asyncio.Event] = {}
         self._met_s: dict[str, float] = {}  # when a member's newest link came up
         self._checked_at_s = monotonic()
@@ -177,11 +177,11 @@ class Peers:
         wanted = {node for node in others if node != own and node in self._addresses}
         for node in [node for node in self._tasks if node not in wanted]:
             self._tasks.pop(node).cancel()
-            self._wishes.pop(node, None)
+            self._dial_now.pop(node, None)
             if node in self._dialled:
                 self._dialled[node].close()
         for node in wanted - set(self._tasks):
-            self._wishes[node] = asyncio.Event()
+            self._dial_now[node] = asyncio.Event()
             self._tasks[node] = asyncio.get_running_loop().create_task(self._keep_dialling(node))
         for node in set(membership.retired) & set(self._accepted):
             self._accepted[node].refuse(self._removed(node))
@@ -328,8 +328,8 @@ class Peers:
             self._accepted[peer.node] = link
             if before is not None:
                 before.abort(NoConnection(f"Node {peer.name} has opened another link."))
-            if peer.node in self._wishes:
-                self._wishes[peer.node].set()
+            if peer.node in self._dial_now:
+                self._dial_now[peer.node].set()
         if peer.purpose == LINK:
             self.fence.met(peer.node, peer.start)
             self.entry_versions[peer.node] = peer.entry_version
@@ -351,7 +351,7 @@ class Peers:
     def require_same_store(self, peer: PeerHello) -> None:
         """Raise :class:`PeerRefused` if a peer differs in settings on which the results of operations depend."""
         if peer.store[2:] != self._hello.store[2:]:
-            self._log.say(
+            self._log.log(
                 logging.WARNING,
                 (peer.node, "store"),
                 f"Node {peer.name} has a different max_bytes than node {self._hello.name}. The leader's value applies.",
@@ -399,7 +399,7 @@ class Peers:
                     self._lost(node)
         if link.expected is None and error is not None:
             node = link.peer.node if link.is_greeted else "unknown"
-            self._log.say(
+            self._log.log(
                 logging.WARNING,
                 (node, "came", type(error)),
                 f"The incoming link from node {name_of(node)} closed: {error}",
@@ -414,7 +414,7 @@ class Peers:
     async def _keep_dialling(self, node: str) -> None:
         """Keep a link to a member open, reconnecting indefinitely."""
         delay_s = REDIAL_FIRST_S
-        wish = self._wishes[node]
+        dial_now = self._dial_now[node]
         while True:
             began_s = monotonic()
             try:
@@ -429,7 +429,7 @@ class Peers:
             is_linked = node in self._dialled or node in self._accepted
             if error is not None and isinstance(error.__cause__, ConnectionRefusedError) and not is_linked:
                 self._lost(node, is_gone=True)
-            wish.clear()
+            dial_now.clear()
             pause_s = (REDIAL_REFUSED_S if isinstance(error, PeerRefused) else delay_s) * self._random.uniform(0.5, 1.5)
             delay_s = min(delay_s * 2, REDIAL_MAX_S)
             if error is not None and not isinstance(error, NoConnection):
@@ -437,7 +437,7 @@ class Peers:
                 continue
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
-                    await wish.wait()
+                    await dial_now.wait()
                 # The member has just connected to this node, so it is running.
                 delay_s = REDIAL_FIRST_S
 
@@ -448,7 +448,7 @@ class Peers:
             self.removed = str(error)
         level = logging.ERROR if isinstance(error, PeerRefused | AuthenticationFailed) else logging.WARNING
         address = self._address_of(node) or "an unknown address"
-        self._log.say(level, (node, "dialled", type(error)), f"No link to node {name_of(node)} at {address}: {error}")
+        self._log.log(level, (node, "dialled", type(error)), f"No link to node {name_of(node)} at {address}: {error}")
 
     async def _dial(self, node: str, address: str) -> KeyspaceError | None:
         """Connect once, and return the reason when the link has closed."""

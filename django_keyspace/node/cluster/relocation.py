@@ -126,7 +126,7 @@ class Relocation:
                 return decide(identity.member_id, address, self._membership, same)
             except NotYet as reason:
                 self._tell(str(reason))
-                self._log.say(
+                self._log.log(
                     logging.WARNING, (), f"Node {identity.node} is waiting at its new address, {address}. {reason}"
                 )
             except KnownElsewhere as reason:

@@ -112,7 +112,7 @@ class CatchUp:
         if isinstance(result, Snapshot):
             self._install(result)
         elif isinstance(result, KeyspaceError) and not isinstance(result, DiskFailed):
-            self._log.say(logging.WARNING, (what,), f"{what} was not copied: {result}")
+            self._log.log(logging.WARNING, (what,), f"{what} was not copied: {result}")
             otherwise()
         else:
             self._core.fail(result)

@@ -39,7 +39,7 @@ from django_keyspace.node.identity import name_of
 from django_keyspace.node.io.interfaces import Handle
 from django_keyspace.node.raft import Entry
 from django_keyspace.node.replication.fail_stop import fail_stop
-from django_keyspace.node.replication.log_driver import LogDriver, Readers
+from django_keyspace.node.replication.log_driver import ChangeDone, LogDriver, Readers
 from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.node.replication.periodic_work import Upkeep
 from django_keyspace.operations import Call
@@ -57,8 +57,6 @@ STALLED_MS: Final = 5_000
 """A leader publishes the log time ten times a second. After this long without it, the leader counts as unable to write."""
 NODE: Final = "node"
 """The role of every member: none votes, and each may lead."""
-
-Told = Callable[[KeyspaceError | None], None]
 
 
 class EtcdDriver(LogDriver):
@@ -299,34 +297,34 @@ class EtcdDriver(LogDriver):
         self.answered(pending - self.pending_calls)
         self.leadership.release()
 
-    def transfer(self, told: Told) -> None:
+    def transfer(self, done: ChangeDone) -> None:
         """Hand over to another node once the pending entries are committed."""
         appender = self._appender
         if appender is None:
-            told(self.not_leader())
+            done(self.not_leader())
         elif len(self.directory.nodes) < 2:
-            told(ChangeRefused(f"Node {self.name} is the only running node, so it cannot hand over."))
+            done(ChangeRefused(f"Node {self.name} is the only running node, so it cannot hand over."))
         else:
             self._is_handing_over = True
-            self._hand_over(appender, told, self._clock.monotonic_ms() + STAND_BACK_MS)
+            self._hand_over(appender, done, self._clock.monotonic_ms() + STAND_BACK_MS)
 
-    def _hand_over(self, appender: Appender, told: Told, deadline_ms: int) -> None:
+    def _hand_over(self, appender: Appender, done: ChangeDone, deadline_ms: int) -> None:
         if self._appender is not appender:
-            told(None)  # another node has already taken over
+            done(None)  # another node has already taken over
         elif appender.is_idle and not self._proposals.entries:
-            self.leadership.release(told, STAND_BACK_MS)
+            self.leadership.release(done, STAND_BACK_MS)
         elif self._clock.monotonic_ms() > deadline_ms:
             self._is_handing_over = False
-            told(DeadlineExceeded("Pending writes did not finish in time. The node is still the leader."))
+            done(DeadlineExceeded("Pending writes did not finish in time. The node is still the leader."))
         else:
-            self._scheduler.call_later(1, self._hand_over, appender, told, deadline_ms)
+            self._scheduler.call_later(1, self._hand_over, appender, done, deadline_ms)
 
-    def stop_leading(self, told: Told) -> None:
+    def stop_leading(self, done: ChangeDone) -> None:
         """Hand over before a shutdown, if another node is running."""
         if self._appender is None or len(self.directory.nodes) < 2:
-            told(None)
+            done(None)
         else:
-            self.transfer(told)
+            self.transfer(done)
 
     # --- The order of entries: see LogDriver --------------------------------------------------------------------------
 
@@ -601,7 +599,7 @@ class EtcdDriver(LogDriver):
             return "The leader has stopped writing to etcd. Check the leader's log and 'etcdctl alarm list'."
         return None
 
-    def administer(self, call: Call, told: Told) -> None:
+    def administer(self, call: Call, done: ChangeDone) -> None:
         """See :meth:`LogDriver.administer`."""
         if call[0] != "transfer_leadership":
             raise ChangeRefused(
@@ -609,10 +607,10 @@ class EtcdDriver(LogDriver):
                 "Nothing was changed."
             )
         if call[1] in (self.name, self.node) and self._appender is not None:
-            told(None)
+            done(None)
         elif call[1] is not None:
             raise ChangeRefused(
                 "The log of this cluster is in etcd: the next leader cannot be chosen. Omit the node name."
             )
         else:
-            self.transfer(told)
+            self.transfer(done)

@@ -134,21 +134,21 @@ class Follower:
             self._reader.lacks(self.next_index)
             return
         begin, end = self._keys.entry(0), self._keys.entries_end
-        self._watch = self._etcd.watch(begin, end, revision, partial(self._heard, generation))
+        self._watch = self._etcd.watch(begin, end, revision, partial(self._on_events, generation))
         self.is_live = True
         self._reader.caught_up()
 
-    def _heard(self, generation: int, news: Events | EtcdError) -> None:
+    def _on_events(self, generation: int, events: Events | EtcdError) -> None:
         if generation != self._generation:
             return
-        if isinstance(news, EtcdError):
+        if isinstance(events, EtcdError):
             self.stop()
-            is_refused = not isinstance(news, EtcdUnknown | EtcdCompacted)
+            is_refused = not isinstance(events, EtcdUnknown | EtcdCompacted)
             self._scheduler.call_later(RETRY_MS if is_refused else 0, self._read, self._generation)
         elif self._epoch != self._history.epoch or self._reader.has_much_to_apply:
             self.follow()  # reading in batches also bounds memory use on a node that applies slowly
         else:
-            self._take(one for one in news.changed if one.create_revision)
+            self._take(one for one in events.changed if one.create_revision)
 
     # --- Entries ------------------------------------------------------------------------------------------------------
 

@@ -149,7 +149,7 @@ class Etcd(Protocol):
     ) -> None:
         """Atomically run ``success`` if all conditions hold, else ``failure``. Reads are linearizable."""
 
-    def watch(self, begin: bytes, end: bytes, revision: int, told: Callable[[Events | EtcdError], None]) -> Watch:
+    def watch(self, begin: bytes, end: bytes, revision: int, on_events: Callable[[Events | EtcdError], None]) -> Watch:
         """Report every change to a range of keys, starting at a revision. An error ends the watch."""
 
     def hurry(self) -> None:

@@ -31,7 +31,7 @@ from django_keyspace.node.raft import COMMANDS, Entry
 FORMAT: Final = 1
 """The layout that this release reads and writes. A new key that earlier releases can ignore does not change it."""
 _FRONT: Final = struct.Struct(">QI")
-PLACE_DIGITS: Final = 20
+INDEX_DIGITS: Final = 20
 
 
 class Head(NamedTuple):
@@ -104,7 +104,7 @@ class Keys:
 
     def entry(self, index: int) -> bytes:
         """The key of an entry."""
-        return self._log + b"%0*d" % (PLACE_DIGITS, index)
+        return self._log + b"%0*d" % (INDEX_DIGITS, index)
 
     @property
     def entries_end(self) -> bytes:
@@ -118,7 +118,7 @@ class Keys:
 
     def term(self, index: int) -> bytes:
         """Return the key of a term that starts at an index. The keys count down, so a range from here finds an entry's term."""
-        return self._terms + b"%0*d" % (PLACE_DIGITS, 2**64 - index)
+        return self._terms + b"%0*d" % (INDEX_DIGITS, 2**64 - index)
 
     def node(self, name: str) -> bytes:
         """The key of a node."""
@@ -130,11 +130,11 @@ class Keys:
 
     def part(self, index: int, term: int, piece: int) -> bytes:
         """The key of a piece of an entry."""
-        return self.parts(index) + b"%0*d/%06d" % (PLACE_DIGITS, term, piece)
+        return self.parts(index) + b"%0*d/%06d" % (INDEX_DIGITS, term, piece)
 
     def parts(self, index: int) -> bytes:
         """The common prefix of all pieces for an index."""
-        return self._parts + b"%0*d/" % (PLACE_DIGITS, index)
+        return self._parts + b"%0*d/" % (INDEX_DIGITS, index)
 
 
 def _after(prefix: bytes) -> bytes:
@@ -198,7 +198,7 @@ def pack_entry(entry: Entry, pieces: int = 0) -> bytes:
 def read_entry(key: bytes, value: bytes) -> LoggedEntry:
     """Decode an entry. Raises :class:`StorageError`."""
     try:
-        index = int(key[-PLACE_DIGITS:])
+        index = int(key[-INDEX_DIGITS:])
         term, pieces = _FRONT.unpack_from(value)
     except (ValueError, struct.error):
         raise _foreign(value) from None

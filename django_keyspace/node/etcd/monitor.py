@@ -67,7 +67,7 @@ class MonitoredEtcd:
     def report(self, action: str, error: EtcdError) -> None:
         """Record a failure that makes the node unhealthy."""
         self._refusals[action] = self._clock.monotonic_ms() + REMEMBER_MS, error
-        self._log.say(logging.ERROR, (action, type(error)), f"The node cannot {action}: {error}")
+        self._log.log(logging.ERROR, (action, type(error)), f"The node cannot {action}: {error}")
 
     def saw_write(self) -> None:
         """Forget refusals for a full quota, because etcd has accepted a write since."""
@@ -78,7 +78,7 @@ class MonitoredEtcd:
             if not isinstance(answer, EtcdError):
                 self._refusals.pop(action, None)
             elif isinstance(answer, _RECOVERABLE) or (isinstance(answer, EtcdTooLarge) and action.startswith("write")):
-                self._log.say(logging.INFO, (type(answer),), f"An attempt to {action} failed: {answer}")
+                self._log.log(logging.INFO, (type(answer),), f"An attempt to {action} failed: {answer}")
             else:
                 self.report(action, answer)
             done(answer)
@@ -109,9 +109,9 @@ class MonitoredEtcd:
         action = f"{_VERBS[type(first)]} {_section(first[0])}"
         self._etcd.transact(compares, success, failure, self._observed(action, done))
 
-    def watch(self, begin: bytes, end: bytes, revision: int, told: Callable[[Events | EtcdError], None]) -> Watch:
+    def watch(self, begin: bytes, end: bytes, revision: int, on_events: Callable[[Events | EtcdError], None]) -> Watch:
         """See :meth:`Etcd.watch`."""
-        return self._etcd.watch(begin, end, revision, self._observed(f"watch {_section(begin)}", told))
+        return self._etcd.watch(begin, end, revision, self._observed(f"watch {_section(begin)}", on_events))
 
     def hurry(self) -> None:
         """See :meth:`Etcd.hurry`."""

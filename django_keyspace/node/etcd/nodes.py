@@ -97,18 +97,18 @@ class Directory:
             if one.key != self._keys.time:  # not a heartbeat: it may be from a leader that is long gone
                 self._record(one)
         self.is_known = True
-        self._watch = self._etcd.watch(*self._keys.now, answer.revision + 1, self._heard)
+        self._watch = self._etcd.watch(*self._keys.now, answer.revision + 1, self._on_events)
         self._listener.leader_changed()
 
-    def _heard(self, news: Events | EtcdError) -> None:
+    def _on_events(self, events: Events | EtcdError) -> None:
         if self._is_over:
             return
-        if isinstance(news, EtcdError):
-            is_refused = not isinstance(news, EtcdUnknown | EtcdCompacted)
+        if isinstance(events, EtcdError):
+            is_refused = not isinstance(events, EtcdUnknown | EtcdCompacted)
             self._scheduler.call_later(RETRY_MS if is_refused else 0, self.start)
             return
         leader = self.leader
-        for one in news.changed:
+        for one in events.changed:
             self._record(one)
         if self.leader != leader:
             self._listener.leader_changed()

@@ -75,7 +75,7 @@ class Pruner:
         if not self._core.term:
             return
         if self._bytes - self._kept_bytes > LONG_BYTES:
-            self._log.say(
+            self._log.log(
                 logging.WARNING,
                 ("long",),
                 f"The log in etcd has grown by {(self._bytes - self._kept_bytes) >> 20:,} MiB. It is pruned only when "
@@ -94,11 +94,11 @@ class Pruner:
         With a shared folder, one of the snapshots must be there, for a node that starts while no other runs.
         """
         nodes = self._core.directory.nodes.values()
-        places = sorted((facts.snapshot for facts in nodes), reverse=True)
+        indexes = sorted((facts.snapshot for facts in nodes), reverse=True)
         if self._shared is not None:
-            places = sorted((self._shared_index, *places[:1]), reverse=True)
+            indexes = sorted((self._shared_index, *indexes[:1]), reverse=True)
         needed = [facts.needs for facts in nodes if facts.needs]
-        return min([places[COPIES - 1], *needed]) if len(places) >= COPIES else 0
+        return min([indexes[COPIES - 1], *needed]) if len(indexes) >= COPIES else 0
 
     def _share(self, shared: SharedSnapshots | None) -> None:
         """Copy the newest snapshot to the shared folder if it is missing there."""
@@ -111,7 +111,7 @@ class Pruner:
             if isinstance(result, int):
                 self._shared_index = result
             elif isinstance(result, KeyspaceError):
-                self._log.say(
+                self._log.log(
                     logging.WARNING,
                     ("shared",),
                     f"No snapshot was copied to the folder of --shared-snapshots: {result} Retrying.",

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.exceptions import DamagedSnapshot, DiskFailed, NoSpace, StorageError
-from django_keyspace.node.etcd.keys import PLACE_DIGITS
+from django_keyspace.node.etcd.keys import INDEX_DIGITS
 from django_keyspace.node.io.disk import Disk
 from django_keyspace.node.state.snapshot_files import (
     FILE_NAME,
@@ -57,8 +57,8 @@ class SharedSnapshots:
         """
         own = snapshots.latest
         with _shared_disk_errors():
-            places = [_place(name) for name in self._whole()]
-            newest = places[-1] if places else 0
+            indexes = [_index_of(name) for name in self._whole()]
+            newest = indexes[-1] if indexes else 0
             if own is None or own.last_index <= newest:
                 return newest
             self._disk.make_folder(self._folder)
@@ -87,7 +87,7 @@ class SharedSnapshots:
             DiskFailed: the node's own disk failed.
         """
         with _shared_disk_errors():
-            names = [name for name in self._whole() if _place(name) > index]
+            names = [name for name in self._whole() if _index_of(name) > index]
         for name in reversed(names):
             try:
                 with _shared_disk_errors():
@@ -101,7 +101,7 @@ class SharedSnapshots:
                     snapshots.build(snapshot, _read(reader))
                 return snapshot
             except DamagedSnapshot as error:
-                self._log.say(logging.WARNING, (name,), f"Skipping a damaged snapshot: {error}")
+                self._log.log(logging.WARNING, (name,), f"Skipping a damaged snapshot: {error}")
         return None
 
     def _whole(self) -> list[str]:
@@ -119,8 +119,8 @@ class SharedSnapshots:
         return f"{self._folder}/{name}"
 
 
-def _place(name: str) -> int:
-    return int(name[:PLACE_DIGITS])
+def _index_of(name: str) -> int:
+    return int(name[:INDEX_DIGITS])
 
 
 def _until(is_over: Callable[[], bool], reader: SnapshotReader) -> Iterator[bytes]:

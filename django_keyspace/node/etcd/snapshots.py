@@ -38,7 +38,7 @@ class SnapshotMaker:
         self._machine = parts.machine
         self._snapshots = parts.snapshots
         self._scheduler = parts.scheduler
-        self._told = made
+        self._on_made = made
         self._failed = failed
         self._space = StoreSpace(parts)
         self._is_making = self._is_measuring = False
@@ -98,7 +98,7 @@ class SnapshotMaker:
     def _made(self, snapshot: Snapshot, error: Exception | None) -> None:
         self._is_making = False
         if error is None:
-            self._told(snapshot.last_index)
+            self._on_made(snapshot.last_index)
         else:
             self._handle_error("No snapshot was made", error)
 

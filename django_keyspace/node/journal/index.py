@@ -43,7 +43,7 @@ class LogIndex:
         self.start = base_index + 1 if start is None else start
         self.changes: list[int] = []
         self._terms = array("Q")
-        self._places = array("Q")
+        self._positions = array("Q")
         self._body_bytes = array("I")
 
     @property
@@ -60,19 +60,19 @@ class LogIndex:
             require(False, f"Entry {index} was requested, but the journal holds {self.start} to {self.last}.")
         return self._terms[at]
 
-    def place(self, index: int) -> RecordPosition:
+    def position(self, index: int) -> RecordPosition:
         """Return the position of an entry."""
         at = index - self.start
-        place = self._places[at]
-        return RecordPosition(place >> _OFFSET_BITS, place & (1 << _OFFSET_BITS) - 1, self._body_bytes[at])
+        position = self._positions[at]
+        return RecordPosition(position >> _OFFSET_BITS, position & (1 << _OFFSET_BITS) - 1, self._body_bytes[at])
 
-    def put(self, index: int, term: int, kind: int, place: RecordPosition) -> None:
+    def put(self, index: int, term: int, kind: int, position: RecordPosition) -> None:
         """Add an entry, replacing the log from its index on."""
         if index <= self.last:
             self._cut(index)
         self._terms.append(term)
-        self._places.append(place.segment << _OFFSET_BITS | place.offset)
-        self._body_bytes.append(place.body_bytes)
+        self._positions.append(position.segment << _OFFSET_BITS | position.offset)
+        self._body_bytes.append(position.body_bytes)
         if kind == CHANGE:
             self.changes.append(index)
 
@@ -83,7 +83,7 @@ class LogIndex:
             self._cut(first)
         for (index, term, kind, data), offset in zip(entries, offsets, strict=True):
             self._terms.append(term)
-            self._places.append(segment << _OFFSET_BITS | offset)
+            self._positions.append(segment << _OFFSET_BITS | offset)
             self._body_bytes.append(len(data) + ENTRY_HEAD.size)
             if kind == CHANGE:
                 self.changes.append(index)
@@ -91,7 +91,7 @@ class LogIndex:
     def forget(self, index: int, term: int) -> None:
         """Drop the entries up to ``index``, and make (index, term) the base."""
         gone = max(index + 1 - self.start, 0)
-        for column in (self._terms, self._places, self._body_bytes):
+        for column in (self._terms, self._positions, self._body_bytes):
             del column[:gone]
         del self.changes[: bisect_right(self.changes, index)]
         self.start += gone
@@ -106,7 +106,7 @@ class LogIndex:
     def _cut(self, index: int) -> None:
         """Drop the entries from ``index`` on."""
         at = max(index - self.start, 0)
-        for column in (self._terms, self._places, self._body_bytes):
+        for column in (self._terms, self._positions, self._body_bytes):
             del column[at:]
         del self.changes[bisect_left(self.changes, index) :]
         self.start = min(self.start, index)  # only while reading a journal whose first files were removed

@@ -124,15 +124,15 @@ class StoredLog:
 
     def _read_run(self, low: int, high: int, room: int) -> list[Entry]:
         """Read consecutive entries from one file: at least one, and about ``room`` bytes at most."""
-        first = place = self.index.place(low)
+        first = position = self.index.position(low)
         at = low
         while True:
-            room -= place.data_bytes + ENTRY_OVERHEAD_BYTES
-            last = place
+            room -= position.data_bytes + ENTRY_OVERHEAD_BYTES
+            last = position
             if room <= 0 or at == high or at + 1 in self._cache:
                 break
-            place = self.index.place(at + 1)
-            if place.segment != first.segment:
+            position = self.index.position(at + 1)
+            if position.segment != first.segment:
                 break
             at += 1
         size = last.offset + record_size(last.body_bytes) - first.offset
@@ -140,15 +140,15 @@ class StoredLog:
         return [self._decode(data, index, first) for index in range(low, at + 1)]
 
     def _decode(self, data: bytes, index: int, first: RecordPosition) -> Entry:
-        place = self.index.place(index)
+        position = self.index.position(index)
         try:
-            body = record_at(data, place.offset - first.offset, Kind.ENTRY).body
+            body = record_at(data, position.offset - first.offset, Kind.ENTRY).body
             at, term, kind = ENTRY_HEAD.unpack_from(body)
             if (at, term) != (index, self.index.term(index)):
                 raise BrokenRecord("the record holds another entry", may_be_torn=False)
         except BrokenRecord as broken:
             raise DamagedJournal(
-                f"Entry {index} at byte {place.offset:,} of {self._segments.name(place.segment)} cannot be read: "
+                f"Entry {index} at byte {position.offset:,} of {self._segments.name(position.segment)} cannot be read: "
                 f"{broken.reason}. The data on disk is corrupt, so the node stops. Restart it to see how it can "
                 "rejoin."
             ) from broken

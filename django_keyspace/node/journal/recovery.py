@@ -145,14 +145,14 @@ class Recovery:
         elif kind != Kind.CLOSED:
             raise self.damaged(f"there is a record of kind {kind}, which this release does not know")
 
-    def _replay_entry(self, place: RecordPosition, body: bytes) -> None:
+    def _replay_entry(self, position: RecordPosition, body: bytes) -> None:
         index, term, kind = ENTRY_HEAD.unpack_from(body)
         log = self._state.index
         if index > log.last + 1:
             raise self.damaged(f"entry {index} follows entry {log.last}")
         if index <= self._state.commit:
             raise self.damaged(f"entry {index} was written again after it was committed")
-        log.put(index, term, kind, place)
+        log.put(index, term, kind, position)
 
     def _replay_head(self, number: int, head: SegmentHead) -> None:
         state = self._state

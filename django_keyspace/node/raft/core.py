@@ -162,17 +162,17 @@ class Raft:
             if not may_lead and state.role is not Role.FOLLOWER:
                 state.become_follower(state.term, None)
 
-    def set_tells_commits(self, tells: bool) -> None:
-        """Set whether peers learn of commits at once, or only with the next message or :meth:`tell_commits`."""
+    def set_sends_commits_at_once(self, at_once: bool) -> None:
+        """Set whether peers learn of commits at once, or only with the next message or :meth:`send_commits`."""
         with self._guard() as state:
-            state.tells_commits = tells
+            state.sends_commits_at_once = at_once
 
-    def tell_commits(self) -> None:
+    def send_commits(self) -> None:
         """On a leader, send the commit index to peers that do not have it yet."""
         with self._guard() as state:
             for peer, progress in state.peers.items() if state.is_leader else ():
                 if progress.match > progress.sent_commit < state.log.commit:
-                    replication.tell_commit(state, peer, progress)
+                    replication.send_commit(state, peer, progress)
 
     def raise_log_time(self, log_time_ms: int) -> None:
         """Advance the log time that heartbeats and votes carry to other nodes. The core does not interpret it."""

@@ -43,11 +43,11 @@ def send_appends(state: State) -> None:
             # lost it before installing it.
             if progress.flow is Flow.REPLICATE or (progress.flow is Flow.PROBE and not progress.probing):
                 send_append(state, peer, progress, with_entries=False)
-        if state.tells_commits and progress.match > progress.sent_commit < committed:
-            tell_commit(state, peer, progress)
+        if state.sends_commits_at_once and progress.match > progress.sent_commit < committed:
+            send_commit(state, peer, progress)
 
 
-def tell_commit(state: State, peer: str, progress: Progress) -> None:
+def send_commit(state: State, peer: str, progress: Progress) -> None:
     """Send a peer the commit index, capped at its match index."""
     progress.sent_commit = commit = min(progress.match, state.log.commit)
     state.send(Heartbeat(peer, state.node, state.term, commit, 0, state.log_time_ms, state.may_be_acknowledged))

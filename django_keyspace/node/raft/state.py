@@ -122,7 +122,7 @@ class State:
         self.read_id = 0
         self.round = 0
         self.transferee: str | None = None
-        self.tells_commits = True
+        self.sends_commits_at_once = True
         self.transfer_tick = 0
         self.lease_given_up = False
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace.exceptions import ChangeRefused, KeyspaceError
+from django_keyspace.exceptions import ChangeRefused
 from django_keyspace.node.config import format_address, parse_listen
 from django_keyspace.node.identity import member_info, name_of
 from django_keyspace.node.raft import MOVE, PROMOTE, Change, Membership
+from django_keyspace.node.replication.log_driver import ChangeDone
 from django_keyspace.node.replication.parts import RuntimeStatus
 from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.operations import Call
@@ -19,30 +20,28 @@ if TYPE_CHECKING:
 LEARNER: Final = "learner"
 REMOVED: Final = "removed"
 
-Told = Callable[[KeyspaceError | None], None]
 
-
-def administer(runtime: RaftDriver, call: Call, told: Told) -> None:
+def administer(runtime: RaftDriver, call: Call, done: ChangeDone) -> None:
     """See :meth:`LogDriver.administer`."""
     match call:
         case "change_member", change, member:
-            _change(runtime, change, member, told)
+            _change(runtime, change, member, done)
         case "move_member", member, address:
-            _move(runtime, member, address, told)
+            _move(runtime, member, address, done)
         case _:
             _, member = call
-            _transfer(runtime, member, told)
+            _transfer(runtime, member, done)
 
 
-def _change(runtime: RaftDriver, kind: str, member: str, told: Told) -> None:
+def _change(runtime: RaftDriver, kind: str, member: str, done: ChangeDone) -> None:
     core = runtime.status().core
     if core.role == "leader":
         among = core.membership.learners if kind == PROMOTE else core.membership.members
         member = find_member(core.membership, member, among)
-    runtime.change(Change(kind, member), told)  # a node that does not lead answers NotLeader
+    runtime.change(Change(kind, member), done)  # a node that does not lead answers NotLeader
 
 
-def _move(runtime: RaftDriver, member: str, address: str, told: Told) -> None:
+def _move(runtime: RaftDriver, member: str, address: str, done: ChangeDone) -> None:
     core = runtime.status().core
     host, port = parse_listen(address)
     if not port or host in ("0.0.0.0", "::"):
@@ -53,17 +52,17 @@ def _move(runtime: RaftDriver, member: str, address: str, told: Told) -> None:
         holder = next((one for one in core.membership.members if runtime.address_of(one) == address), member)
         if holder != member:
             raise ChangeRefused(f"{address} is the address of node {name_of(holder)}. Nothing was changed.")
-    runtime.change(Change(MOVE, member, member_info(name_of(member), address)), told)
+    runtime.change(Change(MOVE, member, member_info(name_of(member), address)), done)
 
 
-def _transfer(runtime: RaftDriver, member: str | None, told: Told) -> None:
+def _transfer(runtime: RaftDriver, member: str | None, done: ChangeDone) -> None:
     core = runtime.status().core
     if member is not None and core.role == "leader":
         member = find_member(core.membership, member, core.membership.voters)
     if member == core.node:
-        told(None)  # it is already the leader
+        done(None)  # it is already the leader
     else:
-        runtime.transfer(member, told)
+        runtime.transfer(member, done)
 
 
 def find_member(membership: Membership, member: str, among: tuple[str, ...]) -> str:

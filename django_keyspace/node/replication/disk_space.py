@@ -138,7 +138,7 @@ class StoreSpace:
         """Log a warning if the disk has no room for a store of ``max_bytes``."""
         store = self._machine.store
         if room.store_bytes_max < store.options.max_bytes:
-            self._log.say(
+            self._log.log(
                 logging.WARNING,
                 ("limit",),
                 f"The disk of {store.path} has room for a store of {max(room.store_bytes_max, 0):,} bytes, and max_bytes is "

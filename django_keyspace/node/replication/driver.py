@@ -22,9 +22,9 @@ from django_keyspace.node.replication import administration
 from django_keyspace.node.replication.commit_notifier import CommitNotifier
 from django_keyspace.node.replication.entry_versions import MemberVersions
 from django_keyspace.node.replication.fail_stop import fail_stop
-from django_keyspace.node.replication.log_driver import LogDriver, Readers
+from django_keyspace.node.replication.log_driver import ChangeDone, LogDriver, Readers
 from django_keyspace.node.replication.member_addresses import MemberDirectory
-from django_keyspace.node.replication.membership import Changes, Told
+from django_keyspace.node.replication.membership import Changes
 from django_keyspace.node.replication.parts import Parts, RuntimeStatus
 from django_keyspace.node.replication.peer_messages import RAFT, core_message, needs_room
 from django_keyspace.node.replication.periodic_work import Upkeep
@@ -84,7 +84,7 @@ class RaftDriver(LogDriver):
         self.raft = Raft(self.node, parts.journal, parts.random, parts.settings.raft, applied=applied)
         self._log_clock.observe(readable_log_time_of(self.raft.newest_commands()))  # now, so elapsed time counts
         self.raft.raise_log_time(self._log_clock.last_ms)
-        self.raft.set_tells_commits(False)
+        self.raft.set_sends_commits_at_once(False)
         self._was, self._has_core = (Role.FOLLOWER, 0), True
 
     # --- Start and stop -----------------------------------------------------------------------------------------------
@@ -200,7 +200,7 @@ class RaftDriver(LogDriver):
         if not self._keeper.is_behind:
             self._packer.pack_waiting()
         if self._notices.take():
-            self.raft.tell_commits()
+            self.raft.send_commits()
         self._pump()
 
     def _applied(self, entries: Sequence[Entry], results: list[list[Any]]) -> None:
@@ -277,22 +277,22 @@ class RaftDriver(LogDriver):
 
     # --- Changes ------------------------------------------------------------------------------------------------------
 
-    def change(self, change: consensus.Change, told: Told) -> None:
-        """Add, promote or remove a member. ``told`` receives None once that is committed, or an error."""
-        self._changes.change(change, told)
+    def change(self, change: consensus.Change, done: ChangeDone) -> None:
+        """Add, promote or remove a member. ``done`` receives None once that is committed, or an error."""
+        self._changes.change(change, done)
         self._pump()
 
-    def transfer(self, target: str | None, told: Told) -> None:
-        """Transfer leadership, by default to the member with the longest log. ``told`` is as for :meth:`change`."""
-        self._changes.transfer(target, told)
+    def transfer(self, target: str | None, done: ChangeDone) -> None:
+        """Transfer leadership, by default to the member with the longest log. ``done`` is as for :meth:`change`."""
+        self._changes.transfer(target, done)
         self._pump()
 
-    def stop_leading(self, told: Told) -> None:
-        """Transfer leadership before a shutdown, if this node leads. ``told`` is as for :meth:`change`."""
+    def stop_leading(self, done: ChangeDone) -> None:
+        """Transfer leadership before a shutdown, if this node leads. ``done`` is as for :meth:`change`."""
         if not self.is_running or self.raft.role is not Role.LEADER:
-            told(None)
+            done(None)
         else:
-            self.transfer(None, told)
+            self.transfer(None, done)
 
     # --- The core's output --------------------------------------------------------------------------------------------
 
@@ -435,9 +435,9 @@ class RaftDriver(LogDriver):
         """See :meth:`LogDriver.describe`."""
         return administration.describe(self, connected, entry_versions)
 
-    def administer(self, call: Call, told: Told) -> None:
+    def administer(self, call: Call, done: ChangeDone) -> None:
         """See :meth:`LogDriver.administer`."""
-        administration.administer(self, call, told)
+        administration.administer(self, call, done)
 
     def status(self) -> RuntimeStatus:
         """Return the node's current status."""

@@ -108,7 +108,7 @@ class EntryBuilder:
         pack = partial(pack_calls, log_ms, [*upkeep, *calls], self._version_for(calls, readers), size_bytes)
         if may_wait and size_bytes >= LONG_BYTES:
             # Pack on another thread, because copying large values would delay heartbeats.
-            self._proposals.under_way(PACKING, self._core.term, group)
+            self._proposals.add_in_flight(PACKING, self._core.term, group)
             self._scheduler.in_thread(THREAD, pack, lambda data: self._packed(group, len(calls), data))
             return
         try:
@@ -138,7 +138,7 @@ class EntryBuilder:
         except KeyspaceError as error:
             self._fail(group, count, error)
         else:
-            self._proposals.under_way(entry.index, entry.term, group)
+            self._proposals.add_in_flight(entry.index, entry.term, group)
 
     def _version_for(self, calls: Sequence[Call], readers: Readers) -> int:
         """Return the version of the next entry. It rises only when an operation needs it, so a downgrade stays possible."""

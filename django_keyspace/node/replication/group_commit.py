@@ -18,7 +18,7 @@ from django_keyspace.node.replication.proposals import Proposals
 
 COME_BACK_MS: Final = 1
 """How long to wait for the next writes of callers that were answered together."""
-UNDER_WAY_MS: Final = 2
+IN_FLIGHT_MS: Final = 2
 """How long to wait for an entry in flight, whose completion shows how many more writes to expect."""
 ENOUGH_BYTES: Final = 64 * 1024
 """Writes of this total size are proposed at once, since their bytes cost more than the entry's overhead."""
@@ -54,7 +54,7 @@ class GroupCommitDelay:
                 self._timer = None
             return True
         if self._timer is None:
-            wait_ms = UNDER_WAY_MS if proposals.entries else COME_BACK_MS
+            wait_ms = IN_FLIGHT_MS if proposals.entries else COME_BACK_MS
             self._timer = self._scheduler.call_later(wait_ms, self._end)
         return False
 

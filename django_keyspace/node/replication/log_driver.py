@@ -29,6 +29,9 @@ from django_keyspace.node.write_queue import Done, Proposal
 from django_keyspace.operations import Call
 from django_keyspace.operations.results import Members
 
+ChangeDone = Callable[[KeyspaceError | None], None]
+"""Receives None on success, or an error for a refusal or an unknown outcome."""
+
 
 class Readers(NamedTuple):
     """Reports which entry versions the members support.
@@ -172,12 +175,12 @@ class LogDriver(ABC):
         """
 
     @abstractmethod
-    def administer(self, call: Call, told: Callable[[KeyspaceError | None], None]) -> None:
+    def administer(self, call: Call, done: ChangeDone) -> None:
         """Change the members or the leader.
 
         Arguments:
             call: a validated ``change_member``, ``move_member`` or ``transfer_leadership``.
-            told: receives None on success, or an error.
+            done: receives None on success, or an error.
         Raises:
             KeyspaceError: the request was refused. Nothing was changed.
         """

@@ -82,7 +82,7 @@ class MemberRoom:
         evict_bytes = min([refuse_bytes, *(room for room in rooms.values() if 2 * room >= store_bytes)])
         small = [name_of(voter) for voter, room in rooms.items() if room == evict_bytes < own_bytes]
         if small and self._core.raft.role is Role.LEADER:
-            self._log.say(
+            self._log.log(
                 logging.WARNING,
                 ("limit",),
                 f"The disk of node {small[0]} has room for a store of {evict_bytes:,} bytes: records are evicted earlier. "

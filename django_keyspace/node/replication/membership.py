@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from django_keyspace.exceptions import ChangeRefused, DeadlineExceeded, KeyspaceError
 from django_keyspace.node import raft as consensus
 from django_keyspace.node.io.interfaces import Links, Scheduler
+from django_keyspace.node.replication.log_driver import ChangeDone
 
 if TYPE_CHECKING:
     from django_keyspace.node.replication.driver import RaftDriver
-
-Told = Callable[[KeyspaceError | None], None]
-"""Receives None on success, or an error for a refusal or an unknown outcome."""
 
 
 AGAIN_MS: Final = 50
@@ -38,27 +35,27 @@ class Changes:
         self._scheduler = scheduler
         self._links = links
         self._election_timeout_ms = election_timeout_ms
-        self._under_way: dict[int, tuple[int, Told]] = {}
-        self._handing_over: list[Told] = []
+        self._in_flight: dict[int, tuple[int, ChangeDone]] = {}
+        self._handing_over: list[ChangeDone] = []
 
-    def change(self, change: consensus.Change, told: Told) -> None:
-        """Begin to add, promote or remove a member; ``told`` is called once that is committed."""
+    def change(self, change: consensus.Change, done: ChangeDone) -> None:
+        """Begin to add, promote or remove a member; ``done`` is called once that is committed."""
         try:
             self._core.require_leader()
             entry = self._core.raft.propose_change(change)
         except (consensus.Refused, KeyspaceError) as error:
-            told(self._core.public(error))
+            done(self._core.public(error))
         else:
-            self._under_way[entry.index] = (entry.term, told)
+            self._in_flight[entry.index] = (entry.term, done)
 
-    def transfer(self, target: str | None, told: Told) -> None:
+    def transfer(self, target: str | None, done: ChangeDone) -> None:
         """Start a leadership transfer to a member, by default the one with the longest log.
 
         Writes continue while it waits for a newly started node.
         """
-        self._transfer(target, told, self._election_timeout_ms)
+        self._transfer(target, done, self._election_timeout_ms)
 
-    def _transfer(self, target: str | None, told: Told, patience_ms: int) -> None:
+    def _transfer(self, target: str | None, done: ChangeDone, patience_ms: int) -> None:
         raft = self._core.raft
         try:
             self._core.require_leader()
@@ -67,36 +64,36 @@ class Changes:
             if successor not in new or patience_ms <= 0:
                 raft.transfer(successor)
         except (consensus.Refused, KeyspaceError) as error:
-            told(self._core.public(error))
+            done(self._core.public(error))
             return
         if raft.is_handing_over:
-            self._handing_over.append(told)
-            self._scheduler.call_later(2 * self._election_timeout_ms, self._not_handed_over, told)
+            self._handing_over.append(done)
+            self._scheduler.call_later(2 * self._election_timeout_ms, self._not_handed_over, done)
         else:
-            self._scheduler.call_later(AGAIN_MS, self._transfer, target, told, patience_ms - AGAIN_MS)
+            self._scheduler.call_later(AGAIN_MS, self._transfer, target, done, patience_ms - AGAIN_MS)
 
     def _is_new(self, member: str) -> bool:
         return self._links.connected_ms(member) < self._election_timeout_ms
 
     def applied(self, entry: consensus.Entry) -> None:
         """Report the outcome of a change whose entry has been applied."""
-        if entry.index in self._under_way:
-            term, told = self._under_way.pop(entry.index)
-            told(None if term == entry.term else _overtaken())
+        if entry.index in self._in_flight:
+            term, done = self._in_flight.pop(entry.index)
+            done(None if term == entry.term else _overtaken())
 
     def leadership_ended(self) -> None:
         """Complete the pending transfers and fail the pending changes, because this node no longer leads."""
-        under_way, self._under_way = self._under_way, {}
+        in_flight, self._in_flight = self._in_flight, {}
         handing_over, self._handing_over = self._handing_over, []
-        for _, told in under_way.values():
-            told(_overtaken())
-        for told in handing_over:
-            told(None)
+        for _, done in in_flight.values():
+            done(_overtaken())
+        for done in handing_over:
+            done(None)
 
-    def _not_handed_over(self, told: Told) -> None:
-        if told in self._handing_over:
-            self._handing_over.remove(told)
-            told(DeadlineExceeded("No other node took over in time. This node remains the leader."))
+    def _not_handed_over(self, done: ChangeDone) -> None:
+        if done in self._handing_over:
+            self._handing_over.remove(done)
+            done(DeadlineExceeded("No other node took over in time. This node remains the leader."))
 
 
 def _overtaken() -> ChangeRefused:

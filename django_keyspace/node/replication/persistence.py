@@ -63,7 +63,7 @@ class Persistence:
         self._is_over = False
         self._is_replacing = False
         self._done: deque[int] = deque()
-        self._under_way = 0
+        self._in_flight = 0
         self._is_awaited = True
         self._is_telling = False
 
@@ -107,7 +107,7 @@ class Persistence:
             if self._is_awaited:
                 self._scheduler.call_threadsafe(self.report_written)
 
-        self._under_way += 1
+        self._in_flight += 1
         self._writer.submit(batch, done)
 
     def settle(self) -> None:
@@ -115,7 +115,7 @@ class Persistence:
 
         If the core is not waiting for it, :meth:`report_written` finds it with the next event.
         """
-        if self._under_way:
+        if self._in_flight:
             self._is_awaited = self._core.raft.awaits_disk
             if self._is_awaited and self._done:  # the write finished just before the flag was set
                 self.report_written()
@@ -145,7 +145,7 @@ class Persistence:
         number = 0
         while self._done:
             number = self._done.popleft()
-            self._under_way -= 1
+            self._in_flight -= 1
         return number
 
     def _not_written(self, error: KeyspaceError) -> None:

@@ -42,7 +42,7 @@ class Group(NamedTuple):
         return [next(rest) if error is None else error for error in self.refused]
 
 
-class _UnderWay(NamedTuple):
+class _InFlight(NamedTuple):
     term: int
     group: Group
 
@@ -59,29 +59,29 @@ class Proposals(WriteQueue):
 
     def __init__(self, settings: RuntimeSettings) -> None:
         super().__init__(settings.calls_max, settings.bytes_max, settings.group_calls_max, settings.group_bytes_max)
-        self._under_way: dict[int, _UnderWay] = {}
+        self._in_flight: dict[int, _InFlight] = {}
         self.came_together = 1
 
     @property
     def entries(self) -> int:
         """The number of entries in flight."""
-        return len(self._under_way)
+        return len(self._in_flight)
 
-    def under_way(self, index: int, term: int, group: Group) -> None:
+    def add_in_flight(self, index: int, term: int, group: Group) -> None:
         """Record that a group's entry is in the log, with that index and term."""
-        self._under_way[index] = _UnderWay(term, group)
+        self._in_flight[index] = _InFlight(term, group)
 
     @property
     def is_packing(self) -> bool:
         """Whether another thread is packing an entry. The next entry must wait for it."""
-        return PACKING in self._under_way
+        return PACKING in self._in_flight
 
     def packed(self, group: Group) -> bool:
         """Record that an entry is packed. Returns False if it was abandoned because leadership has ended meanwhile."""
-        found = self._under_way.get(PACKING)
+        found = self._in_flight.get(PACKING)
         if found is None or found.group is not group:
             return False
-        del self._under_way[PACKING]
+        del self._in_flight[PACKING]
         return True
 
     def put_back(self, group: Group) -> None:
@@ -95,7 +95,7 @@ class Proposals(WriteQueue):
         Returns:
             The group, if there was one.
         """
-        found = self._under_way.pop(index, None)
+        found = self._in_flight.pop(index, None)
         if found is None:
             return None
         self.came_together = len(found.group.proposals)
@@ -107,7 +107,7 @@ class Proposals(WriteQueue):
 
     def reject(self, index: int, error: KeyspaceError) -> None:
         """Fail the writes of an entry that is known not to be in the log."""
-        self.fail(self._under_way.pop(index).group, error)
+        self.fail(self._in_flight.pop(index).group, error)
 
     def answer(self, group: Group, results: Sequence[Any]) -> None:
         """Give each proposal of a group the results of its part of the entry."""
@@ -119,14 +119,14 @@ class Proposals(WriteQueue):
 
     def leadership_ended(self, refusal: KeyspaceError) -> None:
         """Fail all pending writes after losing leadership. The outcome of those in flight is unknown."""
-        packing = self._under_way.pop(PACKING, None)
+        packing = self._in_flight.pop(PACKING, None)
         if packing is not None:
             self.put_back(packing.group)
-        under_way, self._under_way = list(self._under_way.values()), {}
+        add_in_flight, self._in_flight = list(self._in_flight.values()), {}
         waiting, self._waiting = list(self._waiting), deque()
         self.waiting_bytes, self.came_together = 0, 1
         error = _lost()
-        for found in under_way:
+        for found in add_in_flight:
             self.fail(found.group, error)
         self.fail(Group(waiting), refusal)
 

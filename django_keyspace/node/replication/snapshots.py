@@ -274,10 +274,10 @@ class SnapshotKeeper:
 
     def send(self, request: SnapshotRequest) -> None:
         """Send a snapshot together with the request, unless a transfer is already in progress."""
-        under_way = self._sendings.get(request.to)
-        if under_way is not None and under_way.request.term == request.term:
+        in_flight = self._sendings.get(request.to)
+        if in_flight is not None and in_flight.request.term == request.term:
             return
-        if under_way is not None:
+        if in_flight is not None:
             self._end(request.to, arrived=None)
         snapshot = self._snapshots.latest
         if snapshot is None or snapshot.last_index < request.snapshot.index:

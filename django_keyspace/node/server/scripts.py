@@ -65,7 +65,7 @@ class ScriptService:
         self._current = current or (lambda: store)
         self._sources = sources
         self._runner = self._runner_for(store)
-        self._under_way: dict[tuple[bytes, int], list[Done]] = {}  # callbacks, by session and sequence number
+        self._in_flight: dict[tuple[bytes, int], list[Done]] = {}  # callbacks, by session and sequence number
 
     def _runner_for(self, store: Store) -> ScriptRunner:
         return ScriptRunner(store, _LogOrderer(self._log, self._loop), self._sources, hosts={LIBRARY: RedisDatabase})
@@ -80,17 +80,17 @@ class ScriptService:
             Overloaded: too many scripts are waiting. Nothing was done.
         """
         if call[0] == "once":
-            place = (call[1], call[2])
-            waiting = self._under_way.get(place)
+            write_id = (call[1], call[2])
+            waiting = self._in_flight.get(write_id)
             if waiting is not None:
                 waiting.append(done)
                 return
-            self._under_way[place] = [done]
-            done = partial(self._answer_all, place)
+            self._in_flight[write_id] = [done]
+            done = partial(self._answer_all, write_id)
             try:
                 self._start(call, done)
             except BaseException:
-                del self._under_way[place]
+                del self._in_flight[write_id]
                 raise
         else:
             self._start(call, done)
@@ -115,8 +115,8 @@ class ScriptService:
     def _begin(self, call: Call, done: Done) -> None:
         self._threads.submit(partial(self._run, call)).add_done_callback(partial(self._hand_over, done))
 
-    def _answer_all(self, place: tuple[bytes, int], results: list[Any]) -> None:
-        for done in self._under_way.pop(place):
+    def _answer_all(self, write_id: tuple[bytes, int], results: list[Any]) -> None:
+        for done in self._in_flight.pop(write_id):
             done(results)
 
     def _run(self, call: Call) -> Any:

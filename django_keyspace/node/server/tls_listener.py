@@ -85,7 +85,7 @@ class TlsListener:
                     connection, _ = await loop.sock_accept(self._listening)
                 except OSError as error:  # the client disconnected, or no file descriptor is left
                     sentence = f"A connection could not be accepted: {error.strerror or error}."
-                    self._log.say(logging.WARNING, ("accept",), sentence)
+                    self._log.log(logging.WARNING, ("accept",), sentence)
                     await asyncio.sleep(NO_FILES_PAUSE_S)
                     continue
                 connection.setblocking(False)

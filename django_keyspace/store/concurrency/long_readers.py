@@ -28,7 +28,7 @@ class ReaderWatch:
     def __init__(self, path: str) -> None:
         self._path = path
         self._since: dict[tuple[str, str, str], float] = {}
-        self._told: set[tuple[str, str, str]] = set()
+        self._logged: set[tuple[str, str, str]] = set()
         self.oldest_s = 0.0
 
     def check(self, table: str, last_transaction: int, now_s: float) -> None:
@@ -46,11 +46,11 @@ class ReaderWatch:
                 reader = process, thread, transaction
                 held[reader] = self._since.get(reader, now_s)
         self._since = held
-        self._told &= held.keys()
+        self._logged &= held.keys()
         self.oldest_s = now_s - min(held.values(), default=now_s)
         for reader, since_s in held.items():
-            if now_s - since_s >= OLD_S and reader not in self._told:
-                self._told.add(reader)
+            if now_s - since_s >= OLD_S and reader not in self._logged:
+                self._logged.add(reader)
                 logger.warning(
                     "Process %s has been reading an old state of %s for %d s. The data file grows with each write "
                     "until that read ends. Check whether the process is paused.",

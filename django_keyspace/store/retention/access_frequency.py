@@ -49,7 +49,7 @@ HALF_LIFE: Final = 16
 """In ticks. One more use of a key whose score equals the present raises the score by this much."""
 _HEADROOM: Final = HALF_LIFE
 """Only scores at most this far above the present are raised."""
-_NEWS_MAX: Final = _HEADROOM + 2 * HALF_LIFE
+_SHARED_SCORE_MAX: Final = _HEADROOM + 2 * HALF_LIFE
 """The highest score that nodes exchange, measured from one half-life before the present."""
 _LARGER_MAX: Final = 8
 """A table merges another node's scores only if it is at most this many times larger than that node's."""
@@ -119,7 +119,7 @@ class Usage:
         "_pause",
         "_max_bytes",
         "_path",
-        "_told",
+        "_reported",
         "hits",
         "misses",
         "scores",
@@ -131,7 +131,7 @@ class Usage:
         self.written: deque[tuple[int, bytes]] = deque(maxlen=_WRITTEN_MAX)
         self._tables: tuple[Any, int, Any] | None = None
         self._format_1: memoryview | None = None
-        self._told = (0, 0)
+        self._reported = (0, 0)
         self._path = os.path.join(folder, USAGE_FILE)
         self._max_bytes = max_bytes
         self._pause: float = 0 if makes_file else math.inf
@@ -275,7 +275,7 @@ class Usage:
             return mask.bit_length(), offset, bytes(marks[:size].cast("B")[offset : offset + KEY_SCORES_MAX])
         oldest: int = table[-1] - _HEADROOM - HALF_LIFE
         stored: list[int] = table[first : min(first + KEY_SCORES_MAX, size)].tolist()
-        return size, first, bytes([min(score - oldest, _NEWS_MAX) if score > oldest else 0 for score in stored])
+        return size, first, bytes([min(score - oldest, _SHARED_SCORE_MAX) if score > oldest else 0 for score in stored])
 
     def learn(self, size: int, first: int, scores: bytes) -> None:
         """Merge another node's usage data into this one's. The arguments are the result of :meth:`recent`.
@@ -295,17 +295,17 @@ class Usage:
         oldest = table[-1] - _HEADROOM - HALF_LIFE
         for place, score in enumerate(scores, first):
             if score:
-                told = oldest + min(score, _NEWS_MAX)
+                merged = oldest + min(score, _SHARED_SCORE_MAX)
                 for here in range(place & mask, mask + 1, size):
-                    if table[here] < told:
-                        table[here] = told
+                    if table[here] < merged:
+                        table[here] = merged
 
     # --- statistics
 
     def figures(self) -> UsageStats:
         """Return the reads and evictions by all processes of the store."""
         shared = self._figures
-        hits, misses = self.hits - self._told[0], self.misses - self._told[1]
+        hits, misses = self.hits - self._reported[0], self.misses - self._reported[1]
         if shared is not None:
             hits, misses = hits + shared[_HITS], misses + shared[_MISSES]
         return {
@@ -320,17 +320,17 @@ class Usage:
 
     def refresh(self) -> None:
         """Map the current file, and add this process's counts to its statistics."""
-        is_told = self._told == (self.hits, self.misses)
+        is_reported = self._reported == (self.hits, self.misses)
         self._attach()
-        if is_told:
+        if is_reported:
             return
         if self._figures is None:
             self._make(0, 0)
         figures = self._figures  # another thread may close the store meanwhile
         if figures is not None:
-            (hits, misses), self._told = self._told, (self.hits, self.misses)
-            figures[_HITS] += self._told[0] - hits
-            figures[_MISSES] += self._told[1] - misses
+            (hits, misses), self._reported = self._reported, (self.hits, self.misses)
+            figures[_HITS] += self._reported[0] - hits
+            figures[_MISSES] += self._reported[1] - misses
 
     def begin(self, used_bytes: int, now_ms: int) -> None:
         """Make the table if there is none and the store begins to fill.

@@ -239,8 +239,10 @@ class FakeClient:
     def hurry(self) -> None:
         """Its watches gather nothing."""
 
-    def watch(self, begin: bytes, end: bytes, revision: int, told: Callable[[Events | EtcdError], None]) -> FakeWatch:
-        watch = FakeWatch(self._etcd, self, self._scheduler, (begin, end), revision, told)
+    def watch(
+        self, begin: bytes, end: bytes, revision: int, on_events: Callable[[Events | EtcdError], None]
+    ) -> FakeWatch:
+        watch = FakeWatch(self._etcd, self, self._scheduler, (begin, end), revision, on_events)
         if self._is_closed:
             self._scheduler.call_soon(watch.tell, _closed())
         else:
@@ -330,7 +332,7 @@ class FakeWatch:
         scheduler: Scheduler,
         keys: tuple[bytes, bytes],
         revision: int,
-        told: Callable[[Events | EtcdError], None],
+        on_events: Callable[[Events | EtcdError], None],
     ) -> None:
         self._etcd = etcd
         self._client = client
@@ -338,12 +340,12 @@ class FakeWatch:
         self._scheduler = scheduler
         self._keys = keys
         self._next_revision = revision
-        self._told: Callable[[Events | EtcdError], None] | None = told
+        self._on_events: Callable[[Events | EtcdError], None] | None = on_events
         self._is_looking = False
         self.is_open = True
 
     def cancel(self) -> None:
-        self._told = None
+        self._on_events = None
         self._leave()
 
     def begin(self) -> None:
@@ -398,8 +400,8 @@ class FakeWatch:
             self._etcd.watches.remove(self)
 
     def tell(self, news: Events | EtcdError) -> None:
-        if self._told is not None:
-            self._told(news)
+        if self._on_events is not None:
+            self._on_events(news)
 
 
 def _closed() -> EtcdUnknown:

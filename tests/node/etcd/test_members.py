@@ -126,7 +126,7 @@ async def test_status_probe_is_skipped_while_a_watch_gets_events(one_server: Rea
     while not member.can_skip_probe():  # the client has just probed
         assert isinstance(await ask(client.transact, [], [Put(b"busy", b"v")], []), Done)
     assert not member.can_skip_probe(), "nothing was heard since then"
-    member.has_news, member.waiting = True, 1
+    member.has_events, member.waiting = True, 1
     assert not member.can_skip_probe(), "a request may wait for a former leader"
     client.close()
 

@@ -410,7 +410,7 @@ def test_rule_44_corrupted_entry_is_not_returned() -> None:
     journal = open_journal(disk)
     append(journal, 1, 3, data=b"d" * 100)
     journal = reopen(disk)
-    place = journal._log.index.place(2)
+    place = journal._log.index.position(2)
     disk.flip_bit(FIRST, place.offset + 80)
     assert journal.entries(1, 1, 0)
     with pytest.raises(DamagedJournal, match="Entry 2"):
@@ -427,7 +427,7 @@ def test_rule_44_misplaced_record_is_not_returned() -> None:
     append(journal, 3, 1, term=2, data=b"d" * 100)
     journal = reopen(disk)
     content = contents(disk)[FIRST]
-    one, three = journal._log.index.place(1).offset, journal._log.index.place(3).offset
+    one, three = journal._log.index.position(1).offset, journal._log.index.position(3).offset
     overwrite(disk, FIRST, three, content[one : one + 160])
     with pytest.raises(DamagedJournal, match="another entry"):
         journal.entries(3, 3, 0)
@@ -436,7 +436,7 @@ def test_rule_44_misplaced_record_is_not_returned() -> None:
     journal = open_journal(disk)
     append(journal, 1, 1, data=b"")
     journal = reopen(disk)
-    overwrite(disk, FIRST, journal._log.index.place(1).offset, content[state : state + 64])
+    overwrite(disk, FIRST, journal._log.index.position(1).offset, content[state : state + 64])
     with pytest.raises(DamagedJournal, match="unexpected kind"):
         journal.entries(1, 1, 0)
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import NoConnection
-from django_keyspace.node.replication.group_commit import COME_BACK_MS, ENOUGH_BYTES, UNDER_WAY_MS, GroupCommitDelay
+from django_keyspace.node.replication.group_commit import COME_BACK_MS, ENOUGH_BYTES, IN_FLIGHT_MS, GroupCommitDelay
 from django_keyspace.node.replication.proposals import Group, Proposals
 from django_keyspace.node.runtime_settings import RuntimeSettings
 from django_keyspace.node.write_queue import Proposal
@@ -39,7 +39,7 @@ class Bench:
     def pack(self, index: int) -> int:
         """Propose the queued writes. Returns their number."""
         group = self.proposals.take()
-        self.proposals.under_way(index, 1, Group(group))
+        self.proposals.add_in_flight(index, 1, Group(group))
         return len(group)
 
     def apply(self, index: int, count: int) -> None:
@@ -118,7 +118,7 @@ def test_batch_waits_briefly_for_the_inflight_entry() -> None:
     assert bench.is_due() and bench.timers[0].is_cancelled
     bench.pack(2)
     bench.come()
-    assert not bench.is_due() and bench.timers[1].delay_ms == UNDER_WAY_MS
+    assert not bench.is_due() and bench.timers[1].delay_ms == IN_FLIGHT_MS
     bench.timers[1].ring()
     assert bench.is_due(), "not for long, however far away the others are"
 

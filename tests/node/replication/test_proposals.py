@@ -76,7 +76,7 @@ def test_results_and_errors_reach_their_callers() -> None:
     one, other = waiting(proposals, (2, 1), (1, 1))
     full = NoSpace("full")
     group = Group(proposals.take(), refused=[None, full, None], upkeep=1)
-    proposals.under_way(5, 2, group)
+    proposals.add_in_flight(5, 2, group)
     assert proposals.applied(4, 2, ["somebody else's"]) is None
     assert proposals.applied(5, 2, ["evicted", "first", "third"]) is group
     assert (one, other) == (["first", full], ["third"])
@@ -86,7 +86,7 @@ def test_results_and_errors_reach_their_callers() -> None:
 def test_entry_replaced_by_another_term_fails_with_leadership_lost() -> None:
     proposals = Proposals(RuntimeSettings())
     (results,) = waiting(proposals, (1, 1))
-    proposals.under_way(5, 2, Group(proposals.take()))
+    proposals.add_in_flight(5, 2, Group(proposals.take()))
     proposals.applied(5, 3, ["another one's result"])
     assert [type(result) for result in results] == [LeadershipLost]
 

@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 from django_keyspace.node.etcd import appending, pruning
 from django_keyspace.node.etcd.interfaces import Compare, Done, Put
-from django_keyspace.node.etcd.keys import PLACE_DIGITS, Keys
+from django_keyspace.node.etcd.keys import INDEX_DIGITS, Keys
 from django_keyspace.node.state.snapshot_files import FILE_NAME
 from tests.node.etcd.fake import FakeEtcd
 from tests.node.etcd.model import Operation
@@ -134,7 +134,7 @@ class EtcdCluster(SimCluster):
         first = self.watch.first_index
         if self.shared is not None:
             names = [name for name in self.shared.names(CLUSTER) if FILE_NAME.fullmatch(name)]
-            return first == 1 or (bool(names) and int(names[-1][:PLACE_DIGITS]) >= first - 1)
+            return first == 1 or (bool(names) and int(names[-1][:INDEX_DIGITS]) >= first - 1)
         others = [other for other in self.members() if other is not node]
         return all(other.is_running and other.runtime.can_read for other in others) and any(
             other.has_durable_place >= first - 1 for other in others

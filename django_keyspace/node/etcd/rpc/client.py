@@ -45,7 +45,7 @@ class EtcdClient:
         self._members = members
         self._timeout_s = timeout_ms / 1000
         self._loop = loop
-        self._under_way: dict[asyncio.Task[Any], Callable[[Any], None]] = {}
+        self._in_flight: dict[asyncio.Task[Any], Callable[[Any], None]] = {}
         self._is_closed = False
 
     @property
@@ -70,10 +70,10 @@ class EtcdClient:
         writes = any(not isinstance(operation, Read) for operation in (*success, *failure))
         self._ask(Request("KV/Txn", data, messages.read_transaction, is_repeatable=not writes), done)
 
-    def watch(self, begin: bytes, end: bytes, revision: int, told: Callable[[Events | EtcdError], None]) -> Watch:
+    def watch(self, begin: bytes, end: bytes, revision: int, on_events: Callable[[Events | EtcdError], None]) -> Watch:
         """See :meth:`Etcd.watch`."""
-        watch, request = _Watch(self._loop, told), messages.create_watch(begin, end, revision)
-        watch.task = self._begin(watch_keys(self._members, self.connection, request, watch.notify_soon), watch.tell)
+        watch, request = _Watch(self._loop, on_events), messages.create_watch(begin, end, revision)
+        watch.task = self._begin(watch_keys(self._members, self.connection, request, watch.notify_soon), watch.notify)
         return watch
 
     def hurry(self) -> None:
@@ -99,8 +99,8 @@ class EtcdClient:
     def close(self) -> None:
         """See :meth:`Etcd.close`."""
         self._is_closed = True
-        under_way, self._under_way = self._under_way, {}
-        for task, done in under_way.items():
+        in_flight, self._in_flight = self._in_flight, {}
+        for task, done in in_flight.items():
             task.cancel()
             self._loop.call_soon(done, _closed())
         self._members.close()
@@ -115,12 +115,12 @@ class EtcdClient:
             self._loop.call_soon(done, _closed())
             return None
         task = self._loop.create_task(work)
-        self._under_way[task] = done
+        self._in_flight[task] = done
         task.add_done_callback(self._ended)
         return task
 
     def _ended(self, task: asyncio.Task[Any]) -> None:
-        done = self._under_way.pop(task, None)
+        done = self._in_flight.pop(task, None)
         if done is None or task.cancelled():
             return
         error = task.exception()
@@ -133,23 +133,23 @@ class EtcdClient:
 class _Watch:
     """See :class:`~django_keyspace.node.etcd.interfaces.Watch`."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, told: Callable[[Events | EtcdError], None]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, on_events: Callable[[Events | EtcdError], None]) -> None:
         self._loop = loop
-        self._told: Callable[[Events | EtcdError], None] | None = told
+        self._on_events: Callable[[Events | EtcdError], None] | None = on_events
         self.task: asyncio.Task[Any] | None = None
 
-    def tell(self, news: Events | EtcdError) -> None:
+    def notify(self, events: Events | EtcdError) -> None:
         """Call the callback, unless the watch was cancelled."""
-        if self._told is not None:
-            self._told(news)
+        if self._on_events is not None:
+            self._on_events(events)
 
-    def notify_soon(self, news: Events) -> None:
+    def notify_soon(self, events: Events) -> None:
         """Call the callback in the next loop iteration, so that its errors do not break the connection."""
-        self._loop.call_soon(self.tell, news)
+        self._loop.call_soon(self.notify, events)
 
     def cancel(self) -> None:
         """Stop the watch."""
-        self._told = None
+        self._on_events = None
         if self.task is not None:
             self.task.cancel()
 

@@ -37,7 +37,7 @@ class Member:
         term: etcd's Raft term at the first probe; 0 if unknown.
         token: the login token; empty without a user.
         waiting: the number of requests in flight.
-        has_news: whether a watch has received events since the last probe.
+        has_events: whether a watch has received events since the last probe.
     """
 
     def __init__(self, endpoint: Endpoint, channel: Channel) -> None:
@@ -45,7 +45,7 @@ class Member:
         self.channel = channel
         self.term = self.waiting = 0
         self.token = ""
-        self.has_news = False
+        self.has_events = False
 
     @property
     def metadata(self) -> Metadata:
@@ -54,8 +54,8 @@ class Member:
 
     def can_skip_probe(self) -> bool:
         """Return whether a probe can be skipped: watch events have arrived, and no request is waiting."""
-        has_news, self.has_news = self.has_news, False
-        return has_news and not self.waiting
+        has_events, self.has_events = self.has_events, False
+        return has_events and not self.waiting
 
     async def probe(self) -> None:
         """Raise :class:`CallFailed` unless the member responds, and has the same leader as at the last probe."""

@@ -14,14 +14,14 @@ from django_keyspace.node.etcd.rpc.failures import CallFailed, Kind, explain
 from django_keyspace.node.etcd.rpc.members import Member, Members
 
 
-async def watch_keys(members: Members, connection: int, request: bytes, told: Callable[[Events], None]) -> None:
+async def watch_keys(members: Members, connection: int, request: bytes, on_events: Callable[[Events], None]) -> None:
     """Report changes until the task is cancelled.
 
     Arguments:
         members: provides the connection.
         connection: the number of the connection that the watch belongs to.
         request: the encoded ``WatchRequest``.
-        told: receives the changes.
+        on_events: receives the changes.
     Raises:
         EtcdUnknown: the connection was lost.
         EtcdCompacted: the start revision was compacted.
@@ -32,7 +32,7 @@ async def watch_keys(members: Members, connection: int, request: bytes, told: Ca
     while members.connection == connection:
         token = member.token
         try:
-            await _stream(member, request, told)
+            await _stream(member, request, on_events)
         except CallFailed as failed:
             kind, error = explain(failed)
             if kind not in (Kind.TOKEN, Kind.REFUSED):
@@ -46,7 +46,7 @@ async def watch_keys(members: Members, connection: int, request: bytes, told: Ca
     raise EtcdUnknown("The connection to etcd was lost.")
 
 
-async def _stream(member: Member, request: bytes, told: Callable[[Events], None]) -> None:
+async def _stream(member: Member, request: bytes, on_events: Callable[[Events], None]) -> None:
     async with aclosing(member.channel.stream("Watch/Watch", request, member.metadata)) as answers:
         async for data in answers:
             answer = messages.read_watch(data)
@@ -55,7 +55,7 @@ async def _stream(member: Member, request: bytes, told: Callable[[Events], None]
             if answer.is_cancelled:
                 raise CallFailed("UNAVAILABLE", answer.reason or "the watch was cancelled")
             if not answer.is_created:
-                member.has_news = True
+                member.has_events = True
                 revision = answer.changed[-1].mod_revision if answer.changed else answer.revision
-                told(Events(revision - 1 if answer.is_fragment else revision, answer.changed))
+                on_events(Events(revision - 1 if answer.is_fragment else revision, answer.changed))
     raise CallFailed("UNAVAILABLE", "the connection was closed")
