@@ -453,7 +453,7 @@ _replicas: dict[tuple[RemoteEngine, str, Security, bool], Replica] = {}
 
 
 def replica_of(engine: RemoteEngine, path: str, security: Security, quiet: bool) -> Replica:
-    """Return the replica that this process's aliases share for a location and place. See :class:`Replica`."""
+    """Return the replica that this process's aliases share for a location and path. See :class:`Replica`."""
     key = (engine, path, security, quiet)
     return _replicas.get(key) or _replicas.setdefault(key, Replica(*key))
 

@@ -122,11 +122,11 @@ class Proposals(WriteQueue):
         packing = self._in_flight.pop(PACKING, None)
         if packing is not None:
             self.put_back(packing.group)
-        add_in_flight, self._in_flight = list(self._in_flight.values()), {}
+        in_flight, self._in_flight = list(self._in_flight.values()), {}
         waiting, self._waiting = list(self._waiting), deque()
         self.waiting_bytes, self.came_together = 0, 1
         error = _lost()
-        for found in add_in_flight:
+        for found in in_flight:
             self.fail(found.group, error)
         self.fail(Group(waiting), refusal)
 
