@@ -1,4 +1,4 @@
-"""Replaces a node's store when the entries that it needs were pruned.
+"""Replaces a node's store when an entry that it needs was pruned from etcd, or lacks a piece.
 
 The node copies another node's store with the requests that backups use, and tells the leader which entries to keep meanwhile.
 If no node can help, it tries the shared snapshot folder.
@@ -71,7 +71,7 @@ class CatchUp:
         self._log = RateLimitedLog(logger)
 
     def begin(self, index: int) -> None:
-        """Start catching up, because the entry at ``index`` was pruned."""
+        """Start catching up, because the entry at ``index`` is missing from etcd."""
         core = self._core
         addresses = [facts.address for facts in core.directory.nodes.values() if facts.id != core.node]
         self._parts.random.shuffle(addresses)  # spread the load of several new nodes

@@ -80,17 +80,17 @@ class ScriptService:
             Overloaded: too many scripts are waiting. Nothing was done.
         """
         if call[0] == "once":
-            write_id = (call[1], call[2])
-            waiting = self._in_flight.get(write_id)
+            key = (call[1], call[2])
+            waiting = self._in_flight.get(key)
             if waiting is not None:
                 waiting.append(done)
                 return
-            self._in_flight[write_id] = [done]
-            done = partial(self._answer_all, write_id)
+            self._in_flight[key] = [done]
+            done = partial(self._answer_all, key)
             try:
                 self._start(call, done)
             except BaseException:
-                del self._in_flight[write_id]
+                del self._in_flight[key]
                 raise
         else:
             self._start(call, done)
@@ -115,8 +115,8 @@ class ScriptService:
     def _begin(self, call: Call, done: Done) -> None:
         self._threads.submit(partial(self._run, call)).add_done_callback(partial(self._hand_over, done))
 
-    def _answer_all(self, write_id: tuple[bytes, int], results: list[Any]) -> None:
-        for done in self._in_flight.pop(write_id):
+    def _answer_all(self, key: tuple[bytes, int], results: list[Any]) -> None:
+        for done in self._in_flight.pop(key):
             done(results)
 
     def _run(self, call: Call) -> Any:
