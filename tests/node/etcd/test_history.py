@@ -180,16 +180,39 @@ def test_an_entry_is_not_committed_after_a_restore_has_lost_one_of_its_pieces(fl
     assert {node.here(b"k") for node in fleet} == {b"later"}
 
 
-@pytest.mark.parametrize("lost", [0, 5, -1])
-def test_a_node_copies_the_store_when_an_entry_lacks_a_piece(fleet: Fleet, lost: int) -> None:
-    """Releases up to 0.2.0 could commit such an entry after a restore of etcd."""
-    follower, value = fleet.followers()[0], bytes(range(251)) * 2_400
-    follower.end()
+def write_and_lose_a_piece(fleet: Fleet, lost: int) -> bytes:
+    """Leave an entry that releases up to 0.2.0 could commit after a restore of etcd, and return its value."""
+    value = bytes(range(251)) * 2_400
     fleet.etcd.model.request_bytes_max = 20_000
     write(fleet, 1, value)
     (pieces,) = fleet.etcd.transact([], [Read(fleet.keys.parts(1), fleet.keys.parts(2))], []).found
     fleet.etcd.transact([], [Delete(pieces[lost].key)], [])
+    return value
+
+
+@pytest.mark.parametrize("lost", [0, 5, -1])
+def test_a_node_copies_the_store_when_an_entry_lacks_a_piece(fleet: Fleet, lost: int) -> None:
+    follower = fleet.followers()[0]
+    follower.end()
+    value = write_and_lose_a_piece(fleet, lost)
     follower.start()
     fleet.until(lambda: not follower.is_up or follower.here(b"k") is not None)
     assert follower.is_up, follower.reason
     assert follower.here(b"k") == value
+
+
+def test_nodes_wait_for_the_only_node_that_has_an_incomplete_entry(fleet: Fleet) -> None:
+    leader, followers = fleet.leader(), fleet.followers()
+    for node in followers:
+        node.end()
+    value = write_and_lose_a_piece(fleet, 5)
+    leader.end()
+    for node in followers:
+        node.start()
+    fleet.run(10_000)
+    for node in followers:
+        assert not node.leads and node.here(b"k") is None
+        assert "lacks entry 1: waiting for another node" in node.runtime.waits_for
+    leader.start()
+    fleet.until(lambda: all(node.here(b"k") == value for node in fleet))
+    write(fleet, 1, b"later")

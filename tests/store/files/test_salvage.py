@@ -69,6 +69,7 @@ def test_refused_folder_is_salvaged_without_being_changed(store: Store, monkeypa
     assert str(Folder(store.path).refusal()) == str(raised.value)
     before = {file: file.read_bytes() for file in Path(store.path).iterdir()}
     said = run(store)
+    assert "under the wrong key" in said and "discard sessions" in said
     assert "Saved 1,000 records and 1 record for models" in said and "Left out 1 record" in said and "--fix" in said
     assert {file: file.read_bytes() for file in Path(store.path).iterdir()} == before
     new = make(Path(store.path + "-new"))
