@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 if TYPE_CHECKING:
     from django_keyspace.conf import Config
@@ -10,6 +11,8 @@ if TYPE_CHECKING:
 
 sandboxes: list[Sandbox] = []
 """The active sandboxes, innermost last. Empty unless tests are running."""
+live_caches: WeakValueDictionary[int, Any] = WeakValueDictionary()
+"""The cache objects of this process, by ``id``. A test run moves those that were created before it began."""
 
 
 def redirected(config: Config) -> Config:

@@ -14,4 +14,5 @@ class Command(shadowed("shell")):  # type: ignore[misc]
         paths: list[str] | None = super().get_auto_imports()
         if paths is None:
             return None
+        paths = [path for path in paths if path != "django_keyspace.models.Store"]  # it would shadow a site's Store
         return [f"{model.__module__}.{model.__name__}" for model in reversed(defined_models())] + paths
