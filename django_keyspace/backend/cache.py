@@ -62,6 +62,7 @@ from django_keyspace.operations import INT64_MAX, INT64_MIN, KEY_BYTES_MAX, UNCH
 from django_keyspace.operations.range_scans import RangeCount, RangeScan
 from django_keyspace.operations.results import Members
 from django_keyspace.operations.steps import R, Steps, arun_steps, run_steps
+from django_keyspace.redirects import live_caches
 from django_keyspace.status_codes import Status, status_of_answer, status_of_error
 from django_keyspace.store.record import FINGERPRINT_BYTES, revision_of
 from django_keyspace.store.scripting import Source, script_call, script_result
@@ -113,9 +114,14 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             self.__class__ = RefusedCache
             return
         self._attach(state)
+        live_caches[id(self)] = self
         # Ignore BaseCache's default of 300 entries: only an explicit setting applies.
         self._culls = state.config.max_entries is not None or "MAX_ENTRIES" in params or "max_entries" in params
         self._sets_slowly = self._culls or self._limits_timeouts
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        live_caches[id(self)] = self  # a copy must move to a test's store, too
 
     def _attach(self, state: AliasState) -> None:
         """Use an alias's shared state. A test run calls this again, to move existing objects to a temporary store."""
