@@ -24,7 +24,7 @@ METHODS: Final = frozenset(
     {"get", "set", "add", "get_many", "set_many", "touch", "delete", "delete_many", "has_key", "length", "clear"}
     | {"incr", "decr", "incr_version", "decr_version", "incr_float", "incr_double", "append", "remove", "pop"}
     | {"get_with_revision", "cas", "test_and_set", "rename", "prune", "count"}
-    | {"ttl", "pttl", "expire", "expire_at", "persist"}
+    | {"ttl", "pttl", "expire", "expire_at", "pexpire", "pexpire_at", "persist"}
     | {"set_expiry", "remove_expiry", "clear_expiries"}
     | {"dirty_get", "dirty_count", "exists", "replace", "seize", "get_bulk", "set_bulk", "remove_bulk"}
     | (METHOD_NAMES - {"sscan"})

@@ -25,7 +25,7 @@ from django_keyspace.backend.waiting_steps import pauses_s
 from django_keyspace.client.embedded import Engine
 from django_keyspace.conf import Config
 from django_keyspace.exceptions import KeyspaceError, LocalError, NoConnection, UnknownOutcome
-from django_keyspace.operations import Call, named_keys, ops
+from django_keyspace.operations import BY_KEY, DATA_READS, OPERATIONS, Call, named_keys, ops, safe_read
 from django_keyspace.operations.range_scans import SLICE_KEYS
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.clock import boot_ms
@@ -47,7 +47,10 @@ _RELEASE_ATTEMPTS: Final = 10
 """A claim may still reach the store after its release, so a release that finds nothing is sent this many times."""
 _IN_TRANSIT_MS: Final = 50
 """A write with an unknown outcome counts as done this long after its start, although its caller waits longer."""
-_READS: Final = frozenset({"get", "get_many", "exists", "ttl"})
+_READS: Final = DATA_READS & BY_KEY
+_WITHOUT_RECORDS: Final = frozenset(
+    name for name, row in OPERATIONS.items() if row.kind == "read" and not row.parameters
+)
 
 
 class _Claim:
@@ -142,7 +145,7 @@ class InvalidatingEngine(EffectRunner):
         failure = Failure(min(now_ms, getattr(error, "_began_ms", now_ms) + _IN_TRANSIT_MS))
         if self._remote is None:  # a folder can be read while writes fail
             with contextlib.suppress(KeyspaceError):
-                failure.revision = self.engine.read("at", "safe", 0, None, ("get_many", self._config.database, []))[1]
+                failure.revision = self.engine.read(*safe_read(("get_many", self._config.database, [])))[1]
         return failure
 
     def _overflow(self, failure: Failure) -> None:
@@ -189,7 +192,7 @@ class InvalidatingEngine(EffectRunner):
 
     def _affects(self, call: Call) -> bool:
         """Return whether a pending delete may affect a record that a call uses."""
-        if call[0] in ("status", "members"):
+        if call[0] in _WITHOUT_RECORDS:
             return False
         keys = named_keys(call)
         if keys is None or self._tags or self._clear in self._ranges:

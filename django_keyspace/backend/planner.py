@@ -21,14 +21,17 @@ from django_keyspace.backend.tagging.checking import checked
 from django_keyspace.backend.tagging.computations import Dependencies
 from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.exceptions import NotANumber, WrongType, error_from_code
-from django_keyspace.operations import BLOCKS, Call, Value, created_keys, ops, presence_of
+from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, Value, created_keys, ops, presence_of
 from django_keyspace.operations.range_scans import delete_range
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import OK
 from django_keyspace.store.record import HEADER_BYTES, pack_header, unchanged
 from django_keyspace.store.tag_records import PLACEHOLDER, UNCOUNTED_KEY, Current, inner_record, is_tagged
 
-_UPDATES: Final = frozenset({"incr", "incr_float", "append"})
+_UPDATES: Final = frozenset(
+    name for name, row in OPERATIONS.items() if name in BY_KEY and row.grows and row.record_deadline == "keep"
+)
+"""Writes that change a value in place, or create it."""
 PLANNED: Final = (
     _UPDATES
     | BLOCKS

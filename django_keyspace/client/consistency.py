@@ -16,11 +16,7 @@ from heapq import heappushpop
 from typing import Any, Final
 
 from django_keyspace.client.embedded import Engine
-from django_keyspace.operations import CHANGES, OPERATIONS
-
-_PLAIN: Final = frozenset({"at", "members", "status", "revisions_at", "changes"})
-_READS: Final = frozenset(OPERATIONS) - CHANGES - _PLAIN
-"""Operations that take a consistency level."""
+from django_keyspace.operations import DATA_READS
 
 CLUSTERS_MAX: Final = 16
 """A session tracks its index for at most this many clusters."""
@@ -144,7 +140,7 @@ class LeveledEngine:
 
     def execute(self, name: str, *arguments: Any) -> Any:
         """Run an operation. Reads use this engine's level, and other operations pass through."""
-        if name not in _READS:
+        if name not in DATA_READS:
             return self.engine.execute(name, *arguments)
         call = (name, *arguments)
         answer, index, age_ms, node = self.engine.execute("at", self._level, 0, self._max_staleness_ms, call)
@@ -153,7 +149,7 @@ class LeveledEngine:
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
         """Async version of :meth:`execute`."""
-        if name not in _READS:
+        if name not in DATA_READS:
             return await self.engine.aexecute(name, *arguments)
         call = (name, *arguments)
         answer, index, age_ms, node = await self.engine.aexecute("at", self._level, 0, self._max_staleness_ms, call)

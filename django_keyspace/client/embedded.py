@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
-from django_keyspace.operations import RUNS, WRITES, Call
+from django_keyspace.operations import RUNS, WRITES, Call, may_take_long, unwrap
 from django_keyspace.store import Store, StoreOptions, open_store
 from django_keyspace.store.retention.clearing import clear_evictable
 from django_keyspace.store.scripting import ScriptRunner
@@ -44,9 +44,7 @@ class Engine(Protocol):
         """Release the engine's resources. The next operation acquires them again."""
 
 
-_IN_A_THREAD = frozenset({"list", "count", "get_many", "match_regex", "match_similar", "batch"})
-"""Reads, and batches of reads, that may take long."""
-_SHORT_GET_MANY = 200
+_SHORT_READ_ITEMS = 200
 
 _Pending = list[tuple[Call, "asyncio.Future[Any]"]]
 
@@ -158,9 +156,12 @@ class EmbeddedEngine:
 
 def takes_long(name: str, arguments: Sequence[Any]) -> bool:
     """Return True if a read may block an event loop for too long."""
-    if name == "at":
-        name, *arguments = arguments[3]
-    return name in _IN_A_THREAD and not (name == "get_many" and len(arguments[1]) <= _SHORT_GET_MANY)
+    if name == "get":
+        return False  # Fast path
+    match call := unwrap((name, *arguments)):
+        case ("get_many", _, items) | ("collection_read", _, _, items, _) if len(items) > _SHORT_READ_ITEMS:
+            return True
+    return call[0] == "batch" or may_take_long(call)
 
 
 def _resolve(group: _Pending, results: list[Any]) -> None:

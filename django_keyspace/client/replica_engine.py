@@ -16,14 +16,14 @@ from django_keyspace.client.embedded import takes_long
 from django_keyspace.client.local_replica import Replica
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import KeyspaceError, LocalError
-from django_keyspace.operations import Call, check_call
+from django_keyspace.operations import OPERATIONS, Call, check_call
 from django_keyspace.store import clock
 from django_keyspace.store.read_only import READABLE_HERE
 
 SESSION: Final = "session"
 LOCAL_LEVELS: Final = ("dirty", SESSION)
 """The consistency levels that a local replica can serve."""
-_SEARCHES: Final = frozenset({"match_regex", "match_similar"})
+_SEARCHES: Final = frozenset(name for name, row in OPERATIONS.items() if row.takes("pattern", "origin"))
 """Reads for which an invalid argument could do more harm than finding nothing."""
 _Answer = tuple[Any, int, int, str]
 _ELSEWHERE: Final = object()

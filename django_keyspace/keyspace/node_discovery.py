@@ -15,6 +15,7 @@ from django_keyspace.client.errors import time_is_over
 from django_keyspace.client.remote import RemoteEngine, check_timeout_ms, meet_node, remote_engine
 from django_keyspace.exceptions import ConfigurationError, NoLeader, TransportError
 from django_keyspace.locations import parse_store_location
+from django_keyspace.operations import safe_read
 from django_keyspace.protocol.addresses import Endpoint, parse_location
 from django_keyspace.protocol.frames import NodeHello
 from django_keyspace.protocol.security import Security, make_security
@@ -105,7 +106,7 @@ class Master:
         if node.cluster is None:
             return place
         # A node may still name a leader that is gone. Only the node that answers a safe read is the leader.
-        leader = self.execute("at", "safe", 0, None, ("exists", 0, b"master"))[3]
+        leader = self.execute(*safe_read(("exists", 0, b"master")))[3]
         for endpoint, index in zip(self._endpoints, range(len(self._endpoints)), strict=True):
             with contextlib.suppress(TransportError):
                 if self._name_at(endpoint) == leader:

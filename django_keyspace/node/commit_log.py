@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 from django_keyspace.exceptions import KeyspaceError, LockTimeout, StorageError
 from django_keyspace.node.script_barrier import Granted, Hold, ScriptBarrier
 from django_keyspace.node.write_queue import BYTES_MAX, CALLS_MAX, Done, Proposal, WriteQueue, bytes_of, calls_of
-from django_keyspace.operations import Call
+from django_keyspace.operations import BY_KEY, Call
 from django_keyspace.operations.collections import is_brief
 from django_keyspace.operations.results import Members
 
@@ -35,10 +35,6 @@ INLINE_MS_MAX: Final = 5
 AWAY_S_MIN: Final = 0.05
 AWAY_S_MAX: Final = 1.0
 """The longest back-off. The period doubles whenever the first group after it is slow again."""
-QUICK_WRITES: Final = frozenset(
-    {"set", "set_many", "touch", "delete", "delete_many", "incr", "incr_float", "append", "cas", "remove", "rename"}
-)
-"""Writes whose cost is proportional to the size of their frame."""
 
 
 class View(Protocol):
@@ -281,7 +277,7 @@ class LocalLog:
             return None
         for call in calls:
             inner = call[5] if call[0] == "once" else call
-            if inner[0] not in QUICK_WRITES and not is_brief(inner):
+            if inner[0] not in BY_KEY and not is_brief(inner):
                 return None
         try:
             results = self._store.write_many(calls, wait_s=0)

@@ -38,7 +38,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from django_keyspace.exceptions import InvalidArgument, UnknownOperation
 from django_keyspace.operations import arguments, collections
@@ -79,6 +79,24 @@ RecordDeadline = Literal["keep", "set", "none"]
 Overlay = Literal["keep", "set", "drop"]
 
 
+class Bounds(NamedTuple):
+    """What an operation may read, store and return. ``store/costs.py`` turns that into memory, space and time.
+
+    ``parts`` means that the operations or the command inside it decide.
+
+    Attributes:
+        reads: ``nothing`` that is larger than what it replaces; the ``records`` that it names or counts; a ``slice`` of
+            limited size; or any part of the ``database``.
+        stores: ``nothing``; the ``value`` that it carries or computes; a ``copy`` of the records that it reads; or a
+            record's ``expansion``, which may be larger than both.
+        returns: a ``summary`` of small size, or the ``records`` that it reads.
+    """
+
+    reads: Literal["nothing", "records", "slice", "database", "parts"]
+    stores: Literal["nothing", "value", "copy", "expansion", "parts"]
+    returns: Literal["summary", "records", "parts"]
+
+
 @dataclass(frozen=True, slots=True)
 class Operation:
     """One row of the table.
@@ -89,6 +107,8 @@ class Operation:
         writes: False for an operation that only reads.
         record_deadline: see the module's docstring.
         summary: one sentence: what it does and what it returns.
+        bounds: what it may read, store and return.
+        of_node: True if its result depends on the node that runs it. It is then never part of another operation.
         grows: True for an operation that may need new space: a full store refuses it.
         overlay: see the module's docstring.
         runs: True for an operation that is neither in ``apply.py`` nor in ``queries.py``: it runs outside the store
@@ -102,6 +122,8 @@ class Operation:
     writes: bool
     record_deadline: RecordDeadline
     summary: str
+    bounds: Bounds
+    of_node: bool = False
     grows: bool = False
     overlay: Overlay = "keep"
     runs: bool = False
@@ -111,6 +133,10 @@ class Operation:
     def kind(self) -> str:
         """``read``, ``write`` or ``script``."""
         return "script" if self.runs else "write" if self.writes else "read"
+
+    def takes(self, *names: str) -> bool:
+        """Return whether it has a parameter with one of these names."""
+        return any(name in names for name, _ in self.parameters)
 
 
 _DATABASE = ("database", arguments.check_database)
@@ -130,15 +156,33 @@ _RANGE = (
 )
 
 
-def _read(name: str, parameters: Iterable[Any], summary: str) -> Operation:
-    return Operation(name, tuple(parameters), writes=False, record_deadline="none", summary=summary)
+_PARTS: Final = Bounds("parts", "parts", "parts")
+_SMALL: Final = Bounds("nothing", "nothing", "summary")
+
+
+def _read(name: str, parameters: Iterable[Any], bounds: Bounds, summary: str, *, of_node: bool = False) -> Operation:
+    return Operation(name, tuple(parameters), False, "none", summary, bounds, of_node)
 
 
 def _write(
-    name: str, parameters: Iterable[Any], record_deadline: RecordDeadline, summary: str, overlay: Overlay = "keep"
+    name: str,
+    parameters: Iterable[Any],
+    bounds: Bounds,
+    record_deadline: RecordDeadline,
+    summary: str,
+    overlay: Overlay = "keep",
 ) -> Operation:
-    grows = name in _GROWS
-    return Operation(name, tuple(parameters), True, record_deadline, summary, grows, overlay)
+    grows = name in _CREATED_KEYS or name in BLOCKS or overlay == "set"
+    return Operation(name, tuple(parameters), True, record_deadline, summary, bounds, False, grows, overlay)
+
+
+def _control(name: str, parameters: Iterable[Any], summary: str) -> Operation:
+    return _read(name, parameters, _SMALL, summary, of_node=True)
+
+
+def safe_read(call: Call) -> Call:
+    """Wrap a read in ``at``, so that it sees every acknowledged write whatever the caller's consistency level is."""
+    return ("at", "safe", 0, None, call)
 
 
 def wrap_once(write_id: WriteId, call: Call, answer: bytes | None = None) -> Call:
@@ -181,7 +225,7 @@ def compared_key(call: Call) -> bytes:
 
 def payload_bytes_of(call: Call) -> int:
     """Return the size of the payload in a ``set``, ``append`` or ``cas``. Returns 0 for any other call."""
-    value = call[3] if call[0] in ("set", "append", "cas") else None
+    value = call[3] if call[0] in WITH_VALUE else None
     return 0 if value is None else len(value[2])
 
 
@@ -202,19 +246,12 @@ _CREATED_KEYS: Final[dict[str, Callable[[Call], list[bytes]]]] = {
 """The operations that create records, and so count for ``max_bytes`` and ``MAX_ENTRIES``."""
 BLOCKS: Final = frozenset({"batch", "atomic"})
 """The operations whose last argument is a list of operations."""
-_GROWS = frozenset({*_CREATED_KEYS, *BLOCKS, "set_expiry"})
 
 
 def changes_data(call: Call) -> bool:
     """Return whether a call may change data. A block of reads does not."""
     call = unwrap_once(call)
     return any(map(changes_data, call[-1])) if call[0] in BLOCKS else call[0] in CHANGES
-
-
-_OF_ONE_KEY: Final = {
-    *("get", "exists", "length", "ttl", "set", "touch", "delete", "remove"),
-    *("incr", "incr_float", "append", "set_expiry", "remove_expiry"),
-}
 
 
 def named_keys(call: Call) -> list[bytes] | None:
@@ -248,25 +285,40 @@ def created_keys(call: Call) -> list[bytes]:
 
 
 _OPERATIONS: Sequence[Operation] = (
-    _read("get", [_DATABASE, _KEY], "The record's bytes, or None."),
-    _read("get_many", [_DATABASE, _KEYS], "A list of records' bytes or None, in the order of the keys."),
-    _read("exists", [_DATABASE, _KEY], "True if the key has a live record."),
-    _read("length", [_DATABASE, _KEY], "Bytes of the record's payload, or None."),
-    _read("ttl", [_DATABASE, _KEY], "Milliseconds left, -1 for a record without deadline, None for a missing key."),
+    _read("get", [_DATABASE, _KEY], Bounds("records", "nothing", "records"), "The record's bytes, or None."),
+    _read(
+        "get_many",
+        [_DATABASE, _KEYS],
+        Bounds("records", "nothing", "records"),
+        "A list of records' bytes or None, in the order of the keys.",
+    ),
+    _read("exists", [_DATABASE, _KEY], Bounds("records", "nothing", "summary"), "True if the key has a live record."),
+    _read(
+        "length", [_DATABASE, _KEY], Bounds("records", "nothing", "summary"), "Bytes of the record's payload, or None."
+    ),
+    _read(
+        "ttl",
+        [_DATABASE, _KEY],
+        Bounds("records", "nothing", "summary"),
+        "Milliseconds left, -1 for a record without deadline, None for a missing key.",
+    ),
     _read(
         "list",
         [_DATABASE, *_RANGE, _ROWS, ("with_values", arguments.check_bool)],
+        Bounds("slice", "nothing", "records"),
         "One page of an ordered listing: (rows, more). A row is a key, or (key, record). start_key is absolute, "
         "inclusive and clamped to the prefix; skip drops the first row, or for 'after' start_key alone.",
     ),
     _read(
         "count",
         [_DATABASE, *_RANGE, ("limit", arguments.check_count)],
+        Bounds("slice", "nothing", "summary"),
         "One slice of a count: (number, last key seen or None at the end). A limit of 0 is no limit.",
     ),
     _read(
         "match_regex",
         [_DATABASE, _PREFIX, ("pattern", arguments.check_word), ("start_key", arguments.check_prefix), _ROWS],
+        Bounds("slice", "nothing", "records"),
         "One slice of the keys in which an RE2 expression is found after the prefix: (keys, last key looked at or None at "
         "the end). The slice starts after start_key.",
     ),
@@ -279,6 +331,7 @@ _OPERATIONS: Sequence[Operation] = (
             ("distance", arguments.check_distance),
             ("start_key", arguments.check_prefix),
         ],
+        Bounds("slice", "nothing", "records"),
         "One slice of the keys that are, after the prefix, within an edit distance of the origin: a list of "
         "(key, distance), and the last key looked at or None at the end.",
     ),
@@ -291,15 +344,19 @@ _OPERATIONS: Sequence[Operation] = (
             ("wanted", arguments.check_wanted),
             ("uses", arguments.check_uses),
         ],
+        Bounds("records", "nothing", "records"),
         "What has changed since a position: (identity, revision, log time, keys or None for any, records). wanted has pairs of "
         "a key and whether the client holds it; records has (index, record or None) for the others and the changed ones.",
+        of_node=True,
     ),
     _read(
         "revisions_at",
         [("times_ms", arguments.check_counts)],
+        _SMALL,
         "For each log time, a revision that the store had reached by then: the highest one that it remembers, or 0.",
+        of_node=True,
     ),
-    _read("status", [], "The store's statistics, as a dict."),
+    _read("status", [], _SMALL, "The store's statistics, as a dict.", of_node=True),
     _read(
         "at",
         [
@@ -308,22 +365,35 @@ _OPERATIONS: Sequence[Operation] = (
             ("max_staleness_ms", arguments.check_staleness),
             ("call", None),
         ],
+        _PARTS,
         "Run a read, or a batch of reads, at a consistency level. (result, index, age_ms, node): the result, the state that "
         "it was read from, and the node that served it.",
+        of_node=True,
     ),
-    _read("members", [], "The nodes of the cluster, as a dict: cluster, leader, nodes."),
+    _read("members", [], _SMALL, "The nodes of the cluster, as a dict: cluster, leader, nodes.", of_node=True),
     _write(
         "set",
         [_DATABASE, _KEY, _VALUE, _EXPIRE, ("presence", arguments.check_presence)],
+        Bounds("records", "value", "summary"),
         "set",
         "Store a value always, only if the key is absent, or only if it is present. True if it was stored.",
     ),
     _write(
-        "set_many", [_DATABASE, ("pairs", arguments.check_pairs), _EXPIRE], "set", "Store values. The number of them."
+        "set_many",
+        [_DATABASE, ("pairs", arguments.check_pairs), _EXPIRE],
+        Bounds("nothing", "value", "summary"),
+        "set",
+        "Store values. The number of them.",
     ),
-    _write("touch", [_DATABASE, _KEY, _EXPIRE], "set", "Give a record another deadline. True if the key was there."),
-    _write("delete", [_DATABASE, _KEY], "none", "Delete. True if the key was there."),
-    _write("delete_many", [_DATABASE, _KEYS], "none", "Delete. The number of keys that were there."),
+    _write(
+        "touch",
+        [_DATABASE, _KEY, _EXPIRE],
+        Bounds("records", "copy", "summary"),
+        "set",
+        "Give a record another deadline. True if the key was there.",
+    ),
+    _write("delete", [_DATABASE, _KEY], _SMALL, "none", "Delete. True if the key was there."),
+    _write("delete_many", [_DATABASE, _KEYS], _SMALL, "none", "Delete. The number of keys that were there."),
     _write(
         "incr",
         [
@@ -334,6 +404,7 @@ _OPERATIONS: Sequence[Operation] = (
             _KEPT_EXPIRE,
             ("flags", arguments.check_flags),
         ],
+        Bounds("records", "value", "summary"),
         "keep",
         "Add to an integer and answer the new one. A missing key counts from the default; without one: MissingKey.",
     ),
@@ -347,33 +418,50 @@ _OPERATIONS: Sequence[Operation] = (
             _KEPT_EXPIRE,
             ("flags", arguments.check_flags),
         ],
+        Bounds("records", "value", "summary"),
         "keep",
         "Add to a float or an integer and answer the new float. A missing key counts from the default.",
     ),
     _write(
         "append",
         [_DATABASE, _KEY, _VALUE, _KEPT_EXPIRE],
+        Bounds("records", "expansion", "summary"),
         "keep",
         "Append to text or bytes of the same tag, or create the record. The new length in bytes.",
     ),
     _write(
         "cas",
         [_DATABASE, ("condition", arguments.check_condition), ("value", arguments.check_optional_value), _EXPIRE],
+        Bounds("records", "value", "records"),
         "set",
         "If the condition holds, store the value under the condition's key, or delete it for None. "
         "(swapped, record): the record as it was before.",
     ),
-    _write("remove", [_DATABASE, _KEY], "none", "Delete and answer the record's bytes, or None."),
+    _write(
+        "remove",
+        [_DATABASE, _KEY],
+        Bounds("records", "nothing", "records"),
+        "none",
+        "Delete and answer the record's bytes, or None.",
+    ),
     _write(
         "rename",
         [_DATABASE, _KEY, ("new_key", arguments.check_key)],
+        Bounds("records", "copy", "summary"),
         "keep",
         "Move a record with its deadline to another key, over whatever is there. False if there is nothing to move.",
     ),
-    _write("prune", [_DATABASE, _PREFIX], "none", "Delete every key with the prefix. The number of live ones."),
+    _write(
+        "prune",
+        [_DATABASE, _PREFIX],
+        Bounds("database", "nothing", "summary"),
+        "none",
+        "Delete every key with the prefix. The number of live ones.",
+    ),
     _write(
         "clear",
         [_DATABASE, ("everything", arguments.check_bool)],
+        Bounds("database", "nothing", "summary"),
         "none",
         "Delete the database's evictable records, or everything, with the expiries of what is not there any more. "
         "The number of records deleted.",
@@ -382,6 +470,7 @@ _OPERATIONS: Sequence[Operation] = (
     _write(
         "set_expiry",
         [_DATABASE, _KEY, ("expiry", arguments.check_expiry)],
+        Bounds("records", "copy", "summary"),
         "none",
         "Set an expiry on the key itself, whether or not it has a record, replacing any earlier one. True.",
         overlay="set",
@@ -389,6 +478,7 @@ _OPERATIONS: Sequence[Operation] = (
     _write(
         "remove_expiry",
         [_DATABASE, _KEY],
+        Bounds("records", "copy", "summary"),
         "none",
         "Remove the key's expiry; the record's own deadline applies again. 1 if there was one, else 0.",
         overlay="drop",
@@ -396,6 +486,7 @@ _OPERATIONS: Sequence[Operation] = (
     _write(
         "clear_expiries",
         [_DATABASE],
+        Bounds("database", "copy", "summary"),
         "none",
         "Remove the expiries of all keys in the database. Their number.",
         overlay="drop",
@@ -406,6 +497,7 @@ _OPERATIONS: Sequence[Operation] = (
         writes=False,
         record_deadline="none",
         summary="Run a command of ``collections.py`` that reads. Its reply.",
+        bounds=Bounds("parts", "nothing", "parts"),
         since=2,
     ),
     Operation(
@@ -414,12 +506,14 @@ _OPERATIONS: Sequence[Operation] = (
         writes=True,
         record_deadline="keep",
         summary="Run a command of ``collections.py`` that writes. Its reply.",
+        bounds=_PARTS,
         grows=True,
         since=2,
     ),
     _write(
         "cull",
         [_DATABASE, _KEYS, ("records_max", arguments.check_count), ("frequency", arguments.check_count)],
+        Bounds("database", "nothing", "summary"),
         "none",
         "Before the keys are added: if the database would hold more than records_max records, delete one of each "
         "frequency evictable records (all for 0): expired ones first, then those written longest ago. Their number.",
@@ -427,6 +521,7 @@ _OPERATIONS: Sequence[Operation] = (
     _write(
         "batch",
         [("calls", None)],
+        _PARTS,
         "none",
         "Do operations in order, each on its own: a list of (status word, result or message). Not atomic for readers "
         "of other engines.",
@@ -434,6 +529,7 @@ _OPERATIONS: Sequence[Operation] = (
     _write(
         "atomic",
         [("conditions", arguments.check_conditions), ("calls", None)],
+        _PARTS,
         "none",
         "All or nothing: if every (database, condition) holds, do the operations. (True, results), or "
         "(False, index of the first condition that failed).",
@@ -448,6 +544,7 @@ _OPERATIONS: Sequence[Operation] = (
             ("call", None),
             ("answer", arguments.check_answer),
         ],
+        _PARTS,
         "none",
         "Apply a write at most once, and keep its result for retries. The write's own result. "
         "again: this is a retry. answer: the result of the script whose writes the call holds; only a node may set it.",
@@ -455,18 +552,21 @@ _OPERATIONS: Sequence[Operation] = (
     _write(
         "expire_sessions",
         [("sessions", arguments.check_sessions)],
+        Bounds("records", "nothing", "summary"),
         "none",
         "Delete the listed sessions that have expired, with their kept results. Their number.",
     ),
     _write(
         "sweep",
         [("records", arguments.check_count)],
+        Bounds("records", "nothing", "summary"),
         "none",
         "Delete at most that many expired records. (deleted, True if more are due).",
     ),
     _write(
         "evict",
         [("addresses", arguments.check_addresses)],
+        Bounds("records", "nothing", "summary"),
         "none",
         "Delete evictable records by (database, key). Their number.",
     ),
@@ -486,6 +586,7 @@ _OPERATIONS: Sequence[Operation] = (
         writes=False,
         record_deadline="none",
         summary="Run a Lua function on a snapshot, and store what it wrote, all or nothing. Its encoded result.",
+        bounds=_PARTS,
         runs=True,
     ),
 )
@@ -502,44 +603,86 @@ RUNS: Final = frozenset(name for name, operation in OPERATIONS.items() if operat
 CHANGES: Final = WRITES | RUNS
 """Names of the operations that may change something: a client must not repeat one whose outcome is unknown."""
 
+DATA_READS: Final = frozenset(name for name, row in OPERATIONS.items() if row.kind == "read" and not row.of_node)
+"""Names of the reads that any copy of the store can answer. They take a consistency level."""
+
+WITH_VALUE: Final = frozenset(name for name, row in OPERATIONS.items() if row.takes("value"))
+"""Names of the writes that carry one value, as their third argument."""
+
+BY_KEY: Final = frozenset(
+    name
+    for name, row in OPERATIONS.items()
+    if row.takes("key", "keys", "pairs", "condition") and row.bounds.reads in ("nothing", "records")
+)
+"""Names of the operations that use only the records whose keys they name."""
+
+_OF_ONE_KEY: Final = frozenset(
+    name for name, row in OPERATIONS.items() if row.takes("key") and not row.takes("new_key")
+)
+_SCANS: Final = frozenset(name for name, row in OPERATIONS.items() if row.bounds.reads in ("slice", "database"))
+_EXPANSIONS: Final = frozenset(name for name, row in OPERATIONS.items() if row.bounds.stores == "expansion")
+_SHORT_BLOCK: Final = 128
+
+
+def may_take_long(call: Call) -> bool:
+    """Return whether a small request may keep an event loop busy, depending on what is stored."""
+    call = unwrap(call)
+    name = call[0]
+    if name in BLOCKS:
+        has_ranges = name == "atomic" and any(condition[0] == "range" for _, condition in call[1])
+        return has_ranges or len(call[-1]) > _SHORT_BLOCK or any(map(may_take_long, call[-1]))
+    return collections.command_of(call).reads == "range" if name in collections.OPERATIONS else name in _SCANS
+
+
+def expands(call: Call) -> bool:
+    """Return whether a write may add more to the store than it carries."""
+    call = unwrap_once(call)
+    name = call[0]
+    if name in BLOCKS:
+        return any(map(expands, call[-1]))
+    return call[2] in collections.COMBINING if name == "collection_write" else name in _EXPANSIONS
+
+
 CONTROLS: Final[dict[str, Operation]] = {
     control.name: control
     for control in (
-        _read("node_status", [], "The status of a node and its cluster, as a dict."),
-        _read("node_store", [], "Where the store of a node is, for processes of its host, as a dict."),
-        _read("node_digest", [], "The last entry that a node has applied, and a digest of all that it holds there."),
-        _read("copy_begin", [], "Begin a copy of all that a node has stored. Its number and what it is of, as a dict."),
-        _read(
+        _control("node_status", [], "The status of a node and its cluster, as a dict."),
+        _control("node_store", [], "Where the store of a node is, for processes of its host, as a dict."),
+        _control("node_digest", [], "The last entry that a node has applied, and a digest of all that it holds there."),
+        _control(
+            "copy_begin", [], "Begin a copy of all that a node has stored. Its number and what it is of, as a dict."
+        ),
+        _control(
             "copy_read",
             [("copy", arguments.check_count), ("piece", arguments.check_count)],
             "A piece of a copy, numbered from 1: its bytes, empty after the last one. The latest piece may be read again.",
         ),
-        _read(
+        _control(
             "node_report",
             [("subject", arguments.check_subject), ("window_ms", arguments.check_window)],
             "A node's report on its clients, slow calls or keys, as a list of dicts. Calls are counted for window_ms.",
         ),
-        _read(
+        _control(
             "node_uses",
             [("size", arguments.check_count), ("first", arguments.check_count), ("scores", arguments.check_scores)],
             "Tell the leader which keys are read on another node, so that a full store keeps them. None.",
         ),
-        _read(
+        _control(
             "change_member",
             [("change", arguments.check_change), ("member", arguments.check_member)],
             "Promote a learner, or remove a member. None, once the change is committed.",
         ),
-        _read(
+        _control(
             "move_member",
             [("member", arguments.check_member), ("address", arguments.check_member)],
             "Change the address of a member. None, once the change is committed.",
         ),
-        _read(
+        _control(
             "found_cluster",
             [],
             "Make a node that runs alone the first member of a cluster. None, once its store is copied.",
         ),
-        _read(
+        _control(
             "transfer_leadership",
             [("member", arguments.check_optional_member)],
             "Transfer leadership to this voter, or to the one with the longest log. None, once this node has stepped down.",
@@ -554,8 +697,6 @@ _INTERNAL: Final = frozenset({"sweep", "evict", "expire_sessions"})
 
 _ALONE: Final = frozenset({"once", "at", "members"})
 """Operations that are never part of another one."""
-_NOT_INSIDE: Final = _ALONE | {"status", "revisions_at", "changes"}
-"""Operations that no batch may contain. The results of the last three differ between nodes, and would make stores diverge."""
 
 
 def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = False) -> None:
@@ -575,7 +716,7 @@ def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = 
     operation = OPERATIONS.get(call[0]) or (None if nesting else CONTROLS.get(call[0]))
     if operation is None or (operation.name in _INTERNAL and not internal):
         raise UnknownOperation(f"There is no operation {call[0]!r:.80}. Is the other side a newer release?")
-    if nesting and (operation.runs or operation.name in _NOT_INSIDE):
+    if nesting and (operation.runs or operation.of_node or operation.name in _ALONE):
         raise InvalidArgument(f"The operation {operation.name} cannot be part of a batch.")
     # No fingerprint inside blocks: they go into the log, which nodes of earlier releases also apply.
     if operation.name == "get" and len(call) == 4 and type(call[3]) is bytes and not nesting:

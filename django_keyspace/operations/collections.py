@@ -32,6 +32,9 @@ PAGE_BYTES_READ_MAX: Final = 256 * 2**20
 
 Reply = Literal["plain", "ok", "map", "set", "pairs"]
 """How a Redis client receives a result: as it is, as ``OK``, as a map, as a set, or with pairs that RESP2 flattens."""
+Reads = Literal["members", "range"]
+Stores = Literal["nothing", "words", "union", "intersection", "difference"]
+Returns = Literal["summary", "members"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +46,9 @@ class Command:
         type: the type of its keys, as Redis' ``TYPE`` names it.
         arity: the number of words, including the name. A negative number is a minimum.
         writes: False if it only reads.
-        grows: True if it may need new space: a full store refuses it.
+        reads: only the ``members`` that it names, or a ``range`` of any size.
+        stores: ``nothing``; its own ``words``; or the ``union``, ``intersection`` or ``difference`` of its other keys.
+        returns: a ``summary`` of small size, or stored ``members``.
         keys: the positions of the first and last key (-1: the last word), and the step between keys.
         words_per_member: how many words name one member.
     """
@@ -52,10 +57,17 @@ class Command:
     type: str
     arity: int
     writes: bool
-    grows: bool
+    reads: Reads
+    stores: Stores
+    returns: Returns
     reply: Reply = "plain"
     keys: tuple[int, int, int] = (1, 1, 1)
     words_per_member: int = 1
+
+    @property
+    def grows(self) -> bool:
+        """Whether it may need new space: a full store refuses it."""
+        return self.stores != "nothing"
 
     def keys_of(self, words: Sequence[bytes]) -> list[bytes]:
         """Return the keys among the arguments."""
@@ -64,50 +76,77 @@ class Command:
         return list(words if self.keys[1] < 0 else words[: self.keys[1]])
 
 
-def _rows(type_name: str, kind: str, arities: dict[str, int], **columns: Any) -> dict[str, Command]:
-    writes, grows = kind != "read", kind == "add"
-    return {name: Command(name, type_name, arity, writes, grows, **columns) for name, arity in arities.items()}
+def _rows(
+    type_name: str, kind: tuple[bool, Reads, Stores, Returns], arities: dict[str, int], **columns: Any
+) -> dict[str, Command]:
+    return {name: Command(name, type_name, arity, *kind, **columns) for name, arity in arities.items()}
 
+
+# The kinds of command: whether they write, and what they read, store and return.
+_INSPECT: Final = (False, "members", "nothing", "summary")
+_LOOK_UP: Final = (False, "members", "nothing", "members")
+_LIST: Final = (False, "range", "nothing", "members")
+_ADD: Final = (True, "members", "words", "summary")
+_INSERT: Final = (True, "range", "words", "summary")
+_MOVE: Final = (True, "members", "words", "members")
+_REMOVE: Final = (True, "members", "nothing", "summary")
+_REMOVE_RANGE: Final = (True, "range", "nothing", "summary")
+_POP: Final = (True, "range", "nothing", "members")
+_UNION: Final = (True, "range", "union", "summary")
+_INTERSECTION: Final = (True, "range", "intersection", "summary")
+_DIFFERENCE: Final = (True, "range", "difference", "summary")
 
 _ALL: Final = (1, -1, 1)
 _TWO: Final = (1, 2, 1)
 _COUNTED_KEYS: Final = ("zunionstore", "zinterstore")
 
 COMMANDS: Final[dict[str, Command]] = {
-    **_rows("hash", "read", {"hget": 3, "hmget": -3, "hexists": 3, "hstrlen": 3}),
-    **_rows("hash", "read", {"hlen": 2, "hkeys": 2, "hvals": 2, "hscan": -3}),
-    **_rows("hash", "read", {"hgetall": 2}, reply="map"),
-    **_rows("hash", "read", {"hrandfield": -2}, reply="pairs"),
-    **_rows("hash", "add", {"hset": -4}, words_per_member=2),
-    **_rows("hash", "add", {"hmset": -4}, words_per_member=2, reply="ok"),
-    **_rows("hash", "add", {"hsetnx": 4, "hincrby": 4, "hincrbyfloat": 4}),
-    **_rows("hash", "remove", {"hdel": -3}),
-    **_rows("set", "read", {"scard": 2, "sismember": 3, "smismember": -3, "srandmember": -2, "sscan": -3}),
-    **_rows("set", "read", {"smembers": 2}, reply="set"),
-    **_rows("set", "read", {"sinter": -2, "sunion": -2, "sdiff": -2}, reply="set", keys=_ALL),
-    **_rows("set", "add", {"sadd": -3}),
-    **_rows("set", "add", {"smove": 4}, keys=_TWO),
-    **_rows("set", "add", {"sinterstore": -3, "sunionstore": -3, "sdiffstore": -3}, keys=_ALL),
-    **_rows("set", "remove", {"srem": -3}),
-    **_rows("set", "remove", {"spop": -2}, reply="set"),
-    **_rows("zset", "read", {"zcard": 2, "zscore": 3, "zmscore": -3, "zrank": 3, "zrevrank": 3}),
-    **_rows("zset", "read", {"zcount": 4, "zlexcount": 4, "zrangebylex": -4, "zrevrangebylex": -4, "zscan": -3}),
-    **_rows("zset", "read", {"zrange": -4, "zrevrange": -4, "zrandmember": -2}, reply="pairs"),
-    **_rows("zset", "read", {"zrangebyscore": -4, "zrevrangebyscore": -4}, reply="pairs"),
-    **_rows("zset", "add", {"zadd": -4}, words_per_member=2),
-    **_rows("zset", "add", {"zincrby": 4, "zunionstore": -4, "zinterstore": -4}),
-    **_rows("zset", "remove", {"zrem": -3, "zremrangebyrank": 4, "zremrangebyscore": 4, "zremrangebylex": 4}),
-    **_rows("zset", "remove", {"zpopmin": -2, "zpopmax": -2}, reply="pairs"),
-    **_rows("list", "read", {"llen": 2, "lindex": 3, "lrange": 4, "lpos": -3}),
-    **_rows("list", "add", {"lpush": -3, "rpush": -3, "lpushx": -3, "rpushx": -3, "linsert": 5}),
-    **_rows("list", "add", {"lset": 4}, reply="ok"),
-    **_rows("list", "add", {"lmove": 5, "rpoplpush": 3}, keys=_TWO),
-    **_rows("list", "remove", {"lpop": -2, "rpop": -2, "lrem": 4}),
-    **_rows("list", "remove", {"ltrim": 4}, reply="ok"),
+    **_rows("hash", _INSPECT, {"hexists": 3, "hstrlen": 3, "hlen": 2}),
+    **_rows("hash", _LOOK_UP, {"hget": 3, "hmget": -3}),
+    **_rows("hash", _LIST, {"hkeys": 2, "hvals": 2, "hscan": -3}),
+    **_rows("hash", _LIST, {"hgetall": 2}, reply="map"),
+    **_rows("hash", _LIST, {"hrandfield": -2}, reply="pairs"),
+    **_rows("hash", _ADD, {"hset": -4}, words_per_member=2),
+    **_rows("hash", _ADD, {"hmset": -4}, words_per_member=2, reply="ok"),
+    **_rows("hash", _ADD, {"hsetnx": 4, "hincrby": 4, "hincrbyfloat": 4}),
+    **_rows("hash", _REMOVE, {"hdel": -3}),
+    **_rows("set", _INSPECT, {"scard": 2, "sismember": 3, "smismember": -3}),
+    **_rows("set", _LIST, {"srandmember": -2, "sscan": -3}),
+    **_rows("set", _LIST, {"smembers": 2}, reply="set"),
+    **_rows("set", _LIST, {"sinter": -2, "sunion": -2, "sdiff": -2}, reply="set", keys=_ALL),
+    **_rows("set", _ADD, {"sadd": -3}),
+    **_rows("set", _ADD, {"smove": 4}, keys=_TWO),
+    **_rows("set", _UNION, {"sunionstore": -3}, keys=_ALL),
+    **_rows("set", _INTERSECTION, {"sinterstore": -3}, keys=_ALL),
+    **_rows("set", _DIFFERENCE, {"sdiffstore": -3}, keys=_ALL),
+    **_rows("set", _REMOVE, {"srem": -3}),
+    **_rows("set", _POP, {"spop": -2}, reply="set"),
+    **_rows("zset", _INSPECT, {"zcard": 2, "zscore": 3, "zmscore": -3, "zrank": 3, "zrevrank": 3}),
+    **_rows("zset", _INSPECT, {"zcount": 4, "zlexcount": 4}),
+    **_rows("zset", _LIST, {"zrangebylex": -4, "zrevrangebylex": -4, "zscan": -3}),
+    **_rows("zset", _LIST, {"zrange": -4, "zrevrange": -4, "zrandmember": -2}, reply="pairs"),
+    **_rows("zset", _LIST, {"zrangebyscore": -4, "zrevrangebyscore": -4}, reply="pairs"),
+    **_rows("zset", _ADD, {"zadd": -4}, words_per_member=2),
+    **_rows("zset", _ADD, {"zincrby": 4}),
+    **_rows("zset", _UNION, {"zunionstore": -4}),
+    **_rows("zset", _INTERSECTION, {"zinterstore": -4}),
+    **_rows("zset", _REMOVE, {"zrem": -3}),
+    **_rows("zset", _REMOVE_RANGE, {"zremrangebyrank": 4, "zremrangebyscore": 4, "zremrangebylex": 4}),
+    **_rows("zset", _POP, {"zpopmin": -2, "zpopmax": -2}, reply="pairs"),
+    **_rows("list", _INSPECT, {"llen": 2}),
+    **_rows("list", _LOOK_UP, {"lindex": 3}),
+    **_rows("list", _LIST, {"lrange": 4, "lpos": -3}),
+    **_rows("list", _ADD, {"lpush": -3, "rpush": -3, "lpushx": -3, "rpushx": -3}),
+    **_rows("list", _ADD, {"lset": 4}, reply="ok"),
+    **_rows("list", _INSERT, {"linsert": 5}),
+    **_rows("list", _MOVE, {"lmove": 5, "rpoplpush": 3}, keys=_TWO),
+    **_rows("list", _POP, {"lpop": -2, "rpop": -2}),
+    **_rows("list", _REMOVE_RANGE, {"lrem": 4}),
+    **_rows("list", _REMOVE, {"ltrim": 4}, reply="ok"),  # like a delete, it frees pages without decoding them
 }
 """The commands that Redis has too."""
 
-OWN_COMMANDS: Final = _rows("any", "read", {"portion": 3}) | _rows("any", "remove", {"reclaim": 3})
+OWN_COMMANDS: Final = _rows("any", _LIST, {"portion": 3}) | _rows("any", _REMOVE, {"reclaim": 3})
 """The commands that Redis lacks.
 
 ``portion key cursor``
@@ -116,15 +155,14 @@ OWN_COMMANDS: Final = _rows("any", "read", {"portion": 3}) | _rows("any", "remov
 ``reclaim key id``
     Frees the pages of a collection whose record an earlier release has deleted or overwritten. Used by upkeep.
 """
+COMBINING: Final = frozenset(name for name, row in COMMANDS.items() if row.stores not in ("nothing", "words"))
+"""The commands that store a result which they compute from other keys."""
 ADD_COMMANDS: Final = {"hash": "hset", "set": "sadd", "zset": "zadd", "list": "rpush"}
 
 _ROWS: Final = COMMANDS | OWN_COMMANDS
 _RANDOM: Final = frozenset({"spop", "srandmember", "hrandfield", "zrandmember"})
 _OPTIONS_MAX: Final = 5
-_BRIEF: Final = frozenset(
-    {"hset", "hmset", "hsetnx", "hincrby", "hincrbyfloat", "hdel", "sadd", "srem", "smove", "zadd", "zincrby", "zrem"}
-    | {"lpush", "rpush", "lpushx", "rpushx", "lset", "ltrim"}
-)
+_BRIEF: Final = frozenset(name for name, row in COMMANDS.items() if (row.reads, row.returns) == ("members", "summary"))
 _BRIEF_WORDS_MAX: Final = 32
 
 

@@ -14,7 +14,7 @@ import lmdb
 
 from django_keyspace._utils.process_id import process_id
 from django_keyspace.exceptions import StorageError, TooStale
-from django_keyspace.operations import Call
+from django_keyspace.operations import DATA_READS, Call
 from django_keyspace.store.concurrency.locking import WriterLock
 from django_keyspace.store.environment import META_KEY, META_RETIRED, Environment, unpack_meta
 from django_keyspace.store.errors import DAMAGE, explain
@@ -27,7 +27,7 @@ def _batch(txn: Any, store: Environment, now_ms: int, calls: Sequence[Call]) -> 
 
 
 _READS: Final[dict[str, Callable[..., Any]]] = READS | {"batch": _batch}
-READABLE_HERE: Final = frozenset(_READS) - {"at", "members", "status", "revisions_at", "changes"}
+READABLE_HERE: Final = DATA_READS | {"batch"}
 """Operations whose result does not depend on the process that runs them."""
 
 

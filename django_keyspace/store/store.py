@@ -30,7 +30,8 @@ import lmdb
 from django_keyspace._platform import FILE_SPANS_MAP, REPLACES_OPEN_FILES
 from django_keyspace._utils.process_id import process_id
 from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
-from django_keyspace.operations import Call
+from django_keyspace.operations import OPERATIONS, WITH_VALUE, Call
+from django_keyspace.operations.collections import COMBINING
 from django_keyspace.store import clock, collections, deduplication
 from django_keyspace.store.apply import WRITES, apply
 from django_keyspace.store.concurrency.exclusive_writes import ExclusiveWrites
@@ -82,8 +83,12 @@ T = TypeVar("T")
 REFRESH_INTERVAL_MS: Final = 2000
 _FORK_WAIT_S: Final = 0.1
 _ATTEMPTS: Final = range(ATTEMPTS_MAX)
-_WITH_VALUE: Final = frozenset({"set", "append", "cas"})
-_WITHOUT_VALUE: Final = frozenset({"incr", "incr_float", "touch", "delete", "remove"})
+_SINGLE_WRITES: Final = frozenset(
+    name
+    for name, row in OPERATIONS.items()
+    if row.writes and row.takes("key", "condition") and row.overlay == "keep" and row.bounds.stores != "expansion"
+)
+_WITH_VALUE: Final = _SINGLE_WRITES & WITH_VALUE
 _NOT_DONE: Final[Any] = object()
 
 
@@ -96,9 +101,9 @@ def _single_bytes(name: str, arguments: Sequence[Any]) -> int:
         name, arguments = arguments[4][0], arguments[4][1:]
     if name in _WITH_VALUE:
         return 0 if arguments[2] is None else len(arguments[2][2])
-    if name == "collection_write":
+    if name == "collection_write" and arguments[1] not in COMBINING:
         return collections.incoming_bytes(arguments[1], arguments[2])
-    return 0 if name in _WITHOUT_VALUE else 2**63
+    return 0 if name in _SINGLE_WRITES else 2**63
 
 
 def _outcome(context: WriteContext, call: Call) -> Any:

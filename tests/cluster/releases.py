@@ -38,7 +38,7 @@ NEXT = (
         "operations/__init__.py",
         "_OPERATIONS: Sequence[Operation] = (\n",
         "_OPERATIONS: Sequence[Operation] = (\n"
-        '    Operation("double", (_DATABASE, _KEY), True, "keep", "Double an integer.", since=3),\n',
+        '    Operation("double", (_DATABASE, _KEY), True, "keep", "Double an integer.", _SMALL, since=3),\n',
     ),
     Change("store/apply.py", "\nWRITES: Final[dict[str, Callable[..., Any]]] = {\n", _DOUBLE),
 )

@@ -66,6 +66,8 @@ ARGUMENTS: dict[str, tuple[object, ...]] = {
     "rename": ("k", "l"),
     "expire": ("k", 5),
     "expire_at": ("k", 9e9),
+    "pexpire": ("k", 5_000),
+    "pexpire_at": ("k", 9 * 10**12),
     "prune": ("x",),
     "count": (),
     "clear": (),

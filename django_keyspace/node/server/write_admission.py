@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from django_keyspace.exceptions import StorageError, ValueTooLarge
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.node.write_queue import Done
-from django_keyspace.operations import BLOCKS, WRITES, Call, is_retry, unwrap_once
+from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, WRITES, Call, is_retry, unwrap_once
 from django_keyspace.operations.collections import OPERATIONS as COLLECTION_OPERATIONS
 from django_keyspace.store import collections
 from django_keyspace.store.environment import Environment
@@ -30,7 +30,11 @@ from django_keyspace.store.retention.eviction import Address
 if TYPE_CHECKING:
     from django_keyspace.node.server.interfaces import Service
 
-CHEAP_WRITES: Final = frozenset({"set", "set_many", "delete", "delete_many", "incr", "incr_float"})
+CHEAP_WRITES: Final = frozenset(
+    name
+    for name, row in OPERATIONS.items()
+    if name in BY_KEY & WRITES and row.bounds.stores in ("nothing", "value") and row.bounds.returns == "summary"
+)
 """Writes that neither return nor copy stored records."""
 LARGE_REQUEST_BYTES: Final = 16 * 1024
 """A cheap write of this size is estimated too, so that later writes know about its values."""

@@ -23,7 +23,7 @@ from typing import Any, Final
 from django_keyspace._platform import replace_file
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import Overloaded, StorageError
-from django_keyspace.operations import CHANGES, Call, unwrap
+from django_keyspace.operations import BLOCKS, CHANGES, Call, unwrap
 from django_keyspace.store.clock import wall_ms
 from django_keyspace.store.files.closed_descriptors import map_file
 from django_keyspace.store.files.disk_space import create_with_room
@@ -47,7 +47,6 @@ _END_FILE: Final = "until"
 """This file's modification time is the end of the watch."""
 _LONGEST_S: Final = 600
 """A watch that seems to last longer is from before the wall clock was set back."""
-_GROUPS: Final = ("batch", "atomic")
 _KEY_HEAD: Final = struct.Struct("=IHH")
 """The header of each key in the ``.keys`` file: the slot of its counts, its database and its length."""
 
@@ -60,7 +59,7 @@ def calls_by_key(call: Any) -> Iterator[tuple[int, bytes, bool]]:
     """
     call = unwrap(call)
     name = call[0]
-    if name in _GROUPS:
+    if name in BLOCKS:
         for inner in call[-1]:
             yield from calls_by_key(inner)
     else:
