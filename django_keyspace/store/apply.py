@@ -126,6 +126,7 @@ def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, 
     cursor = context.txn.cursor(handle)  # the write reuses the read's position, which saves a tree search
     read, put = cursor.get, cursor.put
     new_kept = payload_bytes = 0
+    all_evictable = _EVICTABLE
     for key, (tag, flags, payload) in values.items():
         stored = read(key)
         # Fast path: most records affect neither the deadline index nor the non-evictable count, so skip those calls.
@@ -142,9 +143,10 @@ def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, 
             new_kept += not flags & _EVICTABLE
         put(key, pack(tag, flags, checksum(payload), revision, deadline_ms, bucket) + payload)
         payload_bytes += len(payload)
+        all_evictable &= flags
     cursor.close()
     context.changed = True
-    if new_kept:
+    if not all_evictable:
         context.count_kept(database, new_kept)
     context.written_bytes += payload_bytes + HEADER_BYTES * len(values) + sum(map(len, values))
     usage = context.store.usage
@@ -258,6 +260,8 @@ def incr(
                     header = pack_header(tag, old_flags, crc32(payload), context.revision, deadline_ms, bucket)
                     txn.put(key, header + payload, True, True, False, handle)
                     context.changed = True
+                    if not old_flags & _EVICTABLE:
+                        context.count_kept(database, 0)
                     if context.store.usage.scores is not None:
                         context.store.usage.note_read(database, key)
                     return total

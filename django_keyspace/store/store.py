@@ -30,7 +30,7 @@ import lmdb
 from django_keyspace._platform import FILE_SPANS_MAP, REPLACES_OPEN_FILES
 from django_keyspace._utils.process_id import process_id
 from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
-from django_keyspace.operations import OPERATIONS, WITH_VALUE, Call
+from django_keyspace.operations import MODELS_BASE, OPERATIONS, WITH_VALUE, Call
 from django_keyspace.operations.collections import COMBINING
 from django_keyspace.store import clock, collections, deduplication
 from django_keyspace.store.apply import WRITES, apply
@@ -159,6 +159,7 @@ class Store:
         self.options = options
         self.limits = options.limits
         self.counters = Counters()
+        self.model_commits = 0  # lets the rollback of tests skip a store whose objects are unchanged
         self.handle = StoreHandle(path, self._open_files, self._after_opening, self._after_closing, self._after_fork)
         self._reset()
 
@@ -731,13 +732,15 @@ class Store:
             deduplication.flush(context)
         if context.kept:
             self._note_kept_records(context, flags)
-            context.kept = {}
         if flags & META_CLEAN:
             if not context.store.checkpoints.cover(context, txn_id):
                 self.folder.mark_dirty()
                 flags ^= META_CLEAN
             elif self not in exit_guard.stores and self.options.durability == "interval":
                 exit_guard.watch(self)
+        if context.kept:
+            self.model_commits += max(context.kept) >= MODELS_BASE
+            context.kept = {}
         if context.has_overlay:
             flags |= META_OVERLAY
         elif flags:

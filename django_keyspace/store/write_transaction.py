@@ -33,7 +33,7 @@ class WriteContext:
         written_bytes: payload bytes written so far, for the soft limit.
         touched: about how many records were written or deleted, for the budget between checkpoints.
         needs_checkpoint: a power cut must not undo this transaction: see ``sequences.py``.
-        kept: change of the number of records that are not evictable, by database.
+        kept: change of the number of non-evictable records, for each database in which one was written or deleted.
         has_overlay: whether keys may have expiries of their own; otherwise the overlay is skipped.
         sessions: the current state of the client sessions that were read.
         used_sessions: the sessions whose records must be written before the commit.
@@ -143,8 +143,8 @@ class WriteContext:
         bucket = 0
         if stored is not None:
             old_flags, bucket = flags_and_bucket(stored)
-            if (old_flags ^ flags) & _EVICTABLE:
-                self.count_kept(database, 1 if old_flags & _EVICTABLE else -1)
+            if not old_flags & flags & _EVICTABLE:
+                self.count_kept(database, bool(old_flags & _EVICTABLE) - bool(flags & _EVICTABLE))
         elif not flags & _EVICTABLE:
             self.count_kept(database, 1)
         if deadline_ms and 0 < bucket <= (deadline_ms >> BUCKET_SHIFT) + 1:
@@ -171,5 +171,5 @@ class WriteContext:
         self.changed = True
 
     def count_kept(self, database: int, change: int) -> None:
-        """Record a change in the number of non-evictable records."""
+        """Record a write of non-evictable records, and the change in their number."""
         self.kept[database] = self.kept.get(database, 0) + change
