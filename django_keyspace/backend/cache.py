@@ -35,6 +35,7 @@ from django_keyspace.backend.locks import WAIT_S_DEFAULT, Lock
 from django_keyspace.backend.memoize import Memoize
 from django_keyspace.backend.overridden_methods import adapt, show_async_calls
 from django_keyspace.backend.planner import PLANNED, Planner, latest_records
+from django_keyspace.backend.running_requests import note_key
 from django_keyspace.backend.scripts import configured_sources
 from django_keyspace.backend.settings import list_addresses, runs_checks
 from django_keyspace.backend.single_flight import Flight
@@ -135,6 +136,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         self._reads_inline = state.engine.reads_inline
         self._revalidates = config.is_remote and config.replica is None and config.consistency != REQUEST
         self._is_remote = config.is_remote
+        self._is_per_request = config.is_remote and config.consistency == REQUEST
         self._unchecked = checking.UNCHECKED_ON_NODE if config.is_remote else checking.UNCHECKED_IN_FOLDER
         self._encode = state.codec.encode
         self._decode = state.codec.decode
@@ -229,17 +231,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         """Return the value under a key, or ``default``."""
         full = self._key(key, version)
         try:
-            if self._revalidates and (held := self._held_record(full)) and (call := self._conditional_get(full, held)):
-                try:
-                    record = self._read(*call)
-                except InvalidArgument:
-                    record = self._read(*self._plain_get(full))
-                if record == UNCHANGED:
-                    record = held
-            else:
-                record = self._read("get", self._database, full)
-            if self._is_remote and record and record[0] == PLACEHOLDER:
-                record = run_steps(self._checked(("get",), record), self._send_step)
+            record = self._remote_record(key, full) if self._is_remote else self._read("get", self._database, full)
         except KeyspaceError as error:
             self._failed(("get", self._database, full), error)
         else:
@@ -258,6 +250,24 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         if type(key) is str and key.startswith(FRAGMENT_PREFIX):
             computations.open_fragment(key)
         return default
+
+    def _remote_record(self, key: Any, full: bytes) -> bytes | None:
+        """Read a record from a node, or from this process's memory if that is current, and check its tags."""
+        record: bytes | None
+        if self._revalidates and (held := self._held_record(full)) and (call := self._conditional_get(full, held)):
+            try:
+                record = self._read(*call)
+            except InvalidArgument:
+                record = self._read(*self._plain_get(full))
+            if record == UNCHANGED:
+                record = held
+        else:
+            if self._is_per_request:
+                note_key(key)
+            record = self._read("get", self._database, full)
+        if record and record[0] == PLACEHOLDER:
+            record = run_steps(self._checked(("get",), record), self._send_step)
+        return record
 
     def _get(self, key: Any, default: Any = None, version: Any = None) -> Steps[Any]:
         """Return the value under a key, or ``default``: for batches."""
@@ -290,6 +300,8 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             except InvalidArgument:
                 record = await self._aexecute(self._plain_get(full))
             return self._value(held if record == UNCHANGED else record, default, full)
+        if self._is_per_request:
+            note_key(key)
         return self._value(await self._aexecute(("get", self._database, full)), default, full)
 
     def _set(
@@ -433,6 +445,8 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     def _has_key(self, key: Any, version: Any = None) -> Steps[bool]:
         """Return True if the key is present."""
+        if self._is_per_request:
+            note_key(key)
         return not self._alias_state.codec.counts_as_missing(
             (yield from ops.get(self._database, self._key(key, version)))
         )

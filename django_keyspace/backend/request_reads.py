@@ -2,8 +2,11 @@
 
 Every fetch is a ``changes`` operation. From one state of the store, it returns the keys written since the process's position,
 and the wanted records. So the held records always belong to one position. A safe fetch *confirms* them as of the moment at which
-it was sent. A read is served from memory if that moment is later than the start of its request, this process's last write of
-the key, and ``max_staleness_ms`` ago.
+it was sent. A read is served from memory if it belongs to a running request, and that moment is later than all of these:
+
+- the request's start, and ``max_staleness_ms`` ago;
+- this process's last write to any alias, since any write can acquire a lock or announce a claim;
+- the request's last read that bypassed the held records, since it may have shown a later state.
 
 No call waits for a lock, because a signal handler may use the cache at any line.
 """
@@ -12,17 +15,15 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from contextvars import ContextVar
 from typing import Any, Final
 
-from django.core.signals import request_started
-
 from django_keyspace._utils.process_id import process_id
+from django_keyspace.backend import running_requests
 from django_keyspace.backend.values.read_cache import shared_read_cache
 from django_keyspace.client import own_writes
 from django_keyspace.client.consistency import ReadNote
 from django_keyspace.client.embedded import Engine
-from django_keyspace.client.own_writes import SLOTS, Latest, any_key, any_slot, by_slot, note_now
+from django_keyspace.client.own_writes import any_key, any_slot, note_now
 from django_keyspace.conf import REQUEST, Config
 from django_keyspace.exceptions import UnknownOperation, ValueTooLarge
 from django_keyspace.operations import Call, ops
@@ -41,23 +42,6 @@ _ABSENT: Final = b""
 """Held for a key without a record."""
 
 _Records = list[bytes | None]
-
-_own_request: Final[ContextVar[int]] = ContextVar("django_keyspace_request_start", default=0)
-_latest_request: Final[Latest] = [0]
-
-
-def _note_request(environ: object = None, **details: object) -> None:
-    """Only WSGI runs receivers in the request's own context. Other reads use the process's latest request."""
-    note_now(_latest_request)
-    if environ is None:
-        note_now(any_key)
-    else:
-        _own_request.set(boot_ns())
-
-
-def _were_written(keys: Sequence[bytes], since_ns: int) -> bool:
-    """Return whether this process may have written one of the keys since a moment."""
-    return any(by_slot[hash(key) % SLOTS][0] >= since_ns for key in keys)
 
 
 class _Copy:
@@ -100,21 +84,17 @@ class RequestEngine(Steppable):
         self._used: set[bytes] = set()
         self._hits = self._misses = self._report_at_ns = self._ask_from_ns = 0
         own_writes.watch()
-        request_started.connect(_note_request)
+        running_requests.watch()
 
     def execute(self, name: str, *arguments: Any) -> Any:
         """Run an operation. Raises KeyspaceError."""
         if name == "get" and arguments[0] == self._database and (records := self._from_memory(arguments[1:2])):
             return records[0]  # Fast path: saves the generators.
-        if name in ("get", "get_many", "at", "status"):
-            return self._run(self._steps((name, *arguments)))
-        return self.engine.execute(name, *arguments)
+        return self._run(self._steps((name, *arguments)))
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
         """Async version of :meth:`execute`."""
-        if name in ("get", "get_many", "at", "status"):
-            return await self._arun(self._steps((name, *arguments)))
-        return await self.engine.aexecute(name, *arguments)
+        return await self._arun(self._steps((name, *arguments)))
 
     def _execute(self, call: Call) -> Any:
         return self.engine.execute(*call)
@@ -131,26 +111,32 @@ class RequestEngine(Steppable):
             return (yield from self._steps(call[4])), self._copy.position, 0, self._copy.node
         if call[0] == "status" and (self._hits or self._misses):
             yield from self._fetch([])  # reports them
-        return (yield call)
+        return (yield from self._bypass(call))
+
+    def _bypass(self, call: Call) -> Steps[Any]:
+        """Run a call on the node. Later reads must not show an earlier state than its answer."""
+        answer = yield call
+        running_requests.require_fresh_reads()
+        return answer
 
     def _records(self, keys: Sequence[bytes]) -> Steps[Sequence[bytes | None]]:
         if keys and len(keys) <= _KEYS_MAX and boot_ns() >= self._ask_from_ns:
             records = self._from_memory(keys) or (yield from self._fetch(keys))
             if records is not None:
                 return records
-        return (yield from ops.get_many(self._database, keys))
+        found: Sequence[bytes | None] = yield from self._bypass(("get_many", self._database, keys))
+        return found
 
-    def _is_confirmed(self, copy: _Copy, keys: Sequence[bytes], now_ns: int) -> bool:
-        confirmed_ns = copy.confirmed_ns
-        began_ns = _own_request.get() or _latest_request[0]
-        if confirmed_ns <= began_ns or confirmed_ns <= any_key[0] or confirmed_ns <= now_ns - self._staleness_ns:
+    def _is_confirmed(self, copy: _Copy, now_ns: int) -> bool:
+        request, confirmed_ns = running_requests.current(), copy.confirmed_ns
+        if request is None or confirmed_ns <= request.fresh_from[0] or confirmed_ns <= now_ns - self._staleness_ns:
             return False
-        return confirmed_ns > any_slot[0] or not _were_written(keys, confirmed_ns)
+        return confirmed_ns > any_key[0] and confirmed_ns > any_slot[0]
 
     def _from_memory(self, keys: Sequence[bytes]) -> _Records | None:
         """Return the records if all of them are held and current."""
         updates, copy, now_ns = self._updates, self._copy, boot_ns()
-        if updates & 1 or not self._is_confirmed(copy, keys, now_ns):
+        if updates & 1 or not self._is_confirmed(copy, now_ns):
             return None
         records, lacking, hits = self._held_records(copy, keys, now_ns)
         if lacking or updates != self._updates:
@@ -197,7 +183,7 @@ class RequestEngine(Steppable):
         call = ("changes", self._database, copy.identity, position, wanted, self._report(sent_ns))
         try:
             # Once the copy is confirmed, its node need not ask a majority for each further record.
-            is_safe = not self._is_confirmed(copy, keys, sent_ns)
+            is_safe = not self._is_confirmed(copy, sent_ns)
             answer, _, _, node = yield from ops.at("safe" if is_safe else "dirty", 0, None, call)
             if not is_safe and answer[0] != copy.identity:  # another node has answered
                 is_safe = True

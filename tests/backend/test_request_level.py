@@ -4,17 +4,31 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
+import itertools
+import multiprocessing
 import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+import django
 import pytest
+from django.contrib.sessions.backends import cache as cache_sessions
+from django.contrib.sessions.backends.base import UpdateError
+from django.core.handlers.asgi import ASGIHandler
+from django.core.handlers.wsgi import WSGIHandler
+from django.http import HttpResponse
+from django.test import RequestFactory
+from django.urls import path
 
-from django_keyspace.backend import KeyspaceCache, request_reads
+from django_keyspace.backend import DjangoRedisCache, KeyspaceCache, request_reads, running_requests
 from django_keyspace.backend.alias import forget_runtimes
 from django_keyspace.backend.tagging import computations
 from django_keyspace.client import own_writes
@@ -22,6 +36,7 @@ from django_keyspace.exceptions import KeyspaceError, UnknownOperation
 from django_keyspace.store import forget_store, open_store, recent_changes
 from django_keyspace.testing import running_cluster, running_node
 from tests.backend.lines import Interrupted, at_line, interrupt
+from tests.doc_pages import codes, read, table_rows
 from tests.waiting import await_condition
 
 pytestmark = pytest.mark.node
@@ -44,7 +59,7 @@ class OtherProcess:
 
 
 def begin_request() -> None:
-    request_reads._note_request(environ={})
+    running_requests._start(environ={})
 
 
 def connect(location: str, **options: Any) -> tuple[KeyspaceCache, list[str]]:
@@ -58,9 +73,9 @@ def connect(location: str, **options: Any) -> tuple[KeyspaceCache, list[str]]:
 
 @pytest.fixture(autouse=True)
 def _new_process() -> Iterator[None]:
-    token = request_reads._own_request.set(0)
+    begin_request()
     yield
-    request_reads._own_request.reset(token)
+    running_requests._finish()
     forget_runtimes()
 
 
@@ -127,22 +142,147 @@ def test_a_write_is_seen_by_the_next_request_and_at_once_by_its_process(address:
         assert cache.get("k") == other.get("k") != 1
 
 
-def test_the_signal_of_a_request_reaches_async_views(address: str) -> None:
-    from django.core.signals import request_started
+def in_block(cache: KeyspaceCache) -> None:
+    with cache.atomic() as block:
+        block.require_absent("claim")
 
+
+CLAIMS = {
+    "lock": lambda cache: cache.lock("claim").acquire(),
+    "async lock": lambda cache: asyncio.run(cache.lock("claim").aacquire()),
+    "add": lambda cache: cache.add("claim", 1),
+    "cas": lambda cache: cache.cas("claim", None, 1),
+    "incr": lambda cache: cache.incr("claim", default=0),
+    "delete": lambda cache: cache.delete("claim"),
+    "sadd": lambda cache: cache.sadd("claim", 1),
+    "block": in_block,
+    "script": lambda cache: cache.load_script("function f() return db:increment('claim', 1) end") and cache.script("f"),
+    "raw client": lambda cache: cache.client.get_client().set("claim", 1, nx=True),
+    "raw script": lambda cache: cache.client.get_client().eval("return redis.call('incr', KEYS[1])", 1, "claim"),
+    "another thread": lambda cache: in_thread(lambda: cache.add("claim", 1)),
+}
+READS = {
+    "ttl": lambda cache: cache.ttl("flag"),
+    "hget": lambda cache: cache.hget("flags", "done"),
+    "locked": lambda cache: cache.lock("job").locked(),
+    "raw client": lambda cache: cache.client.get_client().get("flag"),
+    "long get_many": lambda cache: cache.get_many(range(2000)),
+}
+
+
+def in_thread(function: Any) -> Any:
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(function).result()
+
+
+def assert_refreshed_by(action: Any, cache: KeyspaceCache, other: OtherProcess) -> None:
+    other.set("k", "old")
+    begin_request()
+    assert cache.get("k") == "old"
+    other.set("k", "new")
+    assert cache.get("k") == "old"
+    action()
+    assert cache.get("k") == "new"
+
+
+@pytest.mark.parametrize("place", ["same alias", "another alias"])
+@pytest.mark.parametrize("claim", CLAIMS)
+def test_reads_after_a_claim_see_all_earlier_writes(address: str, claim: str, place: str) -> None:
+    cache = DjangoRedisCache(address, {"OPTIONS": LONG})
+    locks = cache if place == "same alias" else DjangoRedisCache(address, {"OPTIONS": {"timeout_ms": 40_000}})
+    assert_refreshed_by(lambda: CLAIMS[claim](locks), cache, OtherProcess(address))
+
+
+@pytest.mark.parametrize("read", READS)
+def test_reads_never_show_an_earlier_state_than_a_safe_read_did(address: str, read: str) -> None:
+    cache = DjangoRedisCache(address, {"OPTIONS": LONG})
+    assert_refreshed_by(lambda: READS[read](cache), cache, OtherProcess(address))
+
+
+class SessionStore(cache_sessions.SessionStore):
+    cache_key_prefix = "visitor:"
+
+
+@pytest.mark.parametrize("engine", [cache_sessions.__name__, __name__])
+def test_a_parallel_request_does_not_undo_a_logout(address: str, settings: Any, engine: str) -> None:
+    alias = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": address, "OPTIONS": LONG}
+    settings.CACHES = {"default": alias | {"KEY_FUNCTION": lambda key, prefix, version: key.encode().hex()}}
+    settings.SESSION_ENGINE = engine
+    store, other = import_module(engine).SessionStore, OtherProcess(address)
+    for save in (store.save, lambda session: asyncio.run(session.asave()), None):
+        login = store()
+        login["user"] = 7
+        login.create()
+        begin_request()
+        session = store(login.session_key)
+        assert session["user"] == 7
+        other.clear()
+        if save is None:
+            assert not session.exists(login.session_key)
+        else:
+            with pytest.raises(UpdateError):
+                save(session)
+
+
+def test_reads_outside_of_a_running_request_are_safe(address: str) -> None:
     (cache, _), other = connect(address), OtherProcess(address)
 
-    async def request(value: int) -> None:
-        other.set("k", value)
-        await request_started.asend(sender=None, scope={})
-        assert await asyncio.gather(cache.aget("k"), cache.aget_many(["k"])) == [value, {"k": value}]
+    def sees_each_write() -> bool:
+        return all(other.set("k", value) and cache.get("k") == value for value in range(3))
 
-    begin_request()
-    for value in range(3):
-        asyncio.run(request(value))
+    assert not sees_each_write()
+    assert in_thread(sees_each_write)
+    inherited = contextvars.copy_context()
+    running_requests._finish()
+    assert sees_each_write() and inherited.run(sees_each_write)
 
 
-def test_records_expire_and_staleness_is_bounded_without_requests(address: str) -> None:
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_is_outside_of_its_parents_request(address: str) -> None:
+    (cache, _), other = connect(address), OtherProcess(address)
+    child = multiprocessing.get_context("fork").Process(
+        target=lambda: os._exit(not all(other.set("k", value) and cache.get("k") == value for value in range(3)))
+    )
+    child.start()
+    child.join()
+    assert child.exitcode == 0 and running_requests.current() is not None
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("server", ["wsgi", "asgi", "asgi with a sync view"])
+def test_djangos_handlers_begin_and_end_a_request(address: str, settings: Any, server: str) -> None:
+    (cache, _), other = connect(address), OtherProcess(address)
+    seen, contexts = [], []
+
+    def view(request: object) -> HttpResponse:
+        seen.append(cache.get("k"))
+        other.incr("k")
+        seen.append(cache.get("k"))
+        contexts.append(contextvars.copy_context())
+        return HttpResponse()
+
+    async def async_view(request: object) -> HttpResponse:
+        return view(request)
+
+    async def serve() -> None:
+        messages: asyncio.Queue[Any] = asyncio.Queue()
+        messages.put_nowait({"type": "http.request"})
+        await ASGIHandler()({"type": "http", "method": "GET", "path": "/"}, messages.get, asyncio.Queue().put)
+
+    settings.MIDDLEWARE = []
+    settings.ROOT_URLCONF = type("Urls", (), {"urlpatterns": [path("", async_view if server == "asgi" else view)]})
+    running_requests._finish()
+    other.set("k", 0)
+    for _ in range(2):
+        if server == "wsgi":
+            WSGIHandler()(RequestFactory().get("/").environ, lambda *args: None).close()
+        else:
+            asyncio.run(serve())
+    assert seen == [0, 0, 1, 1]
+    assert [context.run(cache.get, "k") for context in contexts] == [2, 2], "a task that outlives its request"
+
+
+def test_records_expire_and_staleness_is_bounded_within_a_request(address: str) -> None:
     (cache, _), (brief, _) = connect(address), connect(address, max_staleness_ms=None)
     other = OtherProcess(address)
     other.set("k", 1)
@@ -308,3 +448,42 @@ def test_threads_see_every_finished_write_through_a_failover(monkeypatch: pytest
             for thread in threads:
                 thread.join()
     assert stale == []
+
+
+def sell_tickets(location: str, level: str, lock: str, stock: str) -> int:
+    """Sell tickets in one request each: check the stock, acquire the lock, and check again."""
+    cache, sold = KeyspaceCache(location, {"OPTIONS": LONG | {"consistency": level}}), 0
+    cache.incr(f"{stock}-sellers")
+    await_condition(lambda: cache.incr(f"{stock}-sellers", 0) == 2)
+    while True:
+        begin_request()
+        if cache.get(stock) == 0:
+            return sold
+        with cache.lock("sale", wait=60, sleep=0.001) if lock == "lock" else lock_by_add(cache):
+            if left := cache.get(stock):
+                cache.set(stock, left - 1)
+                sold += 1
+
+
+@contextlib.contextmanager
+def lock_by_add(cache: KeyspaceCache) -> Iterator[None]:
+    while not cache.add("mutex", 1):
+        time.sleep(0.001)
+    yield
+    cache.delete("mutex")
+
+
+@pytest.mark.slow
+def test_a_lock_protects_a_stock_at_every_level_that_is_documented_for_locks() -> None:
+    rows = table_rows(read("docs/consistency.md"), "Level")
+    levels = [codes(cells[0])[0] for cells in rows if cells[3] != "no"]
+    assert levels == ["safe", "request", "lease", "session"]
+    with (
+        running_cluster(lease_drift_max=0.1) as cluster,
+        multiprocessing.get_context("spawn").Pool(2, django.setup) as pool,
+    ):
+        cache = OtherProcess(cluster.location).cache
+        for level, lock in itertools.product(levels, ["lock", "add"]):
+            cache.set(stock := f"{level}-{lock}", 20)
+            cache.set(f"{stock}-sellers", 0)
+            assert sum(pool.starmap(sell_tickets, [(cluster.location, level, lock, stock)] * 2, 1)) == 20, stock

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import django
 from django.test import override_settings
 
-from django_keyspace.backend import DjangoRedisCache, KeyspaceCache, request_reads
+from django_keyspace.backend import DjangoRedisCache, KeyspaceCache, running_requests
 from django_keyspace.backend.alias import forget_runtimes
 from django_keyspace.backend.batch import METHODS as BLOCK_METHODS
 from django_keyspace.backend.tagging import computations
@@ -100,6 +100,8 @@ class Run:
             **({} if node else {"max_bytes": MAX_BYTES, "durability": "none"}),
         }
         self.history = [f"{self.backend.__name__} {self.params} {self.options}"]
+        running_requests._start()
+        stack.callback(running_requests._finish)
         self.define_class()
         stack.callback(lambda: globals().pop(self.pickled_class.__name__))
         self.change_compressor()
@@ -313,7 +315,7 @@ class Run:
             call_cache, [self.backend, self.location, self.params | {"OPTIONS": self.options}, call]
         )
         call.on(self.model)
-        request_reads._note_request()
+        running_requests._start()
 
     def move_version(self) -> None:
         key, version = self.random.choice(KEYS), self.params["VERSION"]

@@ -1,0 +1,89 @@
+"""Tells whether a call belongs to a running request, and which writes its reads must see at the level ``request``.
+
+A request is one mutable object, which the tasks and threads that inherit its context share. So they all notice its end.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from contextvars import ContextVar
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from asgiref.sync import SyncToAsync
+from django.conf import settings
+from django.core.signals import request_finished, request_started
+
+from django_keyspace._platform import register_at_fork
+from django_keyspace.client.own_writes import Latest, any_key, note_now
+from django_keyspace.store.clock import boot_ns
+
+_SESSION_PREFIX: Final = "django.contrib.sessions.cache"
+"""The start of the keys of Django's session engines ``cache`` and ``cached_db``."""
+
+
+class Request:
+    """A request that Django has announced with ``request_started``.
+
+    Attributes:
+        fresh_from: its reads must see every write that had finished at this moment.
+        session_prefix: the start of the keys of the site's session engine.
+    """
+
+    __slots__ = ("fresh_from", "is_running", "session_prefix")
+
+    def __init__(self) -> None:
+        self.is_running = True
+        self.fresh_from: Latest = [boot_ns()]
+        store = getattr(sys.modules.get(settings.SESSION_ENGINE), "SessionStore", None)
+        prefix = getattr(store, "cache_key_prefix", None)
+        self.session_prefix = prefix if isinstance(prefix, str) else _SESSION_PREFIX
+
+
+_own_request: Final[ContextVar[Request | None]] = ContextVar("django_keyspace_request", default=None)
+# Under ASGI, Django 5.2 runs receivers in a copy of the request's context. Both have the request's ThreadSensitiveContext.
+_asgi_context: Final[ContextVar[object]] = getattr(SyncToAsync, "thread_sensitive_context", ContextVar("unset"))
+_asgi_requests: Final[WeakKeyDictionary[object, Request]] = WeakKeyDictionary()
+
+
+@functools.cache
+def watch() -> None:
+    """Start following requests. One that is already running counts as none."""
+    request_started.connect(_start)
+    request_finished.connect(_finish)
+    register_at_fork(after_in_child=_finish)
+
+
+def current() -> Request | None:
+    """Return the running request of this thread or task, or None."""
+    request = _own_request.get()
+    if (request is None or not request.is_running) and (context := _asgi_context.get(None)) is not None:
+        request = _asgi_requests.get(context)
+    return request if request is not None and request.is_running else None
+
+
+def require_fresh_reads() -> None:
+    """Make the request's next reads see every write that has finished by now."""
+    request = current()
+    note_now(any_key if request is None else request.fresh_from)  # a thread without a request may work for one
+
+
+def note_key(key: object) -> None:
+    """Make the read of a session safe: Django reads it again before saving, so that a parallel logout is not undone."""
+    request = current()
+    if request is not None and isinstance(key, str) and (_SESSION_PREFIX in key or request.session_prefix in key):
+        note_now(request.fresh_from)
+
+
+def _start(scope: object = None, **details: object) -> None:
+    _finish()  # a server may have failed to close the previous response
+    request = Request()
+    _own_request.set(request)
+    if scope is not None and (context := _asgi_context.get(None)) is not None:
+        _asgi_requests[context] = request
+
+
+def _finish(**details: object) -> None:
+    while (request := current()) is not None:
+        request.is_running = False
