@@ -28,6 +28,7 @@ from django_keyspace.backend.alias import AliasState, get_runtime
 from django_keyspace.backend.arguments import KeyMatcher, checked_float, checked_limit, parse_glob, search_word
 from django_keyspace.backend.batch import Atomic, Batch
 from django_keyspace.backend.collections.methods import CollectionMethods
+from django_keyspace.backend.destructive_reads import DestructiveReads, cannot_load, has_pops, is_durable_value
 from django_keyspace.backend.django_redis.unsupported import REPLACED
 from django_keyspace.backend.fallbacks import MISS_ANSWERS, OUTAGES
 from django_keyspace.backend.former_bases import FormerBases
@@ -75,6 +76,7 @@ _SUCCESS, _FAILED = Status.SUCCESS, Status.FAILED
 _OLD_NODE_RETRY_S: Final = 600
 _DISTANCE_DEFAULT: Final = 1
 _MISSING: Final = object()
+_PLANNED: Final = PLANNED | {"remove"}
 
 
 @show_async_calls
@@ -149,7 +151,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     def _execute(self, call: Call) -> Any:
         try:
-            if call[0] in PLANNED:
+            if call[0] in _PLANNED:
                 answer = run_steps(self._plan(call), self._send_step)
             else:
                 answer = self._send_operation(*call)
@@ -163,7 +165,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     async def _aexecute(self, call: Call) -> Any:
         try:
-            if call[0] in PLANNED:
+            if call[0] in _PLANNED:
                 answer = await arun_steps(self._plan(call), self._asend_step)
             else:
                 answer = await self._asend_operation(*call)
@@ -184,9 +186,9 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     def _plan(self, call: Call) -> Steps[Any]:
         entry_limit = (max(self._max_entries, 0), self._cull_frequency) if self._culls else None
-        return Planner(self._alias_state.codec, self._database, entry_limit, self._alias_state.config.node_level).steps(
-            call
-        )
+        codec = self._alias_state.codec
+        plan = Planner(codec, self._database, entry_limit, self._alias_state.config.node_level).steps
+        return DestructiveReads(codec, self._database, plan).steps(call) if has_pops(call) else plan(call)
 
     def _checked(self, call: Call, answer: Any) -> Steps[Any]:
         return checking.checked(self._database, call, answer, self._alias_state.config.consistency)
@@ -720,8 +722,16 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     rename, arename = twins(_rename)
 
     def _remove(self, key: Any, default: Any = None, version: Any = None) -> Steps[Any]:
-        """Atomically delete a key and return its value, or ``default``."""
-        return self._value((yield from ops.remove(self._database, self._key(key, version))), default)
+        """Atomically delete a key and return its value, or ``default``. A value that cannot be loaded is kept.
+
+        Raises:
+            WrongType: the value cannot be loaded, and is not evictable.
+        """
+        record = yield from ops.remove(self._database, self._key(key, version))
+        value = self._value(record, _MISSING)
+        if value is _MISSING and record is not None and is_durable_value(record):
+            raise cannot_load(key, is_item=False)
+        return default if value is _MISSING else value
 
     remove, aremove = twins(_remove)
 

@@ -20,6 +20,7 @@ from django_keyspace.backend.collections.encoding import (
     encode_item,
     encode_member,
 )
+from django_keyspace.backend.destructive_reads import cannot_load
 from django_keyspace.backend.fallbacks import OUTAGES
 from django_keyspace.backend.keys import KeyMethods
 from django_keyspace.backend.twins import twins
@@ -66,6 +67,13 @@ class CollectionMethods(KeyMethods, Steppable):
     def _items(self, rows: Iterable[bytes] | None) -> list[Any]:
         """Decode items, and leave out the unreadable ones."""
         return [value for data in rows or () if (value := self._item(data, _MISSING)) is not _MISSING]
+
+    def _taken_item(self, key: object, data: bytes | None) -> Any:
+        """Decode what a pop has answered. An unreadable item was kept, and must not look like the end of the list."""
+        try:
+            return None if data is None else decode_item(self._alias_state.codec, data)
+        except Unreadable as error:
+            raise cannot_load(key, is_item=True) from error.__cause__
 
     def _encoded_items(self, values: Iterable[object]) -> list[bytes]:
         return [encode_item(self._alias_state.codec, value) for value in values]
@@ -511,10 +519,16 @@ class CollectionMethods(KeyMethods, Steppable):
 
     def _pop_items(self, name: str, key: object, count: int | None, version: Version) -> Steps[Any]:
         found = yield self._command(name, key, version, *_optional(count))
-        return self._item(found) if count is None or found is None else self._items(found)
+        if count is None or found is None:
+            return self._taken_item(key, found)
+        return [self._taken_item(key, data) for data in found]
 
     def _lpop(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
-        """Remove and return the first item, or a list of up to ``count``. Returns None if the key is missing."""
+        """Remove and return the first item, or a list of up to ``count``. Returns None if the key is missing.
+
+        Raises:
+            WrongType: one of these items cannot be loaded. They all stay in the list.
+        """
         return (yield from self._pop_items("lpop", key, count, version))
 
     lpop, alpop = twins(_lpop)
@@ -587,7 +601,7 @@ class CollectionMethods(KeyMethods, Steppable):
     ) -> Steps[Any]:
         """Move an item from one end of a list to an end of another, atomically. Returns the item, or None."""
         words = [self._key(second_list, version), encode_field(src), encode_field(dest)]
-        return self._item((yield self._command("lmove", first_list, version, *words)))
+        return self._taken_item(first_list, (yield self._command("lmove", first_list, version, *words)))
 
     lmove, almove = twins(_lmove)
 
