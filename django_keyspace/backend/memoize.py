@@ -12,10 +12,11 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import sys
 from collections import OrderedDict
 from collections.abc import Callable
-from datetime import date, datetime, time, timedelta, timezone
-from decimal import Decimal
+from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from enum import Enum
 from hashlib import blake2b
 from pathlib import PurePath
@@ -47,6 +48,7 @@ _PLAIN: Final = frozenset(
 )
 _ZONED: Final = frozenset({datetime, time})
 _ZONES: Final = frozenset({type(None), timezone, ZoneInfo})
+_EXACT: Final = Context(MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)
 _MISSING: Final = object()
 
 
@@ -184,7 +186,7 @@ class Memoize:
 
     def _key_maker(self, function: Callable[..., Any], stem: str) -> Callable[..., str]:
         """Return the function that makes a key from a call's arguments."""
-        signature, key = inspect.signature(function), self._key
+        signature, key = _signature(function), self._key
         first = next(iter(signature.parameters), "")
         owner = _full_name(function).rpartition(".")[0]
 
@@ -231,6 +233,15 @@ class _ForeignCache:
         return await sync_to_async(self.prune)(prefix, version)
 
 
+def _signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return a function's signature, even if an annotation names something that is not defined yet."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.STRING)
+    return inspect.signature(function)
+
+
 def _seconds(timeout: Any) -> Any:
     return timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
 
@@ -262,13 +273,16 @@ def argument_text(value: Any, name: str) -> str:
         InvalidArgument: the argument has no stable string form.
     """
     kind = type(value)
+    if kind is not str and kind is not int:
+        value = _canonical(value)
+        kind = type(value)
     if kind in _PLAIN or (kind in _ZONED and type(value.tzinfo) in _ZONES):
         return repr(value)
     if kind is tuple or kind is list:
         texts = ",".join(argument_text(item, name) for item in value)
         return f"({texts}{',' if value else ''})" if kind is tuple else f"[{texts}]"
     if kind is set or kind is frozenset:
-        return f"{kind.__name__}({','.join(sorted(argument_text(item, name) for item in value))})"
+        return f"set({','.join(sorted(argument_text(item, name) for item in value))})"
     if kind is dict:
         pairs = [f"{argument_text(word, name)}:{argument_text(item, name)}" for word, item in value.items()]
         return f"{{{','.join(sorted(pairs))}}}"
@@ -277,6 +291,18 @@ def argument_text(value: Any, name: str) -> str:
     if _is_proxy_instance(value):
         kind = value._meta.concrete_model
     return f"{_full_name(kind)}({argument_text(_identity(value, name), name)})"
+
+
+def _canonical(value: Any) -> Any:
+    """Return one form for equal values that differ by whether they come from the code, a form or the database."""
+    kind = type(value)
+    if issubclass(kind, Enum) and type(value.value) in _PLAIN | _ZONED and value == value.value:
+        return _canonical(value.value)
+    if kind is Decimal and value.is_finite():
+        return value.normalize(_EXACT)
+    if kind in _ZONED and type(value.tzinfo) is ZoneInfo and value.tzinfo.key == "UTC":
+        return value.replace(tzinfo=UTC)
+    return value
 
 
 def _is_proxy_instance(value: Any) -> bool:

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import OrderedDict, namedtuple
-from datetime import timedelta
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum, IntFlag, StrEnum
 from itertools import count
 from pathlib import Path
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 from django.core.cache import cache, caches
-from django.db.models import IntegerChoices, Model, TextChoices
+from django.db.models import Choices, IntegerChoices, Model, TextChoices
 from django.http import QueryDict
 from django.test import override_settings
 from django.test.utils import isolate_apps
@@ -92,7 +96,7 @@ def test_django_types_work_as_arguments() -> None:
         archived = User(pk=1)
         archived._state.db = "archive"
         return [
-            User(pk=1), User(pk=2), archived, Group(pk=1), User, Group, Size.S, Size.L, Rank.LOW, 1,
+            User(pk=1), User(pk=2), archived, Group(pk=1), User, Group, Size.S, Size.L, Rank.HIGH, 1,
             "<b>", mark_safe("<b>"), QueryDict("a=1&a=2"), QueryDict("a=2"), Row(1), (1,), Path("a"), range(3),
             OrderedDict(a=1, b=2), OrderedDict(b=2, a=1),
         ]  # fmt: skip
@@ -106,6 +110,49 @@ def test_django_types_work_as_arguments() -> None:
     for refused in (User(), User.objects.all()):
         with pytest.raises(InvalidArgument, match="key="):
             function(refused)
+
+
+class Landing(date, Choices):
+    FIRST = 1969, 7, 20, "Apollo 11"
+
+
+@pytest.mark.parametrize(
+    ("given", "loaded"),
+    [
+        (Size.S, "S"),
+        (Rank.LOW, 1),
+        (Landing.FIRST, date(1969, 7, 20)),
+        (StrEnum("Colour", "RED").RED, "red"),
+        (IntFlag("Right", "READ WRITE")(3), 3),
+        ({Size.S: [Rank.LOW]}, {"S": [1]}),
+        (SimpleLazyObject(lambda: Size.S), "S"),
+        (Decimal("1.5"), Decimal("1.50")),
+        (Decimal(100), Decimal("100.00")),
+        (frozenset({1}), {1}),
+        (datetime(2030, 1, 1, tzinfo=ZoneInfo("UTC")), datetime(2030, 1, 1, tzinfo=UTC)),
+    ],
+    ids=repr,
+)
+def test_equal_arguments_share_a_key(given: object, loaded: object) -> None:
+    function = counter()
+    assert [function(given), function(loaded), function.invalidate(loaded), function(given)] == [1, 1, True, 2]
+
+
+def test_arguments_that_a_function_can_tell_apart_keep_their_own_keys() -> None:
+    noon = datetime(2030, 1, 1, 12, tzinfo=UTC)
+    arguments = [
+        1, 1.0, True, Decimal(1), Decimal(f"1.{'0' * 40}1"), Decimal("sNaN"), Enum("Plain", "ONE").ONE,
+        noon, noon.astimezone(ZoneInfo("Asia/Tokyo")), noon.astimezone(ZoneInfo("Europe/London")),
+    ]  # fmt: skip
+    assert len(set(map(counter().cache_key, arguments))) == len(arguments)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="Earlier versions evaluate annotations at once")
+def test_annotations_may_name_what_is_not_defined() -> None:
+    names: dict[str, Any] = {"cache": cache, "__name__": "shop"}
+    source = "@cache.memoize()\ndef rate(day: dates.Day, unit: Unit | None = None) -> list[Later]: return [day]"
+    exec(compile(source, "shop.py", "exec", dont_inherit=True), names)
+    assert (names["rate"](1), names["rate"].cache_key(1)) == ([1], "shop.rate(day=1,unit=None)")
 
 
 def test_all_results_of_one_function_can_be_invalidated() -> None:
