@@ -36,6 +36,7 @@ from django_keyspace.backend.locks import WAIT_S_DEFAULT, Lock
 from django_keyspace.backend.memoize import Memoize
 from django_keyspace.backend.overridden_methods import adapt, show_async_calls
 from django_keyspace.backend.planner import PLANNED, Planner, latest_records
+from django_keyspace.backend.responses import set_result
 from django_keyspace.backend.running_requests import note_key
 from django_keyspace.backend.scripts import configured_sources
 from django_keyspace.backend.settings import list_addresses, runs_checks
@@ -66,7 +67,7 @@ from django_keyspace.operations.results import Members
 from django_keyspace.operations.steps import R, Steps, arun_steps, run_steps
 from django_keyspace.redirects import live_caches
 from django_keyspace.status_codes import Status, status_of_answer, status_of_error
-from django_keyspace.store.record import FINGERPRINT_BYTES, revision_of
+from django_keyspace.store.record import FINGERPRINT_BYTES, Tag, revision_of
 from django_keyspace.store.scripting import Source, script_call, script_result
 from django_keyspace.store.tag_records import CHECK_TAGS, PLACEHOLDER, TAGS_MAX, Current, tag_key, tag_names
 
@@ -76,6 +77,7 @@ _SUCCESS, _FAILED = Status.SUCCESS, Status.FAILED
 _OLD_NODE_RETRY_S: Final = 600
 _DISTANCE_DEFAULT: Final = 1
 _MISSING: Final = object()
+_PICKLE: Final = int(Tag.PICKLE)
 _PLANNED: Final = PLANNED | {"remove"}
 
 
@@ -346,7 +348,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             xx: store only if the key exists.
             tags: what the value depends on: see :meth:`invalidate_tags`.
         Returns:
-            True if it was stored.
+            True if it was stored. For a ``TemplateResponse``, None unless ``nx`` or ``xx`` is given.
         """
         if (
             nx
@@ -355,15 +357,16 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             or self._sets_slowly
             or (current_computation() and computations.inherits_tags(key))
         ):
-            return self._set_slowly(key, value, timeout, version, nx, xx, tags=tags)
+            return set_result(self._set_slowly(key, value, timeout, version, nx, xx, tags=tags), value, nx or xx)
         expire = make_expire(self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout)
         full, encoded = self._key(key, version), self._encode(value)
         try:
             stored: bool = self._write("set", self._database, full, encoded, expire, "always")
         except KeyspaceError as error:
-            return bool(self._failed(("set", self._database, full, encoded, expire, "always"), error))
-        self._set_last_status(_SUCCESS)
-        return stored
+            stored = bool(self._failed(("set", self._database, full, encoded, expire, "always"), error))
+        else:
+            self._set_last_status(_SUCCESS)
+        return stored if encoded[0] < _PICKLE else set_result(stored, value)
 
     async def aset(  # type: ignore[override]
         self,
@@ -378,7 +381,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     ) -> bool:
         """Store a value. See :meth:`set`."""
         if nx or xx or tags is not None or self._sets_slowly or type(value) is not str or current_computation():
-            return await self._aset_slowly(key, value, timeout, version, nx, xx, tags=tags)
+            return set_result(await self._aset_slowly(key, value, timeout, version, nx, xx, tags=tags), value, nx or xx)
         expire = make_expire(self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout)
         full, encoded = self._key(key, version), self._encode(value)
         call = ("set", self._database, full, encoded, expire, "always")

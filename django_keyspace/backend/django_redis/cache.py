@@ -26,6 +26,7 @@ from django_keyspace.backend.django_redis.options import translate_options
 from django_keyspace.backend.keys import _encoded
 from django_keyspace.backend.locks import Seconds
 from django_keyspace.backend.overridden_methods import show_async_calls
+from django_keyspace.backend.responses import set_result
 from django_keyspace.backend.settings import runs_checks
 from django_keyspace.backend.timeouts import Timeout, duration_ms
 from django_keyspace.backend.twins import twins
@@ -159,8 +160,8 @@ class DjangoRedisCache(KeyspaceCache):
         """Store a value, and return whether it was stored. A timeout of 0 deletes the key, and returns whether it existed."""
         self._check_client(client)
         if not nx and self._expire(timeout) == 0:
-            return (yield from self._delete(key, version))
-        return (yield from self._set(key, value, timeout, version, nx, xx, tags=tags))
+            return set_result((yield from self._delete(key, version)), value, xx)
+        return set_result((yield from self._set(key, value, timeout, version, nx, xx, tags=tags)), value, nx or xx)
 
     set, aset = _methods(_redis_set)
 
