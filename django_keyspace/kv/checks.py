@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, Final
 from django.apps import AppConfig, apps
 from django.conf import settings
 from django.core.checks import WARNING, CheckMessage, Tags, Warning, register
-from django.db.models import signals
 
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.aliases import valid_configs
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.kv.django_internals import ModelHooks, check_own_fields, has_receiver_for
+from django_keyspace.kv import signals
+from django_keyspace.kv.django_internals import ModelHooks, check_own_fields
 from django_keyspace.kv.field_checks import field_problem
 from django_keyspace.kv.manager import Manager
 from django_keyspace.kv.registry import get_models
@@ -54,15 +54,10 @@ def check_key_prefixes(app_configs: Apps = None, **kwargs: object) -> list[Check
 def check_receivers(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage]:
     """Warn about receivers that would never be called."""
     return [
-        Warning(
-            f"{model._meta.label} never sends django.db.models.signals.{name}, but a receiver waits for it.",
-            hint=f"Connect the receiver to kv.{name}.",
-            obj=model,
-            id="keyspace.W112",
-        )
+        Warning(*problem, obj=model, id=signals.UNSENT_ID)
         for model in _models(app_configs)
-        for name in ("pre_save", "post_save", "pre_delete", "post_delete")
-        if has_receiver_for(getattr(signals, name), model)
+        for name in signals.BY_NAME
+        if (problem := signals.unsent(name, model))
     ]
 
 

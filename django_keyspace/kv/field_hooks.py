@@ -69,8 +69,9 @@ class FieldHooks:
     def __init__(self, field: models.Field[Any, Any]) -> None:
         self._field = field
         self.adapts = overrides(field, "get_db_prep_value", "get_db_prep_save")
+        self._parses = overrides(field, "to_python")
         # An inherited to_python() knows only the base field's values. It would turn a list into its repr.
-        self._cleans_first = overrides(field, "to_python") or not (self.adapts or overrides(field, "get_prep_value"))
+        self._cleans_first = self._parses or not (self.adapts or overrides(field, "get_prep_value"))
 
     @functools.cached_property
     def converters(self) -> list[Callable[..., Any]]:
@@ -106,6 +107,8 @@ class FieldHooks:
     def _apply(self, hook: Callable[[Any], Any], value: Any) -> Any:
         if value is None:
             return _for_none(hook)
+        if self._parses and _has_text(value):  # to_python() may trust its input, and unpickle it
+            return hook(value)
         if not self._cleans_first:
             try:
                 return hook(value)
@@ -133,6 +136,15 @@ class FieldHooks:
     @functools.cached_property
     def _column(self) -> Col:
         return Col("", self._field)
+
+
+def _has_text(value: object) -> bool:
+    """Return True for text, bytes and collections with either: the values that a visitor can make up."""
+    if isinstance(value, dict):
+        return any(map(_has_text, value.items()))
+    if isinstance(value, list | tuple | set | frozenset):
+        return any(map(_has_text, value))
+    return isinstance(value, str | bytes | bytearray | memoryview)
 
 
 def _for_none(hook: Callable[[Any], Any]) -> Any:

@@ -465,6 +465,9 @@ class CustomFieldPlan(FieldPlan):
             # Nothing converts it back, so it only suits a column type, such as a UUID as 16 bytes.
         if self.kind is not Json:
             prepared = hooks.prepare(value)
+            is_unconverted = isinstance(value, str) and prepared is value and not hooks.converters
+            if is_unconverted and self._declared in (object, datetime.timedelta):  # it loads by to_python(), too
+                prepared = hooks.prepare(self.field.to_python(value))
             return None if self._is_address and self.field.null and not prepared else prepared
         prepared = None if value is None else hooks.prepare(value)
         encoder = getattr(self.field, "encoder", None)

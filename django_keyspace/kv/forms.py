@@ -46,7 +46,7 @@ class PartialSaveForm(FormHooks):
 
     def _update_instance(self, update: Callable[[], None]) -> None:
         update()
-        vars(self.instance)[PARTIAL_SAVE] = PartialSave(guarded=frozenset(self._own_fields()))
+        vars(self.instance)[PARTIAL_SAVE] = PartialSave(guarded=frozenset(self._own_fields()), assigned=frozenset())
 
 
 class ModelForm(PartialSaveForm):

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
 from collections.abc import Callable, Sequence
-from typing import Any, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from django.db.models.signals import post_init, pre_init
 
-from django_keyspace.kv.django_internals import ModelHooks, own_receivers
+from django_keyspace._utils.interrupts import reraise_interrupt
+from django_keyspace._utils.signatures import signature_of
+from django_keyspace.kv.django_internals import ModelHooks, own_receivers, send_to_own_receivers
+from django_keyspace.kv.records import Data, ModelState
 
 FromDb = Callable[[str, Sequence[str], Sequence[Any]], Any]
+Passing = Literal["positions", "keywords", "nothing"]
+"""How a constructor gets the values of a record."""
+STORED: Final = "_stored_values"
+"""The attribute that has the values of a record until ``Model.__init__`` takes them."""
 
 
 class Loading:
@@ -27,7 +35,7 @@ class Loading:
         overridden = {
             name
             for name in ("__init__", "__setattr__", "from_db")
-            if inspect.getattr_static(model, name) is not inspect.getattr_static(root, name)
+            if any(name in vars(base) for base in model.__mro__ if base not in root.__mro__)
         }
         self.from_db: FromDb = model.from_db
         if "from_db" in overridden and not _is_from_db(model):
@@ -49,21 +57,103 @@ class Loading:
 def _is_from_db(model: Any) -> bool:
     """Return True if a model's ``from_db`` can be called like Django's. The name was free in release 0.1.0."""
     is_of_class = isinstance(inspect.getattr_static(model, "from_db"), classmethod | staticmethod)
-    return is_of_class and _accepts(inspect.signature(model.from_db), None, None, None)
+    return is_of_class and _accepts(signature_of(model.from_db), None, None, None)
 
 
-@functools.cache
-def constructor_arguments(
-    constructor: Callable[..., None], names: tuple[str, ...]
-) -> Literal["keywords", "positions"] | None:
-    """Return how to pass stored values to a constructor; None if it was not written for loading."""
-    signature = inspect.signature(constructor)
-    kinds = {parameter.kind for parameter in signature.parameters.values()}
+class _Attempt(NamedTuple):
+    """One call of a constructor.
+
+    Attributes:
+        replaced: the fields that it has given other values than the stored ones.
+    """
+
+    obj: Any
+    replaced: frozenset[str]
+    error: Exception | None
+
+
+class Constructor:
+    """Calls a model's ``__init__`` for loaded objects.
+
+    It gets positional values, as from the ORM. Earlier releases passed keywords, or did not call it. A constructor that
+    relies on this fails or replaces stored values, and then gets keywords.
+    """
+
+    def __init__(self, model: Any, names: tuple[str, ...]) -> None:
+        self._model, self._init = model, model.__init__
+        self._ways = _ways_to_call(self._init, names)
+        self._accepted = {(way, frozenset[str]()) for way in self._ways}
+
+    def __call__(self, stored: Data) -> Any:
+        """Return the object that has some stored values."""
+        if not (ways := self._ways):
+            return self._bare(stored)
+        best = self._attempt(ways[0], stored)
+        if len(ways) > 1 and (best.error or (ways[0], best.replaced) not in self._accepted):
+            attempts = {ways[0]: best, ways[1]: self._attempt(ways[1], _copied(stored))}
+            needs_keywords = self._needs_keywords(attempts["positions"], attempts["keywords"], stored)
+            ways = self._ways = ("keywords", "positions") if needs_keywords else ("positions", "keywords")
+            best = attempts[ways[0]]
+            self._accepted.add((ways[0], best.replaced))
+        if best.error is None:
+            return best.obj
+        if isinstance(best.error, KeyError) and STORED in vars(best.obj):  # it needs a keyword that is not a field
+            return self._bare(stored)
+        raise best.error
+
+    def _needs_keywords(self, by_position: _Attempt, by_keyword: _Attempt, stored: Data) -> bool:
+        """Return True if a constructor failed, or replaced values for lack of keywords rather than because of ``args``."""
+        if by_position.error or by_keyword.error:
+            return not by_keyword.error
+        return by_keyword.replaced < by_position.replaced <= self._attempt("nothing", _copied(stored)).replaced
+
+    def _attempt(self, passing: Passing, stored: Data) -> _Attempt:
+        obj = self._model.__new__(self._model)
+        vars(obj).update({"_state": ModelState(), STORED: stored})
+        try:
+            self._init(
+                obj, *(stored.values() if passing == "positions" else ()), **(stored if passing == "keywords" else {})
+            )
+        except (KeyError, TypeError, AttributeError, ValueError, AssertionError) as error:
+            reraise_interrupt(error)
+            return _Attempt(obj, frozenset(), error)
+        now = vars(obj)
+        replaced = [
+            name for name, old in stored.items() if (new := now.get(name)) is not old and (new == old) is not True
+        ]
+        return _Attempt(obj, frozenset(replaced), None)
+
+    def _bare(self, stored: Data) -> Any:
+        obj = self._model.__new__(self._model)
+        vars(obj).update(stored, _state=ModelState())
+        send_to_own_receivers(post_init, self._model, instance=obj)
+        return obj
+
+
+def _copied(stored: Data) -> Data:
+    """Return values that a constructor may change in place."""
+    return {name: copy.copy(value) if type(value) in (list, dict) else value for name, value in stored.items()}
+
+
+@functools.lru_cache(maxsize=1024)
+def constructor_of(model: type, init: object, names: tuple[str, ...]) -> Constructor:
+    """Return the caller of a model's constructor. ``init`` is part of the cache's key, since tests patch it."""
+    return Constructor(model, names)
+
+
+def _ways_to_call(init: Callable[..., None], names: tuple[str, ...]) -> tuple[Passing, ...]:
+    """Return how a constructor can get stored values, best first. There is no way if it was not written for loading."""
+    signature = signature_of(init)
+    kinds = [parameter.kind for parameter in signature.parameters.values()]
     if inspect.Parameter.VAR_POSITIONAL not in kinds:
-        return None
+        return ()
     if inspect.Parameter.VAR_KEYWORD not in kinds:
-        return "positions" if _accepts(signature, None, *names) else None
-    return "keywords" if _accepts(signature, None, **dict.fromkeys(names)) else None
+        return ("positions",) if _accepts(signature, None, *names) else ()
+    if not _accepts(signature, None, **dict.fromkeys(names)):
+        return ()
+    if kinds.index(inspect.Parameter.VAR_POSITIONAL) > 1:  # its own arguments would get the first values
+        return ("keywords",)
+    return ("positions",) if init.__module__ == "django_keyspace.kv.model" else ("positions", "keywords")
 
 
 def _accepts(signature: inspect.Signature, /, *args: object, **kwargs: object) -> bool:

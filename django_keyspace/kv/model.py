@@ -5,15 +5,15 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
-import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, ClassVar, Final, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from django.core.exceptions import NON_FIELD_ERRORS, MultipleObjectsReturned, ObjectDoesNotExist, ValidationError
 from django.db.models import Q
 from django.db.models.signals import post_init, pre_init
 
 from django_keyspace._utils.quoting import shown
+from django_keyspace._utils.signatures import signature_of
 from django_keyspace.backend.effects import CallMethod
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv import loading
@@ -24,15 +24,12 @@ from django_keyspace.kv.manager import Manager
 from django_keyspace.kv.meta_options import Options
 from django_keyspace.kv.metaclass import ModelBase
 from django_keyspace.kv.persistence.indexed_writes import UNSET
-from django_keyspace.kv.persistence.storage import PARTIAL_SAVE, Storage, storage_of
+from django_keyspace.kv.persistence.storage import PARTIAL_SAVE, Storage, assign_unnoticed, storage_of
 from django_keyspace.kv.queryset import QuerySet
 from django_keyspace.kv.records import Data, ModelState
 from django_keyspace.kv.twins import model_twins
 from django_keyspace.operations import ops
 from django_keyspace.operations.steps import Steps
-
-_STORED: Final = "_stored_values"
-"""The attribute that has the values of a record while the constructor runs."""
 
 
 class Model(ModelHooks, metaclass=ModelBase):
@@ -62,20 +59,18 @@ class Model(ModelHooks, metaclass=ModelBase):
         if meta is None or meta.abstract:
             raise TypeError(f"{type(self).__name__} is abstract: only classes that inherit from it have objects.")
         send_to_own_receivers(pre_init, type(self), args=ordered, kwargs=values)
-        self._state = ModelState()
-        if stored := vars(self).pop(
-            _STORED, None
-        ):  # an overridden constructor cannot replace the arguments of a record
-            ordered, values = (), values | stored
+        vars(self)["_state"] = ModelState()
+        # Fast path: Model.__setattr__ has nothing to note yet.
+        assign = super().__setattr__ if type(self).__setattr__ is Model.__setattr__ else self.__setattr__
+        if stored := vars(self).pop(loading.STORED, None):  # an override's keywords are meant for new objects
+            given = dict(zip(stored, ordered, strict=True)) if len(ordered) == len(stored) else stored
+            ordered, values = (), values | given
         if ordered:
             if len(ordered) > len(meta.fields) or values.keys() & meta.field_names[: len(ordered)]:
                 raise TypeError(f"{meta.label} takes at most one value for each of: {', '.join(meta.field_names)}.")
             values.update(zip(meta.field_names, ordered, strict=False))
         for field in meta.fields:
-            if field.name in values:
-                setattr(self, field.attname, values.pop(field.name))
-            else:
-                setattr(self, field.attname, field.get_default())
+            assign(field.attname, values.pop(field.name) if field.name in values else field.get_default())
         for name, value in values.items():
             if not isinstance(getattr(type(self), name, None), property):
                 raise TypeError(str(unknown_field(meta.label, name, meta.field_names)))
@@ -84,21 +79,9 @@ class Model(ModelHooks, metaclass=ModelBase):
 
     @classmethod
     def from_db(cls, db: str, field_names: Sequence[str], values: Sequence[Any], **kwargs: Any) -> Self:
-        """Make the object of a record, as in Django. An overridden ``__init__`` runs if it takes ``*args``.
-
-        It gets the values as keywords, unless it takes none.
-        """
-        obj, stored = cls.__new__(cls), dict(zip(field_names, values, strict=True))
-        obj._state = ModelState()
-        passing = loading.constructor_arguments(cls.__init__, tuple(field_names))
-        if passing is None:
-            vars(obj).update(stored)
-            send_to_own_receivers(post_init, cls, instance=obj)
-        elif passing == "positions":
-            cls.__init__(obj, *values)
-        else:
-            vars(obj)[_STORED] = stored
-            cls.__init__(obj, **stored)
+        """Make the object of a record, as in Django. An overridden ``__init__`` runs if it takes ``*args``."""
+        stored = dict(zip(field_names, values, strict=True))
+        obj: Self = loading.constructor_of(cls, cls.__init__, tuple(field_names))(stored)
         obj._state.adding, obj._state.db = False, db
         return obj
 
@@ -355,7 +338,7 @@ class Model(ModelHooks, metaclass=ModelBase):
             if field.name in (exclude or ()) or is_expression(raw) or (field.blank and raw in field.empty_values):
                 continue
             try:
-                setattr(self, field.attname, field.clean(raw, self))  # type: ignore[arg-type]
+                assign_unnoticed(self, field.attname, field.clean(raw, self))  # type: ignore[arg-type]
             except ValidationError as error:
                 errors[field.name] = error.error_list
         if errors:
@@ -413,6 +396,13 @@ class Model(ModelHooks, metaclass=ModelBase):
         """Names of the fields that were not read: see ``only()``."""
         return {field.attname for field in self._meta.fields if field.attname not in self.__dict__}
 
+    if not TYPE_CHECKING:  # type checkers would accept any attribute
+
+        def __setattr__(self, name, value):
+            super().__setattr__(name, value)
+            if (partial := self.__dict__.get(PARTIAL_SAVE)) is not None and partial.assigned is not None:
+                self.__dict__[PARTIAL_SAVE] = partial._replace(assigned=partial.assigned | {name})
+
     def __getstate__(self) -> dict[str, Any]:
         state = vars(self) | {"_state": copy.copy(self._state)}  # a copy must not share the original's revision
         state.pop(PARTIAL_SAVE, None)
@@ -439,5 +429,5 @@ class Model(ModelHooks, metaclass=ModelBase):
 @functools.cache
 def _takes_fields(method: Callable[..., object]) -> bool:
     return any(
-        each.name == "fields" or each.kind is each.VAR_KEYWORD for each in inspect.signature(method).parameters.values()
+        each.name == "fields" or each.kind is each.VAR_KEYWORD for each in signature_of(method).parameters.values()
     )

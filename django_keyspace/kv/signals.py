@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from django.db.models import signals as orm_signals
 from django.dispatch import Signal
 
+from django_keyspace.kv.django_internals import own_receivers
 from django_keyspace.kv.registry import get_model
 
 
@@ -33,3 +35,22 @@ pre_save: Final = ModelSignal()
 post_save: Final = ModelSignal()
 pre_delete: Final = ModelSignal()
 post_delete: Final = ModelSignal()
+
+BY_NAME: Final = {"pre_save": pre_save, "post_save": post_save, "pre_delete": pre_delete, "post_delete": post_delete}
+UNSENT_ID: Final = "keyspace.W112"
+
+
+def unsent(name: str, model: Any) -> tuple[str, str] | None:
+    """Return a message and a hint if a receiver waits for Django's signal of this name, and not for ours."""
+    for receiver in own_receivers(getattr(orm_signals, name), model):
+        if _function(receiver) not in map(_function, own_receivers(BY_NAME[name], model)):
+            path = f"{receiver.__module__}.{getattr(_function(receiver), '__qualname__', type(receiver).__name__)}"
+            return (
+                f"{model._meta.label} never sends django.db.models.signals.{name}, but {path} waits for it.",
+                f"Connect the receiver to kv.{name}, with sender={model.__name__}.",
+            )
+    return None
+
+
+def _function(receiver: object) -> object:
+    return getattr(receiver, "awaitable", receiver)  # async receivers come wrapped

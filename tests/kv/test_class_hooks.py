@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import io
 import signal
+import sys
+import textwrap
 import warnings
 from typing import Any
 
@@ -29,7 +31,7 @@ from tests.kv.test_orm_classes import define as define
 @pytest.fixture(autouse=True)
 def disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     """Receivers know their sender by its id, which a later model may reuse."""
-    for each in (signals.class_prepared, signals.post_init):
+    for each in (signals.class_prepared, signals.post_init, signals.post_save, signals.pre_delete):
         monkeypatch.setattr(each, "receivers", list(each.receivers))
 
 
@@ -72,6 +74,29 @@ def test_a_receiver_of_class_prepared_can_add_a_field(define: Define) -> None:
     things = define(n=listening(class_prepared=add)).objects
     things.create(extra=3)
     assert things.values("extra").get(extra=3) == {"extra": 3}
+
+
+@pytest.mark.parametrize("name", ["post_save", "pre_delete"])
+@pytest.mark.parametrize("remedy", [None, "connect", "silence"])
+def test_a_receiver_that_a_constructor_connects_warns_once(
+    define: Define, settings: Any, name: str, remedy: Any
+) -> None:
+    def note_stored(**sent: Any) -> None: ...
+
+    def constructor(self: Any, *args: Any, **values: Any) -> None:
+        kv.Model.__init__(self, *args, **values)
+        getattr(signals, name).connect(note_stored, type(self))
+
+    model = define(__init__=constructor)
+    settings.SILENCED_SYSTEM_CHECKS = ["keyspace.W112"] * (remedy == "silence")
+    if remedy == "connect":
+        getattr(kv, name).connect(note_stored, model)
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        model.objects.create().delete(), model.objects.create().delete()
+    assert [f"note_stored waits for it. Connect the receiver to kv.{name}" in str(each.message) for each in caught] == (
+        [] if remedy else [True]
+    )
+    assert bool(found(checks.check_receivers, model)) is (remedy != "connect")
 
 
 def test_hooks_that_need_a_table_are_reported(define: Define) -> None:
@@ -258,6 +283,11 @@ CONSTRUCTORS = {
     "conversion": lambda self, *args, **values: init(self, *args, **{k: v * 2 for k, v in values.items()}),
     "named field": lambda self, text="", *args, **values: init(self, *args, text=text, **values),
     "own argument": lambda self, user, *args, **values: init(self, *args, **values),
+    "required field": lambda self, *args, **values: init(self, *args, **values | {"text": values["text"].upper()}),
+    "required keyword": lambda self, *args, **values: values.pop("user") and init(self, *args, **values),
+    "assigns a keyword": lambda self, *args, **values: (
+        init(self, *args, **values) or setattr(self, "text", values.get("text", ""))
+    ),
     "positions only": lambda self, *args: init(self, *args),  # noqa: PLW0108 - the signature matters
 }
 
@@ -265,8 +295,55 @@ CONSTRUCTORS = {
 @pytest.mark.parametrize("name", CONSTRUCTORS)
 def test_constructors_load_the_stored_values(define: Define, name: str) -> None:
     define(text=f.TextField()).objects.create(text="stored")
-    thing = define(text=f.TextField(), __init__=CONSTRUCTORS[name]).objects.get()
-    assert {name: value for name, value in vars(thing).items() if name != "_state"} == {"id": 1, "text": "stored"}
+    things = define(text=f.TextField(), __init__=CONSTRUCTORS[name]).objects
+    for thing in (things.get(), things.get()):
+        assert {name: value for name, value in vars(thing).items() if name != "_state"} == {"id": 1, "text": "stored"}
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "init(*args, **values); self.text += '!' * ('text' in values)",
+        "init(*args, **values); self.text += '!' * (not args)",
+        "init(*args, **values); self.text += '!' * bool(args)",
+        "init(*args, **values); self.text += '!'",
+        "init(*args, **values); self.is_new = not args",
+        "self.is_new = bool(values); init(*args, **values)",
+        "init(*(args and (args[0], args[1] + '!')), **values)",
+    ],
+)
+def test_constructors_tell_loaded_objects_as_with_a_table(define: Define, body: str) -> None:
+    def constructor(self: Any, *args: Any, **values: Any) -> None:
+        exec(body, {"self": self, "args": args, "values": values, "init": super(type(self), self).__init__})
+
+    def state(obj: Any) -> object:
+        return obj.text, vars(obj).get("is_new")
+
+    with isolate_apps():
+        meta = type("Meta", (), {"app_label": "like_orm"})
+        table = type(
+            "Row", (f.Model,), {"__module__": "", "Meta": meta, "text": f.TextField(), "__init__": constructor}
+        )
+    things = define(text=f.TextField(), __init__=constructor).objects
+    assert state(things.create(text="a")) == state(row := table(text="a"))
+    assert state(things.get()) == state(things.get()) == state(table.from_db("default", ["id", "text"], [1, row.text]))
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs deferred annotations")
+def test_annotations_may_name_what_is_not_defined(define: Define) -> None:
+    source = """
+        def __init__(self, *args: Later, **values: Later): kv.Model.__init__(self, *args, **values)
+        def refresh(self, fields: Later = None, using=None) -> Later: return kv.Model.refresh(self, fields)
+        @classmethod
+        def from_db(cls, *args: Later) -> Later: return super(cls, cls).from_db(*args)
+        class Things(kv.QuerySet):
+            def newest(self) -> Later: return self.last()
+        objects = Things.as_manager()
+    """
+    exec(compile(textwrap.dedent(source), "models.py", "exec", dont_inherit=True), {"kv": kv}, body := {})
+    things = define(**body).objects
+    things.create().refresh_from_db()
+    assert things.newest().pk == 1
 
 
 def test_plain_loading_runs_no_code(define: Define) -> None:

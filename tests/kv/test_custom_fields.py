@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import datetime
 import enum
 import hashlib
@@ -62,6 +63,38 @@ def test_values_and_none_read_back(field: Any, value: Any) -> None:
         items.create(x=each)
     assert [each.x for each in items.all()] == [value, None, None]
     assert [items.filter(**lookup).count() for lookup in ({"x": value}, {"x": None}, {"x__isnull": True})] == [1, 2, 2]
+
+
+@pytest.mark.parametrize("option", ["null", "unique", "primary_key"])
+@pytest.mark.parametrize("hook", ["get_prep_value", "get_db_prep_value"])
+@pytest.mark.parametrize("text", ["typed", b"typed", ["typed"], {"a": "typed"}], ids=repr)
+def test_a_visitors_text_does_not_reach_to_python(option: str, hook: str, text: Any) -> None:
+    def to_python(self: Any, value: Any) -> Any:
+        assert value != text
+        return ast.literal_eval(value[1:]) if isinstance(value, str) and value.startswith("=") else value
+
+    methods = {"to_python": to_python, "get_internal_type": lambda self: "TextField"}
+    methods["from_db_value"] = lambda self, value, *_: self.to_python(value)
+    model = define(
+        x=custom(f.Field, **methods, **{hook: lambda self, value, *_, **__: f"={value!r}"})(**{option: True})
+    )
+    items, obj = model.objects, model.objects.create(x=text)
+    obj.save()
+    if option != "primary_key":
+        assert items.update(x=text) == items.bulk_update([obj], ["x"]) == items.update(x=kv.F("x")) == 1
+    assert items.get(x=text).x == items.get(x__in=[text]).x == items.update_or_create(x=text)[0].x == text
+    picky = define(x=custom(f.Field, **methods, **{hook: lambda self, value, *_, **__: value.packed})(**{option: True}))
+    for call in (picky.objects.create, picky.objects.filter):
+        with pytest.raises(kv.InvalidValue, match="packed"):
+            call(x=text)
+
+
+def test_to_python_still_converts_what_is_not_a_visitors_text() -> None:
+    size = custom(f.IntegerField, lambda size: size.value, to_python=lambda self, value: Size(value))
+    day = custom(f.Field, to_python=lambda self, value: f.DateField().to_python(value))
+    items = define(x=size(), y=day()).objects
+    items.create(x=2, y="2024-2-29")
+    assert items.values_list("x", "y").get(x=2, y="2024-02-29") == (Size.LARGE, DAY)
 
 
 def test_the_output_field_decides_how_a_result_is_loaded() -> None:

@@ -81,6 +81,20 @@ def test_a_change_that_a_view_adds_to_a_form_can_conflict(define: Define) -> Non
         key.save()
 
 
+@pytest.mark.parametrize("assigns", [True, False])
+def test_a_view_can_assign_the_value_that_was_loaded(define: Define, assigns: bool) -> None:
+    model = keys(define, views=f.IntegerField(default=0))
+    model.objects.create(name="a")
+    key = submitted(kv.modelform_factory(model, fields=["on"]), model).save(commit=False)
+    key.incr("views")
+    model.objects.update(uses=7, views=8)
+    key.full_clean()
+    if assigns:
+        key.uses = 1
+    key.save()
+    assert (key.uses, key.views) == model.objects.values_list("uses", "views").get() == (1 if assigns else 7, 8)
+
+
 def test_the_error_of_a_receiver_is_not_the_forms(define: Define) -> None:
     def fail(**sent: Any) -> None:
         raise kv.Conflict("of another object", object(), object())

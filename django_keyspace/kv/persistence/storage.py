@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgpack
 from django.apps import apps
+from django.conf import settings
 from django.core.cache import InvalidCacheBackendError, caches
 
 from django_keyspace._utils.quoting import shown
@@ -22,7 +23,15 @@ from django_keyspace.backend.timeouts import make_expire
 from django_keyspace.exceptions import ConfigurationError, DamagedStore, InvalidArgument, NoSpace
 from django_keyspace.kv import signals
 from django_keyspace.kv.django_internals import support_generic_foreign_keys
-from django_keyspace.kv.errors import Conflict, DuplicateValue, InvalidValue, ModelChanged, ModelsNotReady, QueryError
+from django_keyspace.kv.errors import (
+    Conflict,
+    DuplicateValue,
+    InvalidValue,
+    ModelChanged,
+    ModelsNotReady,
+    QueryError,
+    warn,
+)
 from django_keyspace.kv.expressions import is_expression
 from django_keyspace.kv.fields import FieldPlan
 from django_keyspace.kv.loading import Loading
@@ -55,10 +64,20 @@ class PartialSave(NamedTuple):
     Attributes:
         guarded: further fields that cause a conflict if they have changed in the store.
         forced: fields that are written whatever is stored.
+        assigned: the attributes that were set since; None to not track them. They are written even if they look unchanged.
     """
 
     guarded: frozenset[str] = frozenset()
     forced: frozenset[str] = frozenset()
+    assigned: frozenset[str] | None = None
+
+
+def assign_unnoticed(obj: Model, name: str, value: object) -> None:
+    """Set an attribute without making the next partial save write it."""
+    partial = vars(obj).get(PARTIAL_SAVE)
+    setattr(obj, name, value)
+    if partial is not None:
+        vars(obj)[PARTIAL_SAVE] = partial
 
 
 class Storage(EffectRunner):
@@ -79,6 +98,7 @@ class Storage(EffectRunner):
         self._send_operation, self._asend_operation = runtime.safe_engine.execute, runtime.safe_engine.aexecute
         self._value_bytes_max = runtime.config.store.value_bytes_max
         self._loading = Loading(model)
+        self._warned: set[str] = set()
         self._names = frozenset(self.meta.plans)
         self._loaders = [(plan.name, plan.attname, plan.plain, plan.loaded) for plan in self.meta.plans.values()]
 
@@ -181,7 +201,7 @@ class Storage(EffectRunner):
             if name not in deferred:
                 value = data[name]
                 values[attname] = value if type(value) is plain else load(value)
-        obj._state = state = ModelState()
+        values["_state"] = state = ModelState()
         state.adding, state.db, state.record = False, self.alias, record
         return obj
 
@@ -361,6 +381,7 @@ class Storage(EffectRunner):
     ) -> Steps[None]:
         """Store an object, and send signals. See :meth:`Model.save`; ``raw`` is for objects from a dump."""
         sent = {"sender": self.model, "instance": obj, "raw": raw, "using": self.alias, "update_fields": update_fields}
+        self._warn_of_receivers("pre_save", "post_save")
         if signals.pre_save.has_listeners(self.model):
             yield CallMethod(signals.pre_save, "send", sent)
         created = False
@@ -377,6 +398,14 @@ class Storage(EffectRunner):
         vars(obj).pop(PARTIAL_SAVE, None)
         if signals.post_save.has_listeners(self.model):
             yield CallMethod(signals.post_save, "send", {**sent, "created": created})
+
+    def _warn_of_receivers(self, *names: str) -> None:
+        """Warn once per signal. The system check misses a receiver that is connected late, as by a constructor."""
+        for name in names:
+            if name not in self._warned and (problem := signals.unsent(name, self.model)):
+                self._warned.add(name)
+                if signals.UNSENT_ID not in settings.SILENCED_SYSTEM_CHECKS:
+                    warn(f"{' '.join(problem)} ({signals.UNSENT_ID})", RuntimeWarning)
 
     def own_key(self, obj: Model) -> bytes | None:
         """Return an object's key if it was read from this alias and still has that key."""
@@ -431,11 +460,10 @@ class Storage(EffectRunner):
         untouched: Data = {}
         if (partial := vars(obj).get(PARTIAL_SAVE)) is not None:
             loaded = self.current_data(obj._state.record)
-            for name in guarded - partial.forced:
-                if self.pack({name: changes[name]}) == msgpack.packb({name: loaded[name]}):
-                    untouched[name] = changes.pop(name)
+            same = {n for n in guarded - partial.forced if self.pack({n: changes[n]}) == self.pack({n: loaded[n]})}
+            untouched = {name: changes.pop(name) for name in same.difference(partial.assigned or ())}
             automatic = {name for name in guarded if self.meta.plans[name].has_pre_save}
-            guarded = guarded.difference(untouched, partial.forced, automatic) | partial.guarded
+            guarded = guarded.difference(same, partial.forced, automatic) | partial.guarded
 
         def edit(key: bytes, old: bytes | None, data: Data | None) -> Data:
             if old is None or data is None or not self.agree(obj._state.record, old, guarded):
@@ -489,6 +517,7 @@ class Storage(EffectRunner):
     def delete(self, obj: Model, origin: object) -> Steps[bool]:
         """Delete an object, and send signals. Returns False if it was gone already."""
         sent = {"sender": self.model, "instance": obj, "using": self.alias, "origin": origin}
+        self._warn_of_receivers("pre_delete", "post_delete")
         if signals.pre_delete.has_listeners(self.model):
             yield CallMethod(signals.pre_delete, "send", sent)
         writer = Writer(self, lambda key, old, data: None if old is None else DELETE, lambda key: UNSET)
@@ -525,7 +554,7 @@ class Storage(EffectRunner):
             value = plan.loaded(data[plan.name])
             # The site may still hold the object's own list or dict.
             if not isinstance(value, list | dict) or value != vars(obj).get(plan.attname):
-                setattr(obj, plan.attname, value)
+                assign_unnoticed(obj, plan.attname, value)
 
     def _note_record(self, obj: Model, record: bytes | None) -> None:
         obj._state.adding, obj._state.db, obj._state.record = record is None, self.alias, record or b""
