@@ -5,8 +5,6 @@ For key-value models, see ``django_keyspace.kv``.
 
 from __future__ import annotations
 
-import sys
-
 from django.apps import apps
 from django.db import models
 
@@ -37,16 +35,3 @@ if apps.is_installed("django.contrib.admin"):
 
         def __str__(self) -> str:
             return str(self.alias)
-
-    class _NotForTheShell(str):
-        """A module name that is falsy only in a shell command, which then does not import the model.
-
-        Other tools, such as mypy with django-stubs, need a truthy name.
-        """
-
-        __slots__ = ()
-
-        def __bool__(self) -> bool:
-            return "shell" not in sys._getframe(1).f_globals.get("__name__", "").rpartition(".")[2]
-
-    Store.__module__ = _NotForTheShell(__name__)  # in the shell, it would shadow a site's own Store
