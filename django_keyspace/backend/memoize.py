@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import sys
 from collections import OrderedDict
 from collections.abc import Callable
 from datetime import UTC, date, datetime, time, timedelta, timezone
@@ -34,6 +33,7 @@ from django.utils.datastructures import MultiValueDict
 from django.utils.functional import LazyObject, Promise
 from django.utils.safestring import SafeString
 
+from django_keyspace._utils.signatures import signature_of
 from django_keyspace.exceptions import InvalidArgument
 
 if TYPE_CHECKING:
@@ -186,7 +186,7 @@ class Memoize:
 
     def _key_maker(self, function: Callable[..., Any], stem: str) -> Callable[..., str]:
         """Return the function that makes a key from a call's arguments."""
-        signature, key = _signature(function), self._key
+        signature, key = signature_of(function), self._key
         first = next(iter(signature.parameters), "")
         owner = _full_name(function).rpartition(".")[0]
 
@@ -231,15 +231,6 @@ class _ForeignCache:
 
     async def aprune(self, prefix: str, version: Any) -> int:
         return await sync_to_async(self.prune)(prefix, version)
-
-
-def _signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Return a function's signature, even if an annotation names something that is not defined yet."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return inspect.signature(function, annotation_format=Format.STRING)
-    return inspect.signature(function)
 
 
 def _seconds(timeout: Any) -> Any:
