@@ -25,7 +25,7 @@ from django_keyspace.protocol.frames import OK
 
 PIECE_CALLS: Final = 2_000
 PIECE_BYTES: Final = 4 * 1024 * 1024
-_RETURNS: Final = frozenset({"remove", "cas"})
+_RETURNS: Final = frozenset(name for name, row in OPERATIONS.items() if row.writes and row.bounds.returns == "records")
 """Writes whose answers contain the old value, which may be large."""
 _COMPRESSED_BYTES_MIN: Final = 8
 """No compressed payload is shorter."""

@@ -5,17 +5,21 @@ The same steps run in the calling thread, on an event loop, or in a batch. An er
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Generator
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, Final, TypeVar
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import Call
+from django_keyspace.operations.collections import OPERATIONS as _OF_COLLECTIONS
 
 R = TypeVar("R")
 
 Steps = Generator[Call, Any, R]
 """Steps that end with a result of type ``R``."""
 Thrown = tuple[type[BaseException], ...]
+_SEQUENCES: Final = (list, tuple)
+_MEMBERS_INLINE_MAX: Final = 1_000
 
 
 class Steppable:
@@ -72,7 +76,25 @@ async def arun_steps(
             except thrown as error:
                 call = steps.throw(error)
             else:
-                call = steps.send(answer)
+                if (
+                    type(answer) in _SEQUENCES
+                    and len(answer) > _MEMBERS_INLINE_MAX
+                    and type(call) is tuple
+                    and call[0] in _OF_COLLECTIONS
+                ):
+                    call, end = await asyncio.to_thread(_send, steps, answer)  # decoding the members takes long
+                    if end is not None:
+                        raise end
+                else:
+                    call = steps.send(answer)
     except StopIteration as stop:
         result: R = stop.value
         return result
+
+
+def _send(steps: Steps[R], answer: Any) -> tuple[Call, StopIteration | None]:
+    """Return the next operation, or the end of the steps, which a future cannot raise."""
+    try:
+        return steps.send(answer), None
+    except StopIteration as end:
+        return (), end

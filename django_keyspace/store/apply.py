@@ -87,6 +87,8 @@ def apply(context: WriteContext, call: Call) -> Any:
     """
     write = WRITES.get(call[0])
     if write is not None:
+        if context.pieces is not None:
+            context.pieces.between_operations(context)
         if context.store.changes.is_wanted:
             context.store.changes.note(context.revision, call)
         return write(context, *call[1:])
@@ -489,6 +491,14 @@ def atomic(
     for index, (database, condition) in enumerate(conditions):
         if not _holds(context, database, condition)[0]:
             return False, index
+    if context.pieces is not None and context.pieces.is_large(context, calls):
+        results = context.pieces.apply_atomic(context, calls)
+    else:
+        results = _apply_in_child(context, calls)
+    return results if isinstance(results, UnknownOutcome) else (True, results)
+
+
+def _apply_in_child(context: WriteContext, calls: Sequence[Call]) -> list[Any] | UnknownOutcome:
     outer, kept, written_bytes = context.txn, dict(context.kept), context.written_bytes
     has_overlay = context.has_overlay
     context.txn = context.store.child_transaction(outer)
@@ -501,7 +511,7 @@ def atomic(
         raise
     finally:
         context.txn = outer
-    return results if isinstance(results, UnknownOutcome) else (True, results)
+    return results
 
 
 def _abort_child(context: WriteContext, outer: Any, error: BaseException) -> None:

@@ -2,20 +2,21 @@
 
 ``READS[name](txn, store, now_ms, *arguments)``: ``txn`` is an LMDB transaction (a read-only one, or the write
 transaction of a batch), ``store`` has the handles and limits, ``now_ms`` is the log time that decides what is expired.
-The functions change nothing and use no other input, so embedded stores, nodes and simulations give the same results.
+The functions change nothing. Their results depend on no other input, so folders, nodes and simulations agree.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import islice, repeat, takewhile
+from time import thread_time
 from typing import TYPE_CHECKING, Any, Final
 
 import lmdb
 
 from django_keyspace.exceptions import KeyspaceError, TooStale, ValueTooLarge, WrongType
-from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES, UNCHANGED
+from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES, UNCHANGED, Call
 from django_keyspace.operations.results import Changes, Members, StoreStatus
 from django_keyspace.store import collections, search
 from django_keyspace.store.record import (
@@ -45,6 +46,8 @@ if TYPE_CHECKING:
 
 PAGE_BYTES_MAX: Final = 1024 * 1024
 """A page of a listing ends after the row that brings it to this many bytes, however few rows it has."""
+BATCH_S_MAX: Final = 0.2
+"""The processor time after which a node gives up a batch of reads. It is below the election timeout."""
 
 
 def get(txn: Any, store: Environment, now_ms: int, database: int, key: bytes, held: bytes = b"") -> bytes | None:
@@ -324,7 +327,7 @@ def carry_out(
         limit_bytes: the limit of a batch's reply.
     Raises:
         TooStale: the caller has seen a later state than this one.
-        ValueTooLarge: the reply would exceed the limit.
+        ValueTooLarge: the reply would exceed the limit, or a batch with a limit takes too long.
     """
     if min_index > index:
         raise TooStale(
@@ -332,7 +335,17 @@ def carry_out(
         )
     if call[0] != "batch":
         return read(*call)
-    return ReplyBudget(limit_bytes).collect(_status_and_result(read, inner) for inner in call[1])
+    calls = call[1] if limit_bytes == NO_LIMIT else _in_time(call[1])
+    return ReplyBudget(limit_bytes).collect(_status_and_result(read, inner) for inner in calls)
+
+
+def _in_time(calls: Sequence[Call]) -> Iterator[Call]:
+    """Yield the reads of a batch on a node's event loop. Raises the error at which a client splits the batch."""
+    ends_s = thread_time() + BATCH_S_MAX
+    for number, call in enumerate(calls):
+        if number and (call[0] != "get" or not number % 256) and thread_time() > ends_s:
+            raise ValueTooLarge("The batch of reads takes too long. Nothing was changed. Split it into smaller ones.")
+        yield call
 
 
 def _status_and_result(read: Callable[..., Any], call: Sequence[Any]) -> tuple[str, Any]:

@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from itertools import count
 from random import Random
 from typing import Any, Final, NoReturn, Protocol
 
 import lmdb
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
-from django_keyspace.operations import Call, is_retry
+from django_keyspace.operations import Call, expands, is_retry
 from django_keyspace.store import clock, deduplication
 from django_keyspace.store.apply import apply
 from django_keyspace.store.collections.pages import LostPages
@@ -26,12 +27,13 @@ from django_keyspace.store.concurrency.locking import WriterLock
 from django_keyspace.store.digest import digest
 from django_keyspace.store.environment import META_OVERLAY, Environment
 from django_keyspace.store.errors import DAMAGE, explain
+from django_keyspace.store.large_entries import Failures, Pieces, is_too_large
 from django_keyspace.store.maintenance import SESSIONS_AT_A_TIME, SWEEP_RECORDS
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
 from django_keyspace.store.queries import READS
-from django_keyspace.store.replies import NO_LIMIT, drop_excess, size_of
+from django_keyspace.store.replies import drop_excess, size_of
 from django_keyspace.store.retention import expiry
-from django_keyspace.store.retention.capacity import grows, incoming_bytes
+from django_keyspace.store.retention.capacity import grows
 from django_keyspace.store.retention.eviction import Address
 from django_keyspace.store.store import Store
 from django_keyspace.store.write_transaction import WriteContext
@@ -136,7 +138,8 @@ class ReplicatedStore(Store):
                 applied at the store's time, so time never goes back.
         Returns:
             One list per entry, as ``write_many`` returns it, with the error as the result of a refused operation. The
-            list is shorter if the transaction grew too large; the remaining entries were not applied.
+            list is shorter if the transaction grew too large; the remaining entries were not applied. It is empty if the
+            first entry needs :meth:`apply_in_pieces`.
         Raises:
             StorageError: no entry was applied. After this or any other error, the store is behind its log, and the node
                 must stop rather than skip an entry.
@@ -156,7 +159,7 @@ class ReplicatedStore(Store):
         reply_bytes = 0
         for entry in entries:
             reply_bytes += size_of(results[-1]) if results else 0
-            if reply_bytes + context.written_bytes > _TRANSACTION_BYTES_MAX:
+            if reply_bytes + context.written_bytes > _TRANSACTION_BYTES_MAX or is_too_large(context, entry.calls):
                 break
             results.append(self._apply_entry(context, entry))
         self._commit(context, txn_id, meta.format, meta.flags, self._boot_ms())
@@ -166,6 +169,34 @@ class ReplicatedStore(Store):
         if self._upkeep and not self._maintenance.is_running:
             self._maintenance.start()
         return results
+
+    def apply_in_pieces(self, entry: LogEntry, failures: Failures) -> list[Any]:
+        """Apply one entry in many transactions, and return its results. Only for a copy that nothing else reads.
+
+        Raises:
+            StartOver, StorageError: the store holds a part of the entry, and must be discarded.
+        """
+        attempts = count()
+
+        def run(environment: Environment) -> list[Any]:
+            if next(attempts):
+                raise StorageError(f"Entry {entry.index} could not be applied to {self.path}. See the log for why.")
+            txn, lock = self._begin_write(environment)
+            meta = environment.read_meta(txn)
+            context = WriteContext(txn, environment, meta.log_ms, meta.revision, bool(meta.flags & META_OVERLAY))
+
+            def renew() -> Any:
+                context.txn.commit()
+                lock.begin.cache_clear()
+                return self._begin_write(environment)[0]
+
+            context.pieces = Pieces(context, renew, failures)
+            results = self._apply_entry(context, entry)
+            self._commit(context, context.txn.id(), meta.format, meta.flags, self._boot_ms())
+            lock.begin.cache_clear()
+            return results
+
+        return self._write(run, self._lock_wait_s)
 
     def _apply_entry(self, context: WriteContext, entry: LogEntry) -> list[Any]:
         if entry.index != context.revision + 1:
@@ -216,29 +247,17 @@ class ReplicatedStore(Store):
         """
         if not self._admission.needs_plan(calls):
             return [], None
-        if self._refuse_bytes < self.options.max_bytes and 2 * sum(map(incoming_bytes, calls)) > self._refuse_bytes:
-            # Besides its space in the store, such a write takes pages that LMDB cannot reuse yet, and a journal file.
-            return [], NoSpace(
-                f"The cluster has room for {self._refuse_bytes:,} bytes of data, and a single write may take only half of that. "
-                "Nothing was written. Store less at a time, or free disk space on the members: see keyspace_status."
-            )
-        evict, refusal = self.read_transaction(
+        return self.read_transaction(
             "plan",
             lambda txn, environment: self._admission.plan(
                 self._seen(txn, environment, log_ms), calls, generator, self._refuse_bytes
             ),
         )
-        if refusal is not None and self._refuse_bytes < self.options.max_bytes:
-            refusal = NoSpace(
-                f"The cluster has room for {self._refuse_bytes:,} bytes of data, less than max_bytes, and nothing more may be "
-                "evicted. Nothing was written. Delete records, or free disk space on the members: see keyspace_status."
-            )
-        return evict, refusal
 
     @property
     def window_bytes(self) -> int:
         """How many bytes of writes may be in the log before they are applied. :meth:`plan` cannot evict for those."""
-        return self.limit_bytes >> 3 if self.limit_bytes < self.options.max_bytes else NO_LIMIT
+        return self.limit_bytes >> 3
 
     def limit_to(self, size_bytes: int, refuse_bytes: int = 0) -> None:
         """Make :meth:`plan` enforce a lower limit than ``max_bytes``, or restore ``max_bytes``.
@@ -263,9 +282,10 @@ class ReplicatedStore(Store):
     def growing(self, calls: Sequence[Call]) -> list[bool]:
         """Return which operations may need new space, and so are not logged when there is none.
 
-        A retry is always admitted: it may already be applied, with its result in the log or in this store.
+        A retry is admitted, since it may already be applied, with its result in the log. The exception is one that may
+        store more than it carries.
         """
-        growing = [grows(call) and not is_retry(call) for call in calls]
+        growing = [grows(call) and (not is_retry(call) or expands(call)) for call in calls]
         if not any(growing):
             return growing
         return self.read_transaction(

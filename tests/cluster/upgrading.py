@@ -90,4 +90,4 @@ def hand_over(cluster: RunningCluster, name: str) -> None:
 
 
 def digests(cluster: RunningCluster) -> set[Any]:
-    return {cluster.ask(name, "node_digest") for name in cluster.nodes}
+    return {cluster.ask(name, "node_digest", timeout_s=END_S) for name in cluster.nodes}

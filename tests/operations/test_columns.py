@@ -32,7 +32,6 @@ LISTS: dict[str, Collection[str]] = {
     "backend/fallbacks.py: what does it answer during an outage?": fallbacks.MISS_ANSWERS.keys() & OPERATIONS.keys(),
     "client/retries.py: does it run elsewhere than on the leader, or longer?": retries._OTHER_WAYS,
     "client/retry_limits.py: does its result contain a list?": retry_limits.SHAPES,
-    "keyspace/batches.py: is it a Keyspace command that returns a record?": batches._RETURNS,
     "store/recent_changes.py: does it leave all live records unchanged?": recent_changes._CHANGE_NO_LIVE_RECORD,
     "store/replies.py: is it a read that cannot fail?": replies._HARMLESS_READS,
 }
@@ -70,6 +69,7 @@ def test_derived_sets() -> None:
     assert {"set", "set_many", "delete", "delete_many", "incr", "incr_float"} == write_admission.CHEAP_WRITES
     assert {"incr", "incr_float", "append"} == planner._UPDATES
     assert {"get", "get_many", "exists", "length", "ttl"} == operations.BY_KEY & operations.DATA_READS
+    assert {"remove", "cas"} == batches._RETURNS
     of_node = {name for name, row in OPERATIONS.items() if row.of_node}
     assert of_node == {"at", "members", "status", "revisions_at", "changes"}
 

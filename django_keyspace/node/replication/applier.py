@@ -11,6 +11,7 @@ from django_keyspace.node.io.interfaces import Scheduler
 from django_keyspace.node.raft import Entry
 from django_keyspace.node.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.entries import LoggedCalls, logged_calls
+from django_keyspace.operations import may_take_long
 
 THREAD = "applier"
 RETRY_MS = 500
@@ -113,6 +114,9 @@ class Applier:
                 logged = [logged_calls(entry) for entry in group]
             except Exception as error:
                 self._failed(error)
+                return
+            if any(may_take_long(call) for entry in logged for call in entry.calls):
+                self._apply_in_thread(group)  # so that heartbeats continue
                 return
             try:
                 results = self._machine.apply(logged)

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from django_keyspace.exceptions import InvalidArgument, KeyspaceError, NotSupported, Overloaded
+from django_keyspace.exceptions import InvalidArgument, KeyspaceError, NotSupported, Overloaded, UnknownOutcome
 from django_keyspace.node.io.clock import LogClock
 from django_keyspace.node.replication.group_commit import GroupCommitDelay
 from django_keyspace.node.replication.parts import NodeParts
@@ -19,7 +19,7 @@ from django_keyspace.node.replication.proposals import PACKING, Group, Proposals
 from django_keyspace.node.script_barrier import ScriptBarrier
 from django_keyspace.node.state.entries import ENTRY_VERSION_OLDEST, pack_calls, version_needed
 from django_keyspace.node.write_queue import Done, Proposal, bytes_of, calls_of
-from django_keyspace.operations import Call
+from django_keyspace.operations import Call, expands, is_retry
 from django_keyspace.protocol.arriving import LONG_BYTES
 from django_keyspace.store.retention.capacity import culls
 
@@ -74,7 +74,11 @@ class EntryBuilder:
             and self._core.takes_entries
         ):
             group = proposals.take(window_bytes)
-            self._pack(Group(group), calls_of(group), may_wait=True)
+            calls = calls_of(group)
+            if proposals.entries and any(map(expands, calls)):
+                proposals.put_back(Group(group))  # what they store depends on the entries in flight
+                return
+            self._pack(Group(group), calls, may_wait=True)
 
     def pack_alone(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:
         """Pack one proposal into an entry of its own, bypassing the queue."""
@@ -90,7 +94,10 @@ class EntryBuilder:
                 calls = self._machine.settle_culls(calls, log_ms)
             plan = self._machine.plan(calls, log_ms)
             if plan.refusal is not None:
-                refused = [plan.refusal if grows else None for grows in self._machine.growing(calls)]
+                refused = [
+                    _refusal_of(call, plan.refusal) if grows else None
+                    for call, grows in zip(calls, self._machine.growing(calls), strict=True)
+                ]
             if readers.behind:
                 refused = self._too_new(calls, readers, refused)
         except KeyspaceError as error:
@@ -171,6 +178,15 @@ class EntryBuilder:
         """Fail a group that was not appended to the log."""
         self._core.answered(count)
         self._proposals.fail(group, error)
+
+
+def _refusal_of(call: Call, error: KeyspaceError) -> KeyspaceError:
+    if not is_retry(call):
+        return error
+    return UnknownOutcome(
+        "The store has no room for the retry of a write, and an earlier attempt may still be applied. Read the keys to see the "
+        "result."
+    )
 
 
 Packer = EntryBuilder  # former name

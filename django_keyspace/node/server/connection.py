@@ -32,6 +32,7 @@ from django_keyspace.node.server.client_handshake import ClientHandshake
 from django_keyspace.node.server.interfaces import Service
 from django_keyspace.node.server.monitoring.metrics import GETS_PER_TIMED_ONE
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
+from django_keyspace.node.server.scripts import SLICED
 from django_keyspace.node.server.write_admission import CHEAP_WRITES, LARGE_REQUEST_BYTES
 from django_keyspace.operations import CONTROLS, RUNS, WRITES, changes_data, check_call, unwrap_once
 from django_keyspace.operations.collections import is_brief
@@ -50,8 +51,8 @@ from django_keyspace.protocol.frames import (
 from django_keyspace.store.replies import dropped_reply, reply_too_large
 
 _UNTIMED_GETS: Final = GETS_PER_TIMED_ONE - 1
-_PROPOSED: Final = WRITES - {"clear"}
-_SPECIAL: Final = frozenset({*RUNS, *CONTROLS, "at", "clear", "members"})
+_PROPOSED: Final = WRITES - SLICED
+_SPECIAL: Final = frozenset({*RUNS, *CONTROLS, *SLICED, "at", "members"})
 """Operations that are neither plain writes nor plain reads."""
 
 logger = logging.getLogger("django_keyspace.node")

@@ -14,16 +14,17 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from functools import partial
 from typing import Any, Final
 
-from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoConnection, NoSpace
+from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoConnection, NoSpace, UnknownOutcome
 from django_keyspace.node.commit_log import ReplicatedLog, View
 from django_keyspace.node.script_barrier import Hold
 from django_keyspace.node.write_queue import Done
 from django_keyspace.operations import Call, is_retry, unwrap_once
 from django_keyspace.store import Store
+from django_keyspace.store.costs import Estimate
 from django_keyspace.store.redis.isolation import RedisDatabase
 from django_keyspace.store.redis.scripts import LIBRARY
 from django_keyspace.store.retention.capacity import incoming_bytes
-from django_keyspace.store.retention.clearing import delete_evictable
+from django_keyspace.store.retention.clearing import delete_evictable, remove_expiries
 from django_keyspace.store.scripting import ScriptRunner, Source, read_sources, script_call
 from django_keyspace.store.scripting.threads import ScriptThreads, threads
 
@@ -35,6 +36,8 @@ START_TIME_MS: Final = 30_000
 CLEAR_WAIT_S: Final = 30.0
 """How long a slice of a ``clear`` waits for its turn."""
 _CALL_BYTES: Final = 100
+SLICED: Final = frozenset({"clear", "clear_expiries"})
+"""The writes that run here, in slices if they are large."""
 
 
 class ScriptService:
@@ -74,7 +77,7 @@ class ScriptService:
         """Run a script, or clear a database. A retry of a running call waits for the same result.
 
         Arguments:
-            call: the operation ``script`` or ``clear``, or ``once`` with it, already validated.
+            call: the operation ``script`` or one of :data:`SLICED`, or ``once`` with it, already validated.
             done: gets a list of one result or :class:`KeyspaceError`, on the loop's thread.
         Raises:
             Overloaded: too many scripts are waiting. Nothing was done.
@@ -126,6 +129,8 @@ class ScriptService:
                 self._runner, self._store = self._runner_for(store), store
             if unwrap_once(call)[0] == "clear":
                 return self._clear(call)
+            if unwrap_once(call)[0] == "clear_expiries":
+                return self._clear_expiries(call)
             return self._runner.run(call)
         except KeyspaceError as error:
             return error
@@ -143,6 +148,18 @@ class ScriptService:
         if isinstance(answer, NoSpace) and not everything:
             answer = delete_evictable(self._store, orderer, database, CLEAR_WAIT_S, always=True)
         return answer if isinstance(answer, Exception) else answer + (deleted or 0)
+
+    def _clear_expiries(self, call: Call) -> Any:
+        """Propose ``clear_expiries``. If that would rewrite too much at once, remove the expiries in slices first."""
+        orderer, removed = _LogOrderer(self._log, self._loop), 0
+        estimate = Estimate(self._store.options.reply_bytes_max)
+        self._store.read_transaction("estimate", partial(estimate.add, call))
+        if estimate.copies_too_much:
+            if is_retry(call):  # the first attempt may have ended, and the expiries be new ones
+                raise UnknownOutcome("The call was interrupted, and may have removed only some expiries. Repeat it.")
+            removed = remove_expiries(self._store, orderer, unwrap_once(call)[1])
+        (answer,) = orderer.write_many([call])
+        return answer if isinstance(answer, Exception) else answer + removed
 
     def _hand_over(self, done: Done, future: Future[Any]) -> None:
         with contextlib.suppress(RuntimeError, CancelledError):  # the node has stopped

@@ -19,8 +19,10 @@ from __future__ import annotations
 import json
 import logging
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from dataclasses import asdict
+from functools import partial
 from typing import Final
 
 from django_keyspace.exceptions import DamagedSnapshot, DiskFailed, ForeignStore, NoSpace
@@ -97,13 +99,30 @@ class Generations:
             DamagedSnapshot: the snapshot is corrupt.
             NoSpace, DiskFailed: a write failed.
         """
+        self.build(partial(snapshots.reader, snapshot), snapshot.cluster or "node", boot_id)
+
+    def build(
+        self,
+        source: Callable[[], AbstractContextManager[Iterable[bytes]]],
+        name: str,
+        boot_id: str,
+        change: Callable[[str], None] = lambda folder: None,
+    ) -> None:
+        """Build a store from the bytes of a data file, and make it the current one. After an error, nothing has changed.
+
+        Arguments:
+            source: opens the bytes.
+            name: the first part of the store's id.
+            boot_id: the id of the machine's current boot.
+            change: may write to the store in the named folder before it becomes current. It must sync and close it.
+        """
         number = self._make_folder()
         folder = self.folder_of(number) + NEW_SUFFIX
         try:
             file = self._disk.create(f"{folder}/{DATA_FILE}")
             try:
                 end = 0
-                with snapshots.reader(snapshot) as reader:
+                with source() as reader:
                     for piece in reader:
                         file.write_at(end, piece)
                         end += len(piece)
@@ -115,9 +134,11 @@ class Generations:
             self._disk.create(f"{folder}/{READERS_FILE}", READERS_BYTES).close()
             self._disk.create(f"{folder}/{LOCK_FILE}").close()
             # Unclean, because the copied store's own record lets unsynced writes skip updating the state file.
-            store_id = f"{snapshot.cluster or 'node'}-{number}"
-            state = FolderState(store_id=store_id, boot_id=boot_id, clean=False, keeps_records=True, made=True)
+            state = FolderState(
+                store_id=f"{name}-{number}", boot_id=boot_id, clean=False, keeps_records=True, made=True
+            )
             replace_file(self._disk, f"{folder}/{STATE_FILE}", json.dumps(asdict(state)).encode() + b"\n")
+            change(folder)
         except BaseException:
             self._disk.remove(folder)
             raise

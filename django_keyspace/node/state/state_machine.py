@@ -6,6 +6,7 @@ entries are applied, and ``generations.py`` for the folders.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import logging
 import os
@@ -22,6 +23,8 @@ from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
 from django_keyspace.operations import Call
 from django_keyspace.store import StoreOptions, clock, forget_store, open_store
 from django_keyspace.store.files.backup import StoreCopy
+from django_keyspace.store.large_entries import Failures, StartOver
+from django_keyspace.store.options import MAP_BYTES_DEFAULT
 from django_keyspace.store.replicated import ReplicatedStore
 from django_keyspace.store.retention.access_frequency import inherit
 from django_keyspace.store.retention.eviction import Address
@@ -181,7 +184,30 @@ class Machine:
 
     def apply(self, entries: Sequence[LoggedCalls]) -> list[list[Any]]:
         """Apply entries that follow the last one applied: see :meth:`ReplicatedStore.apply_entries`."""
-        return self.store.apply_entries(entries)
+        results = self.store.apply_entries(entries)
+        return results if results or not entries else [self._apply_to_copy(entries[0])]
+
+    def _apply_to_copy(self, entry: LoggedCalls) -> list[Any]:
+        """Apply an entry that is too large for one transaction: see ``store/large_entries.py``."""
+        logger.warning(
+            "Entry %d writes too much for one transaction, so it is applied to a copy of the store.", entry.index
+        )
+        options = dataclasses.replace(self._options, map_bytes=max(self._options.map_bytes, MAP_BYTES_DEFAULT))
+        failures: Failures = {}
+        results: list[list[Any]] = []
+
+        def change(folder: str) -> None:
+            store = self._make(self._disk.path(folder), options)
+            try:
+                results.append(store.apply_in_pieces(entry, failures))
+            finally:
+                store.end(_REPLACED.format(path=store.path), clean=bool(results))
+
+        while not results:
+            with contextlib.suppress(StartOver):
+                self._generations.build(self.copy, "node", self._boot_id, change)
+        self._open_store()
+        return results[0]
 
     def read(self, now_ms: int, name: str, *arguments: Any) -> Any:
         """Run a read operation at a log time: see :meth:`ReplicatedStore.read_at`."""

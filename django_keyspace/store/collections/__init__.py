@@ -7,7 +7,7 @@ at the end, so a command that fails has changed nothing.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgpack import UnpackException
 
@@ -22,10 +22,9 @@ if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
     from django_keyspace.store.write_transaction import WriteContext
 
-__all__ = ["FUNCTIONS", "incoming_bytes", "length_of", "read", "reply_bytes", "size_of", "write"]
+__all__ = ["FUNCTIONS", "Rehearsal", "incoming_bytes", "length_of", "read", "rehearse", "size_of", "write"]
 
 _BYTES_PER_WORD: Final = 4
-_RETURN_MEMBERS: Final = frozenset({"spop", "zpopmin", "zpopmax", "lpop", "rpop", "lmove", "rpoplpush"})
 
 FUNCTIONS: Final[dict[str, Callable[[Scope, Sequence[bytes]], Any]]] = {
     **hashes.FUNCTIONS,
@@ -41,9 +40,9 @@ def read(txn: Any, store: Environment, now_ms: int, database: int, name: str, wo
     scope = Scope(txn, store, now_ms, database, seed)
     try:
         result = _run(scope, name, words)
+        first = scope.opened.get(words[0])
     finally:
         scope.close()
-    first = scope.opened.get(words[0])
     if first is not None and first.length:
         store.usage.hits += 1
     else:
@@ -75,16 +74,30 @@ def incoming_bytes(name: str, words: Sequence[bytes]) -> int:
     return (sum(map(len, words)) + _BYTES_PER_WORD * len(words)) * (3 if name == "zadd" else 2)
 
 
-def reply_bytes(txn: Any, store: Environment, call: Call) -> int:
-    """Return the size of the members that a collection read or write would return now. Changes nothing."""
+class Rehearsal(NamedTuple):
+    """What a command would do now.
+
+    Attributes:
+        reply_bytes: the size of its reply.
+        written_bytes: the size of the pages and roots that it writes.
+        length: the number of members that its first key then has.
+    """
+
+    reply_bytes: int
+    written_bytes: int
+    length: int
+
+
+def rehearse(txn: Any, store: Environment, now_ms: int, call: Call) -> Rehearsal:
+    """Run a collection read or write, and discard its changes."""
     _, database, name, words, seed = call[:5]
-    if name not in _RETURN_MEMBERS and call[0] == "collection_write":
-        return 0
-    scope = Scope(txn, store, 0, database, seed)
+    scope = Scope(txn, store, now_ms, database, seed)
     try:
-        return replies.size_of(_run(scope, name, words))
+        reply_bytes, first = replies.size_of(_run(scope, name, words)), scope.opened.get(words[0])
+        written_bytes = sum(each.unsaved_bytes for each in scope.opened.values() if each.is_changed)
+        return Rehearsal(reply_bytes, written_bytes, 0 if first is None else first.length)
     except LocalError:
-        return 0
+        return Rehearsal(0, 0, 0)
     finally:
         scope.close()
 

@@ -108,9 +108,10 @@ class Scope:
     def close(self) -> None:
         """Release the transaction, so that it can be aborted without waiting: see ``apply._abort_child``.
 
-        A scope and its collections refer to each other, so they stay until the garbage collector runs.
+        Also free the collections. They refer to the scope, so their pages would stay until the garbage collector runs.
         """
         self.txn = None
+        self.opened.clear()
 
     def open(self, key: bytes, tag: int) -> Collection:
         """Return the collection under a key, which is empty if the key is missing. Raises :class:`WrongType`."""
@@ -261,6 +262,11 @@ class Collection:
     def has_pages(self) -> bool:
         """Whether it is too large for its record."""
         return self._pages.size_bytes > 0
+
+    @property
+    def unsaved_bytes(self) -> int:
+        """The bytes that :meth:`save` writes, after :meth:`pack`."""
+        return sum(map(len, filter(None, (*self._roots, *self._pages.writes.values())))) if self.length else 0
 
     def _open_tree(self, index: int, has_values: bool) -> Tree:
         tree = self._trees[index] = Tree(

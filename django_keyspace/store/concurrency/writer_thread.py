@@ -9,12 +9,12 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, StorageError
-from django_keyspace.operations import Call
+from django_keyspace.operations import Call, expands, may_take_long
 from django_keyspace.store.concurrency.background_thread import BackgroundThread
 from django_keyspace.store.retention.capacity import incoming_bytes
 
@@ -99,17 +99,30 @@ class WriterThread(BackgroundThread):
         return group
 
     def _commit(self, group: list[_Submission]) -> None:
-        results: list[Any]
         calls = [call for submission, _ in group for call in submission]
-        try:
-            results = self._store.write_many(calls)
-        except KeyspaceError as error:
-            results = [error] * len(calls)
-        except Exception as error:
-            logger.exception("A group of %d writes failed unexpectedly; none of them was applied.", len(calls))
-            failure = StorageError(f"The write failed unexpectedly and was not applied: {error!r}. Please report this.")
-            results = [failure] * len(calls)
+        results = [result for part in _transactions(calls) for result in self._write(part)]
         position = 0
         for submission, done in group:
             done(results[position : position + len(submission)])
             position += len(submission)
+
+    def _write(self, calls: Sequence[Call]) -> list[Any]:
+        try:
+            return self._store.write_many(calls)
+        except KeyspaceError as error:
+            return [error] * len(calls)
+        except Exception as error:
+            logger.exception("A group of %d writes failed unexpectedly; none of them was applied.", len(calls))
+            failure = StorageError(f"The write failed unexpectedly and was not applied: {error!r}. Please report this.")
+            return [failure] * len(calls)
+
+
+def _transactions(calls: Sequence[Call]) -> Iterator[Sequence[Call]]:
+    """Split a group so that a call which combines collections is alone. If it does not fit, the others still may."""
+    start = 0
+    for at, call in enumerate(calls):
+        if expands(call) and may_take_long(call):
+            yield from filter(None, (calls[start:at], [call]))
+            start = at + 1
+    if start < len(calls):
+        yield calls[start:]

@@ -13,10 +13,11 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
 from django_keyspace.exceptions import NoSpace
-from django_keyspace.operations import OPERATIONS, Call, payload_bytes_of, unwrap_once
+from django_keyspace.operations import BLOCKS, OPERATIONS, Call, expands, payload_bytes_of, unwrap_once
 from django_keyspace.operations.collections import command_of
 from django_keyspace.store import collections
 from django_keyspace.store.apply import apply, is_culling_write
+from django_keyspace.store.costs import estimate_of
 from django_keyspace.store.errors import free_disk_bytes
 from django_keyspace.store.record import unpack_header
 from django_keyspace.store.retention.eviction import Address, Ahead, Evictor, has_evictable
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
     from django_keyspace.store.options import Counters, StoreOptions
     from django_keyspace.store.write_transaction import WriteContext
 
-_HOLD_CALLS: Final = ("batch", "atomic")
 _VALUE, _PAYLOAD = itemgetter(1), itemgetter(2)
 PLAN_HOLDS_MS: Final = 5_000
 """A leader forgets a planned eviction that has not been applied within this time."""
@@ -113,6 +113,7 @@ class Admission:
         for call in calls:
             # Fast path: payload_bytes_of(), without the call
             incoming += len(call[3][2]) if call[0] == "set" else incoming_bytes(call)
+        incoming += self._expansion_bytes(context, calls)
         if incoming < self.room_bytes:
             return None  # nearly every write returns here; needs_plan() has the same check
         incoming = max(incoming, context.store.page_bytes)
@@ -144,7 +145,7 @@ class Admission:
         name = call[0]
         if name == "once":
             return (*call[:5], self._settled(context, call[5], ahead), *call[6:])
-        if name not in _HOLD_CALLS:
+        if name not in BLOCKS:
             return call
         inner = call[-1]
         if name == "batch" and is_culling_write(inner):
@@ -155,7 +156,16 @@ class Admission:
 
     def needs_plan(self, calls: Sequence[Call]) -> bool:
         """Return whether :meth:`plan` has to read the store, which is rare."""
-        return sum(map(incoming_bytes, calls)) >= self.room_bytes
+        return sum(map(incoming_bytes, calls)) >= self.room_bytes or any(map(expands, calls))
+
+    def _expansion_bytes(self, context: WriteContext, calls: Sequence[Call]) -> int:
+        """Estimate the bytes that operations add besides those that they carry. A small overestimate only evicts early."""
+        if not any(map(expands, calls)):
+            return 0
+        added_bytes = estimate_of(calls, context, rehearsal_us=0).added_bytes
+        if added_bytes > self._limit >> 5:
+            added_bytes = estimate_of(calls, context).added_bytes
+        return added_bytes * 5 // 4  # LMDB's pages are never full
 
     def plan(
         self, context: WriteContext, calls: Sequence[Call], generator: Random, refuse_bytes: int
@@ -173,7 +183,15 @@ class Admission:
         Returns:
             The addresses to ``evict`` before the operations, and the result of :meth:`admit`.
         """
-        incoming = max(sum(map(incoming_bytes, calls)), context.store.page_bytes)
+        incoming = max(
+            sum(map(incoming_bytes, calls)) + self._expansion_bytes(context, calls), context.store.page_bytes
+        )
+        if refuse_bytes < self._max_bytes and 2 * incoming > refuse_bytes and any(map(grows, calls)):
+            # Besides its space in the store, such a write takes pages that LMDB cannot reuse yet, and a journal file.
+            return [], NoSpace(
+                f"The cluster has room for {refuse_bytes:,} bytes of data, and a single write may take only half of that. "
+                "Nothing was written. Store less at a time, or free disk space on the members: see keyspace_status."
+            )
         used = self._measure_fill(context, incoming)
         if not self._is_full or not any(map(grows, calls)):
             return [], None
@@ -191,7 +209,13 @@ class Admission:
             chosen, has_more = self._choose(context, used, incoming, generator)
             self._planned_ms = now_ms
             self._planned_revision = context.store.read_meta(context.txn).revision
-        return list(chosen), self._judge(context, used - sum(chosen.values()), incoming, refuse_bytes, has_more)
+        refusal = self._judge(context, used - sum(chosen.values()), incoming, refuse_bytes, has_more)
+        if refusal is not None and refuse_bytes < self._max_bytes:
+            refusal = NoSpace(
+                f"The cluster has room for {refuse_bytes:,} bytes of data, less than max_bytes, and nothing more may be "
+                "evicted. Nothing was written. Delete records, or free disk space on the members: see keyspace_status."
+            )
+        return list(chosen), refusal
 
     def _is_still_planned(self, context: WriteContext, address: Address) -> bool:
         """Return whether a record that was planned for eviction is still there, unchanged."""
@@ -248,6 +272,11 @@ class Admission:
         if used + incoming <= limit + (limit >> 5 if has_more else 0):
             return None
         self._counters.no_space += 1
+        if incoming >= limit:
+            return NoSpace(
+                f"The call would store about {incoming:,} bytes, and {self._path} has room for {limit:,} in all. Nothing was "
+                f"written. Store less, or {'make room on the disk' if limit < self._max_bytes else 'raise max_bytes'}."
+            )
         what = "No evictable records are left."
         if any(has_evictable(context, number) for number in context.store.databases):
             what = "The remaining evictable records are held locks, which are never evicted."
@@ -343,12 +372,12 @@ def culls(call: Call) -> bool:
     name = call[0]
     if name == "once":
         return culls(unwrap_once(call))
-    return name in _HOLD_CALLS and ((name == "batch" and is_culling_write(call[-1])) or any(map(culls, call[-1])))
+    return name in BLOCKS and ((name == "batch" and is_culling_write(call[-1])) or any(map(culls, call[-1])))
 
 
 def grows(call: Call) -> bool:
     """Return whether an operation, or one inside of it, may need new space."""
-    if call[0] in ("batch", "atomic"):
+    if call[0] in BLOCKS:
         return any(grows(inner) for inner in call[-1])
     if call[0] == "once":
         return grows(unwrap_once(call))
@@ -362,7 +391,7 @@ def incoming_bytes(call: Call) -> int:
     name = call[0]
     if name == "set_many":
         return sum(map(len, map(_PAYLOAD, map(_VALUE, call[2])))) + _BESIDES_BYTES * len(call[2])
-    if name in ("batch", "atomic"):
+    if name in BLOCKS:
         return sum(incoming_bytes(inner) for inner in call[-1])
     if name == "once":
         return incoming_bytes(unwrap_once(call))
@@ -376,6 +405,6 @@ def written_keys(call: Call) -> int:
     name = call[0]
     if name == "set_many":
         return len(call[2])
-    if name in ("batch", "atomic"):
+    if name in BLOCKS:
         return sum(written_keys(inner) for inner in call[-1])
     return written_keys(unwrap_once(call)) if name == "once" else 1

@@ -1,4 +1,4 @@
-"""Clears a large database in slices, so that other writers need not wait until all of it is done."""
+"""Clears a large database, or its expiries, in slices, so that other writers need not wait until all of it is done."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace
 from django_keyspace.store.record import Flag, flags_and_bucket
+from django_keyspace.store.retention import expiry_by_name
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
@@ -19,6 +20,7 @@ _SCAN_RECORDS: Final = 20_000
 
 While it is open, the map cannot grow and the process cannot fork.
 """
+_SLICE_BYTES: Final = 4 * 2**20
 _EVICTABLE: Final = int(Flag.EVICTABLE)
 
 
@@ -80,6 +82,28 @@ def delete_evictable(
         if next_key is None:
             return deleted
         key = next_key
+
+
+def remove_expiries(store: Store, orderer: Orderer, database: int) -> int:
+    """Remove the expiries of a database's keys in slices, each of which rewrites few values. Returns their number."""
+    removed, start = 0, b""
+
+    def next_keys(txn: Any, environment: Environment) -> list[bytes]:
+        keys, size_bytes = [], 0
+        for key, _, _ in expiry_by_name.entries(txn, environment, database, start):
+            keys.append(key)
+            size_bytes += len(txn.get(key, b"", environment.databases[database]))
+            if len(keys) == SLICE_RECORDS or size_bytes >= _SLICE_BYTES:
+                break
+        return keys
+
+    while keys := store.read_transaction("clear expiries", next_keys):
+        for answer in orderer.write_many([("remove_expiry", database, key) for key in keys]):
+            if isinstance(answer, KeyspaceError):
+                raise answer
+            removed += answer
+        start = keys[-1] + b"\0"
+    return removed
 
 
 def _needs_slices(txn: Any, environment: Environment, database: int) -> bool:

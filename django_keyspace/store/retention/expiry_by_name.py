@@ -103,7 +103,12 @@ def remove_expiry(context: WriteContext, database: int, key: bytes) -> int:
 
 def clear_expiries(context: WriteContext, database: int) -> int:
     """Remove the expiries of all keys in a database."""
-    return sum(remove_expiry(context, database, key) for key in _names(context, database))
+    removed = 0
+    for key in _names(context, database):
+        if context.pieces is not None:
+            context.pieces.between_operations(context)
+        removed += remove_expiry(context, database, key)
+    return removed
 
 
 def forget_cleared(context: WriteContext, database: int) -> None:
@@ -123,14 +128,14 @@ def remove_entry(context: WriteContext, database: int, key: bytes) -> int | None
     return entry[0]
 
 
-def entries(txn: Any, store: Environment, database: int) -> Iterator[tuple[bytes, int, int]]:
-    """Yield ``(key, deadline_ms, own_ms)`` for each key of a database that has an expiry, in key order.
+def entries(txn: Any, store: Environment, database: int, first: bytes = b"") -> Iterator[tuple[bytes, int, int]]:
+    """Yield ``(key, deadline_ms, own_ms)`` for each key of a database that has an expiry, in order from ``first``.
 
     ``own_ms`` is the record's own deadline, 0 for none.
     """
     start = _NAME.pack(_NAMES, database)
     cursor = txn.cursor(db=store.overlay)
-    found = cursor.set_range(start)
+    found = cursor.set_range(start + first)
     while found and cursor.key().startswith(start):
         deadline_ms, own_ms = _ENTRY.unpack(cursor.value())
         yield bytes(cursor.key()[len(start) :]), deadline_ms, own_ms

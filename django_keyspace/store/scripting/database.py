@@ -199,12 +199,12 @@ class ScriptDatabase(Steppable):
         """
         call = (name, self._number, *arguments)
         check_call(call, self._environment.limits)
-        context = self._context
-        context.changed, self._view.is_watching = False, not is_blind
+        context, view = self._context, self._view
+        context.changed, view.is_watching, view.check = False, not is_blind, self._check_changes
         try:
             result = apply(context, call)
         finally:
-            self._view.is_watching = True
+            view.is_watching, view.check = True, lambda: None  # no reference cycle may keep the script's writes
         if context.changed or is_blind:
             # The commit has no use for the removed value.
             self.calls.append(("delete", *call[1:]) if name == "remove" else call)
@@ -214,6 +214,14 @@ class ScriptDatabase(Steppable):
                 "changed. Do less at a time."
             )
         return result
+
+    def _check_changes(self) -> None:
+        self.check_interrupt()
+        if self._view.changed_bytes > WRITTEN_BYTES_MAX:
+            raise ScriptLimit(
+                f"The keys that the script writes or deletes take more than {WRITTEN_BYTES_MAX:,} bytes of memory. Nothing was "
+                "changed. Do less at a time, or prune outside of the script."
+            )
 
     # ------------------------------------------------------------------------------------------- the methods
 

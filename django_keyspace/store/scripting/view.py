@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.store.queries import range_digest
 from django_keyspace.store.record import deadline_of, revision_of
@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
 
 Condition = tuple[Any, ...]
+_CHANGE_BYTES: Final = 128
+_NOTES_PER_CHECK: Final = 1_000
 
 
 class _Changes:
@@ -71,11 +73,15 @@ class ViewTransaction:
 
     Attributes:
         is_watching: False while reads need not be recorded, because the result does not depend on them.
+        changed_bytes: the memory for the keys that were written or deleted, without their records.
+        check: called at intervals during writes, so that it can stop one that deletes very many keys.
     """
 
     def __init__(self, base: Any, watched: Any) -> None:
         self.base = base
         self.is_watching = True
+        self.changed_bytes = self._notes = 0
+        self.check: Callable[[], None] = lambda: None
         self._changes: dict[int, _Changes] = {}
         self._seen: dict[int, set[bytes]] = {}
         self._spans: dict[int, list[tuple[bytes, bytes]]] = {}
@@ -163,7 +169,12 @@ class ViewTransaction:
         if self._undo is not None:
             old = changes.records
             self._undo.append(partial(changes.note, key, old[key]) if key in old else partial(changes.forget, key))
+        if key not in changes.records:
+            self.changed_bytes += len(key) + _CHANGE_BYTES
         changes.note(key, record)
+        self._notes += 1
+        if not self._notes % _NOTES_PER_CHECK:
+            self.check()
 
     # ------------------------------------------------------------------------------------------- for the cursor
 

@@ -308,3 +308,11 @@ def test_eight_processes_count_exactly(store: Store) -> None:
     assert sorted(numbers) == list(range(1, times * processes + 1))
     assert store.write("incr", 0, b"n", 0, None, None, 0) == times * processes
     assert store.read("count", 0, b"seen-", b"", False, True, 0)[0] == times * processes
+
+
+def test_a_prune_in_a_script_stops_at_the_limit(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    store.write("set_many", 0, [(b"k%d" % number, (2, 1, b"x")) for number in range(5_000)], None)
+    monkeypatch.setattr("django_keyspace.store.scripting.database.WRITTEN_BYTES_MAX", 100_000)
+    with pytest.raises(ScriptLimit, match="prune outside of the script"):
+        increment(ScriptRunner(store), [("prune.lua", "function f() return db:prune('k') end")])
+    assert store.read("exists", 0, b"k0")

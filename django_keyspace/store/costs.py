@@ -1,0 +1,345 @@
+"""Estimates the memory, space and processor time that a call needs, before it is applied.
+
+A small request can be expensive: it may return large records, rewrite them, or store a union of large sets. The estimate follows
+the bounds that each operation and command declares in ``operations/``, and the sizes in the headers of the records.
+
+Where these cannot tell, a read or a command is *rehearsed*: it runs on the present state, and its changes are discarded. When
+the time for rehearsals is used up, or an earlier write has changed the sources of a command, upper bounds take their place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from time import thread_time_ns
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from django_keyspace.exceptions import KeyspaceError, ValueTooLarge
+from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, named_keys, presence_of, unwrap_once
+from django_keyspace.operations import collections as commands
+from django_keyspace.store import collections
+from django_keyspace.store.apply import is_culling_write
+from django_keyspace.store.plain_values import plain_bytes
+from django_keyspace.store.queries import READS, range_digest
+from django_keyspace.store.record import HEADER_BYTES, Flag, Tag
+from django_keyspace.store.replies import NO_LIMIT, reply_too_large, size_of
+from django_keyspace.store.retention import expiry_by_name
+
+if TYPE_CHECKING:
+    from django_keyspace.store.environment import Environment
+    from django_keyspace.store.retention.eviction import Address
+    from django_keyspace.store.write_transaction import WriteContext
+
+T = TypeVar("T")
+
+WORK_US_MAX: Final = 2_000_000
+"""The limit for the time that one call spends on stored data, besides its longest operation."""
+REHEARSAL_US: Final = 150_000
+"""A leader rehearses on its event loop, so this is well below the election timeout."""
+_BYTES_PER_US: Final = 1_000
+_MEMBERS_READ_PER_US: Final = 10
+_SLICE_US: Final = 1_000
+_QUEUED_BYTES_PER_US: Final = 32
+"""Time counts as size in a node's queue of writes, so that a group of calls takes about a quarter of a second at most."""
+_PAGE_BYTES: Final = 4096
+_RESULT_BYTES: Final = 16
+_EXPIRY_BYTES: Final = 1024
+"""Counted for the index pages that removing one key's expiry changes."""
+_SCORE_BYTES: Final = 20
+
+_Size = tuple[int, int, int]
+"""The bytes of a record; and for a collection, the bytes and the number of its members."""
+_MISSING: Final[_Size] = (0, 0, 0)
+
+
+class Estimate:
+    """The costs of one call, or of several in a row.
+
+    Arguments:
+        limit_bytes: the limit of the reply, and of the copies.
+        pending: by address, the estimate of the last pending call that writes it.
+        decompresses: whether the reply will hold decompressed values.
+        rehearsal_us: the processor time for rehearsals.
+
+    Attributes:
+        reply_bytes: the size of the reply.
+        copied_bytes: the size of the stored data that is written again. LMDB holds it in memory until the commit.
+        added_bytes: the part of that by which the store grows.
+        work_us: the processor time that depends on stored data, not on the size of the request.
+        has_decompressed: whether any of these sizes is that of a decompressed value.
+        written: the size of each record after the call.
+    """
+
+    def __init__(
+        self,
+        limit_bytes: int = NO_LIMIT,
+        pending: Mapping[Address, Estimate] | None = None,
+        *,
+        decompresses: bool = False,
+        rehearsal_us: float = REHEARSAL_US,
+    ) -> None:
+        self.reply_bytes = self.copied_bytes = self.added_bytes = self.work_us = 0
+        self.has_decompressed = self._has_deleted_range = False
+        self.written: dict[Address, _Size] = {}
+        self._limit_bytes = limit_bytes
+        self._pending = pending or {}
+        self._decompresses = decompresses
+        self._rehearsal_us = rehearsal_us
+        self._stored: dict[Address, _Size] = {}
+        # What the present transaction has written: LMDB reuses those pages, but not the pages of an outer transaction.
+        self._dirty: dict[Address, int] = {}
+        self._dirty_pages: dict[Address, int] = {}
+        self._rehearsed: dict[str, tuple[int, int]] = {}  # the total time and the number of rehearsals, by name
+        self._largest_command_bytes = self._longest_us = 0
+
+    @property
+    def total_bytes(self) -> int:
+        """What the call counts for among the pending writes of a node, besides its own size."""
+        return self.reply_bytes + self.copied_bytes + _QUEUED_BYTES_PER_US * self.work_us
+
+    @property
+    def copies_too_much(self) -> bool:
+        """Whether the copies exceed the limit. One command on a collection is exempt, since it has limits of its own."""
+        return self.copied_bytes - self._largest_command_bytes > self._limit_bytes
+
+    @property
+    def takes_too_long(self) -> bool:
+        """Whether the call exceeds :data:`WORK_US_MAX`."""
+        return self.work_us - self._longest_us > WORK_US_MAX
+
+    def refusal(self) -> ValueTooLarge | None:
+        """Return the error for a call that exceeds a limit."""
+        if self.copies_too_much:
+            return ValueTooLarge(
+                f"The call would write more than {self._limit_bytes:,} bytes of stored data again, by combining collections, "
+                "appending, renaming or changing expiries. Nothing was changed. Split it into smaller calls."
+            )
+        if self.reply_bytes > self._limit_bytes:
+            return reply_too_large(self._limit_bytes)
+        if self.takes_too_long:
+            return ValueTooLarge(
+                f"The call could work on stored data for more than {WORK_US_MAX / 1e6:g} seconds, during which no other write "
+                "would run. Nothing was changed. Split it into smaller calls."
+            )
+        return None
+
+    def add(self, call: Call, txn: Any, store: Environment) -> None:
+        """Count an operation. With a limit, stops early once the call is certain to be refused."""
+        call = unwrap_once(call)
+        name = call[0]
+        self.reply_bytes += _RESULT_BYTES
+        if name in BY_KEY:
+            self._add_by_key(call, txn, store)
+        elif name in BLOCKS:
+            self._add_block(call, txn, store)
+        elif name in commands.OPERATIONS:
+            self._add_command(call, txn, store)
+        elif OPERATIONS[name].bounds.reads == "slice":
+            result = self._rehearse(
+                name, _SLICE_US, lambda now_ms: READS[name](txn, store, now_ms, *call[1:]), txn, store
+            )
+            self.reply_bytes += size_of(result)
+        elif OPERATIONS[name].bounds.reads == "database":
+            self._add_scan(call, txn, store)
+
+    def _until_refused(self, parts: Iterable[T]) -> Iterable[T]:
+        for part in parts:
+            if self._limit_bytes != NO_LIMIT and (
+                self.reply_bytes > self._limit_bytes or self.copies_too_much or self.takes_too_long
+            ):
+                return
+            yield part
+
+    def _work(self, time_us: int) -> None:
+        self.work_us += time_us
+        self._longest_us = max(self._longest_us, time_us)
+
+    def _rehearse(self, name: str, bound_us: int, run: Callable[[int], T], txn: Any, store: Environment) -> T | None:
+        """Count the time of a function that takes the log time, and return its result. None if it failed or did not run."""
+        total_us, count = self._rehearsed.get(name, (0, 0))
+        if self._rehearsal_us <= 0:
+            self._work(max(bound_us, total_us // max(count, 1)))
+            return None
+        result, began_ns = None, thread_time_ns()
+        with suppress(KeyspaceError):  # the call itself will report it
+            result = run(store.read_meta(txn).log_ms)
+        time_us = (thread_time_ns() - began_ns) // 1000
+        self._rehearsal_us -= time_us
+        self._rehearsed[name] = total_us + time_us, count + 1
+        self._work(time_us)
+        return result
+
+    # --- blocks and scans
+
+    def _add_block(self, call: Call, txn: Any, store: Environment) -> None:
+        calls = call[-1]
+        if call[0] == "atomic":
+            self._dirty, self._dirty_pages = {}, {}
+            for database, condition in self._until_refused(call[1]):
+                self._add_condition(database, condition, txn, store)
+        elif is_culling_write(calls):
+            calls = calls[1:]  # the eviction policy takes samples
+        for inner in self._until_refused(calls):
+            self.add(inner, txn, store)
+
+    def _add_condition(self, database: int, condition: Sequence[Any], txn: Any, store: Environment) -> None:
+        if condition[0] == "range":
+            self._rehearse(
+                "range", 0, lambda now_ms: range_digest(txn, store, now_ms, database, *condition[1:3]), txn, store
+            )
+        else:
+            self._work(self._size((database, condition[1]), txn, store)[0] // _BYTES_PER_US)
+
+    def _add_scan(self, call: Call, txn: Any, store: Environment) -> None:
+        name, database = call[:2]
+        self._has_deleted_range = True
+        if name != "prune":  # which deletes all that it visits, so that repeating it costs nothing
+            self._work(txn.stat(store.databases[database])["entries"] // 2)
+        if OPERATIONS[name].bounds.stores == "copy":
+            for key, _, _ in self._until_refused(expiry_by_name.entries(txn, store, database)):
+                self.copied_bytes += _EXPIRY_BYTES + self._size((database, key), txn, store)[0]
+
+    # --- records
+
+    def _add_by_key(self, call: Call, txn: Any, store: Environment) -> None:
+        row, database = OPERATIONS[call[0]], call[1]
+        if row.bounds.reads == "records" and presence_of(call) != "always":
+            for key in self._until_refused(named_keys(call) or ()):
+                record_bytes = self._size((database, key), txn, store, inflates=row.bounds.stores == "expansion")[0]
+                self._work(record_bytes // _BYTES_PER_US)
+                self.reply_bytes += _RESULT_BYTES + record_bytes if row.bounds.returns == "records" else 0
+        match call:
+            case ("set", _, key, (_, _, payload), *_) | ("cas", _, (_, key, *_), (_, _, payload), _):
+                old = _MISSING if presence_of(call) == "always" else self._size((database, key), txn, store)
+                self._dirty[database, key] = HEADER_BYTES + len(payload)
+                self.written[database, key] = max(HEADER_BYTES + len(payload), old[0]), old[1], old[2]
+            case "set_many", _, pairs, _:
+                self.written.update({(database, key): (HEADER_BYTES + len(value[2]), 0, 0) for key, value in pairs})
+            case ("delete" | "remove" | "delete_many", *_):
+                self.written.update({(database, key): _MISSING for key in named_keys(call) or ()})
+            case "cas", _, (_, key, *_), None, _:
+                self.written[database, key] = self._size((database, key), txn, store)
+            case "rename", _, key, new_key:
+                if (moved := self._size((database, key), txn, store)) != _MISSING:
+                    self.written[database, key] = _MISSING
+                    self._dirty_pages.pop((database, key), None)
+                    self._copy((database, new_key), moved)
+            case "append", _, key, (_, _, payload), _:
+                old_bytes = self._size((database, key), txn, store)[0] or HEADER_BYTES
+                self._copy((database, key), (old_bytes + len(payload), 0, 0))
+            case _, _, key, *_ if row.bounds.stores == "copy":
+                self._copy((database, key), self._size((database, key), txn, store))
+
+    def _copy(self, address: Address, size: _Size) -> None:
+        # LMDB overwrites a record in place if this transaction wrote it, and it needs no more pages.
+        if size[0] // _PAGE_BYTES > self._dirty.get(address, 0) // _PAGE_BYTES:
+            self.copied_bytes += size[0]
+        self.written[address], self._dirty[address] = size, size[0]
+
+    def _size(self, address: Address, txn: Any, store: Environment, *, inflates: bool = False) -> _Size:
+        """Return the size that a record has at this point of the call.
+
+        Arguments:
+            inflates: whether the write stores a compressed value as it was before compression.
+        """
+        if address in self.written:
+            return self.written[address]
+        if address in self._pending:
+            return self._pending[address].written[address]
+        return self._stored_size(address, txn, store, inflates)
+
+    def _stored_size(self, address: Address, txn: Any, store: Environment, inflates: bool = False) -> _Size:
+        if address in self._stored and not inflates:
+            return self._stored[address]
+        record = txn.get(address[1], b"", store.databases[address[0]])
+        size = len(record), 0, 0
+        if record and (members := collections.length_of(record)):
+            size = len(record), collections.size_of(record) // (2 if record[0] == Tag.ZSET else 1), members
+        elif record and record[1] & Flag.COMPRESSED and (inflates or self._decompresses):
+            with suppress(KeyspaceError):  # the call itself will report it
+                size = len(plain_bytes(record, store.limits.value_bytes_max)), 0, 0
+            self.added_bytes += max(size[0] - len(record), 0) if inflates else 0
+            self.has_decompressed |= not inflates
+        self._stored[address] = size
+        return size
+
+    # --- collections
+
+    def _add_command(self, call: Call, txn: Any, store: Environment) -> None:
+        command, words = commands.command_of(call), call[3]
+        addresses = [(call[1], key) for key in command.keys_of(words)]
+        if command.name in commands.COMBINING:
+            self._add_combination(call, addresses[0], addresses[1:], txn, store)
+            return
+        sizes = [self._size(address, txn, store) for address in addresses]
+        total, written_bytes = _sum(sizes), 0
+        if command.reads == "range" or command.returns == "members":
+            # A pop takes as long as what it removes, so repeating it adds little.
+            may_scan = command.reads == "range" and not (command.writes and command.returns == "members")
+            bound_us = _reading_us(total) if may_scan else 0
+            rehearsal = self._rehearse_command(call, bound_us, txn, store)
+            if rehearsal is not None:
+                self.reply_bytes += rehearsal.reply_bytes
+                stored = _sum([self._stored_size(address, txn, store) for address in addresses])
+                self._work(max(bound_us - _reading_us(stored), 0))  # for what earlier writes have added
+            written_bytes = rehearsal.written_bytes if rehearsal is not None else total[1] if may_scan else 0
+        else:
+            self._work(max(total[0], total[1] // max(total[2], 1)) // _BYTES_PER_US)
+        if command.writes:
+            is_added = command.stores == "words"
+            added = 0, is_added * sum(map(len, words[1:])), is_added * (len(words) - 1) // command.words_per_member
+            for address, size in zip(addresses, sizes, strict=True):
+                self._copy(address, _sum([size, added]))
+            dirty_bytes = self._dirty_pages.get(addresses[0], 0)
+            self._write_pages(addresses[0], min(dirty_bytes + written_bytes, 2 * total[1]))
+
+    def _add_combination(
+        self, call: Call, target: Address, sources: list[Address], txn: Any, store: Environment
+    ) -> None:
+        command, sizes = commands.command_of(call), [self._size(address, txn, store) for address in sources]
+        total = result = _sum(sizes)
+        if sizes and command.stores != "union":
+            result = sizes[0] if command.stores == "difference" else min(sizes, key=lambda size: size[1])
+        member_bytes, members = min(result[1], commands.REPLY_BYTES_MAX), min(result[2], commands.MEMBERS_VISITED_MAX)
+        copies = 2 if command.type == "zset" else 1
+        written_bytes = copies * (member_bytes + _SCORE_BYTES * members * (copies - 1))
+        bound_us = min(total[2], result[2] * len(sizes)) + total[1] // _BYTES_PER_US
+        if self._has_deleted_range or any(each in self.written or each in self._pending for each in sources):
+            self._work(bound_us)
+        elif (rehearsal := self._rehearse_command(call, bound_us, txn, store)) is not None:
+            written_bytes, members = rehearsal.written_bytes, rehearsal.length
+            member_bytes = written_bytes // copies
+        self.written[target] = 0, member_bytes, members
+        self.added_bytes += self._write_pages(target, written_bytes)
+
+    def _rehearse_command(
+        self, call: Call, bound_us: int, txn: Any, store: Environment
+    ) -> collections.Rehearsal | None:
+        return self._rehearse(
+            call[2], bound_us, lambda now_ms: collections.rehearse(txn, store, now_ms, call), txn, store
+        )
+
+    def _write_pages(self, address: Address, size_bytes: int) -> int:
+        """Note that this many bytes of a collection's pages are now in memory. Returns how many of them are new."""
+        new_bytes = max(size_bytes - self._dirty_pages.get(address, 0), 0)
+        self._dirty_pages[address] = self._dirty_pages.get(address, 0) + new_bytes
+        self.copied_bytes += new_bytes
+        self._largest_command_bytes = max(self._largest_command_bytes, new_bytes)
+        return new_bytes
+
+
+def _sum(sizes: Sequence[_Size]) -> _Size:
+    record_bytes, member_bytes, members = map(sum, zip(_MISSING, *sizes, strict=True))
+    return record_bytes, member_bytes, members
+
+
+def _reading_us(size: _Size) -> int:
+    return size[1] // _BYTES_PER_US + size[2] // _MEMBERS_READ_PER_US
+
+
+def estimate_of(calls: Sequence[Call], context: WriteContext, rehearsal_us: float = REHEARSAL_US) -> Estimate:
+    """Estimate calls that are applied one after the other, without a limit."""
+    estimate = Estimate(rehearsal_us=rehearsal_us)
+    for call in calls:
+        estimate.add(call, context.txn, context.store)
+    return estimate

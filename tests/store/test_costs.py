@@ -1,0 +1,189 @@
+"""The estimate of a call covers what the call then does, and ``max_bytes`` holds for what a call stores."""
+
+from __future__ import annotations
+
+import threading
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from django_keyspace.exceptions import KeyspaceError, NoSpace, ValueTooLarge
+from django_keyspace.operations import OPERATIONS, Call, Limits, check_call, expands, safe_read
+from django_keyspace.operations.collections import collection_call
+from django_keyspace.store import Store, StoreOptions, costs, forget_store, open_store, queries
+from django_keyspace.store.costs import Estimate
+from django_keyspace.store.record import Flag
+from django_keyspace.store.replies import size_of
+from django_keyspace.store.retention.capacity import incoming_bytes
+from tests.operations import samples
+from tests.store.helpers import MIB
+from tests.store.logged import set_call
+
+MEMBER_BYTES = 10_000
+SET_BYTES = 100 * MEMBER_BYTES
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Store]:
+    store = open_store(str(tmp_path), StoreOptions(durability="none", max_bytes=16 * MIB, reply_bytes_max=64 * MIB))
+    store.write(*set_call(samples.VALUE, bytes(MIB), kept=True))
+    for kind in ("hash", "set", "zset", "list"):
+        store.write_many(list(samples.fill(kind, 100, MEMBER_BYTES)))
+    yield store
+    forget_store(store)
+
+
+def estimate(store: Store, call: Call, limit_bytes: int = 2**40, **options: Any) -> Estimate:
+    found = Estimate(limit_bytes, **options)
+    store.read_transaction("estimate", lambda txn, environment: found.add(call, txn, environment))
+    return found
+
+
+def used_bytes(store: Store) -> int:
+    return int(store.read("status")["used_bytes"])
+
+
+def command(text: str) -> Call:
+    name, *words = text.split()
+    return collection_call(0, name, [word.encode() for word in words])
+
+
+@pytest.mark.parametrize(
+    "name", [name for name in samples.NAMES if name not in OPERATIONS or not OPERATIONS[name].of_node]
+)
+def test_the_declared_bounds_cover_what_a_call_does(store: Store, name: str) -> None:
+    call = ("batch", [samples.sample(name, number, MEMBER_BYTES) for number in range(3)])
+    check_call(call, Limits())
+    rehearsed, bound = estimate(store, call, rehearsal_us=1e9), estimate(store, call, rehearsal_us=0)
+    before = used_bytes(store)
+    results = store.write(*call)
+    assert {status for status, _ in results} <= {"ok", "not-a-number"}, results
+    growth = used_bytes(store) - before
+    assert growth <= incoming_bytes(call) + rehearsed.added_bytes * 5 // 4 + 64 * 1024
+    assert expands(call) or not bound.added_bytes
+    assert rehearsed.added_bytes <= bound.added_bytes * 1.05
+    assert size_of(results) <= rehearsed.reply_bytes + 1024
+
+
+@pytest.mark.parametrize(
+    "first",
+    [
+        [],
+        [("rename", 0, b"set", b"other"), ("rename", 0, b"other", b"set")],
+        [("touch", 0, b"set", None)],
+        [command("sunionstore other set"), ("delete", 0, b"set"), command("sunionstore set other")],
+        [command("sunionstore missing set"), ("prune", 0, b"missing")],
+    ],
+    ids=["plain", "renamed", "touched", "copied", "pruned"],
+)
+@pytest.mark.parametrize("name", ["sunionstore", "sinterstore", "sdiffstore"])
+def test_a_block_that_would_store_too_much_is_refused(store: Store, name: str, first: list[Call]) -> None:
+    before = used_bytes(store)
+    with pytest.raises(NoSpace, match="Nothing was written"):
+        store.write("batch", [*first, *(samples.sample(name, number, MEMBER_BYTES) for number in range(30))])
+    assert used_bytes(store) == before
+
+
+def test_a_result_under_a_temporary_key_counts_once_unless_it_is_renamed(store: Store) -> None:
+    union = command("sunionstore result set")
+    assert len(store.write("batch", [union] * 30)) == 30
+    with pytest.raises(NoSpace):
+        store.write("batch", [call for n in range(30) for call in (union, ("rename", 0, b"result", b"%d" % n))])
+
+
+def test_small_results_of_large_sets_are_not_refused(store: Store) -> None:
+    calls = [command(f"sdiffstore empty:{number} set set") for number in range(20)]
+    assert store.write("batch", calls) == [("ok", 0)] * 20
+
+
+def test_a_full_cache_evicts_for_a_union(store: Store) -> None:
+    for number in range(200):
+        store.write(*set_call(b"page:%d" % number, bytes(100_000)))
+    store.write("batch", [samples.sample("sunionstore", number, MEMBER_BYTES) for number in range(5)])
+    assert used_bytes(store) <= 17 * MIB
+
+
+def test_appending_counts_a_compressed_value_at_its_full_size(store: Store) -> None:
+    value = (1, int(Flag.COMPRESSED), zlib.compress(bytes(4 * MIB)))
+    store.write("set_many", 0, [(b"%d" % number, value) for number in range(8)], None)
+    appends = [("append", 0, b"%d" % number, (1, 0, b"x"), None) for number in range(8)]
+    with pytest.raises(NoSpace):
+        store.write("batch", appends)
+    with pytest.raises(NoSpace):
+        for call in appends:
+            store.write(*call)
+    assert used_bytes(store) <= 16 * MIB
+
+
+def test_a_refused_union_does_not_fail_its_group(store: Store) -> None:
+    unions = ("atomic", [], [samples.sample("sunionstore", number, MEMBER_BYTES) for number in range(30)])
+    results, done = [], threading.Event()
+    store.submit([set_call(b"a"), unions, set_call(b"b")], lambda found: (results.extend(found), done.set()))
+    assert done.wait(30)
+    assert [type(result) for result in results] == [bool, NoSpace, bool]
+
+
+def test_one_command_is_exempt_from_the_limit_on_copies(store: Store) -> None:
+    unions = [samples.sample("sunionstore", number, MEMBER_BYTES) for number in range(2)]
+    assert estimate(store, unions[0], SET_BYTES // 2).refusal() is None
+    assert "combining collections" in str(estimate(store, ("batch", unions), SET_BYTES // 2).refusal())
+
+
+def test_each_atomic_block_makes_copies_of_its_own(store: Store) -> None:
+    touch = ("touch", 0, samples.VALUE, None)
+    assert not estimate(store, ("batch", [touch] * 10), 4 * MIB).copies_too_much
+    assert estimate(store, ("batch", [("atomic", [], [touch])] * 10), 4 * MIB).copies_too_much
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        ("exists", 0, samples.VALUE),
+        ("atomic", [(0, ("present", samples.VALUE))], []),
+        ("count", 0, b"", b"", False, True, 0),
+        command("lrem list 0 missing"),
+        command("sdiff set set"),
+        command("sdiffstore empty set set"),
+    ],
+    ids=["exists", "condition", "count", "lrem", "sdiff", "sdiffstore"],
+)
+def test_repeated_work_on_stored_data_is_refused(store: Store, call: Call) -> None:
+    assert estimate(store, ("batch", [call] * 10)).refusal() is None
+    assert "2 seconds" in str(estimate(store, ("batch", [call] * 50_000), rehearsal_us=0).refusal())
+
+
+@pytest.mark.parametrize(
+    "calls",
+    [
+        [command("zadd zset 1 member")],
+        [command("rpush list item"), command("lpop list")],
+        [command("zadd limit 1 member"), command("zremrangebyscore limit 0 1"), command("zcard limit")],
+        [set_call(b"small"), ("exists", 0, b"small")],
+    ],
+    ids=["zadd", "queue", "rate limit", "records"],
+)
+def test_long_blocks_of_ordinary_calls_are_admitted(store: Store, calls: list[Call]) -> None:
+    assert estimate(store, ("batch", calls * 2_000), 64 * MIB, rehearsal_us=0).refusal() is None
+
+
+def test_the_longest_operation_is_exempt_from_the_limit_on_time(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(costs, "WORK_US_MAX", 0)
+    assert estimate(store, command("sunion set set")).refusal() is None
+
+
+def test_a_node_gives_up_a_long_batch_of_reads(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queries, "BATCH_S_MAX", -1)
+    read = command("sdiff set set")
+    assert store.read(*safe_read(("batch", [read])))[0] == [("ok", [])]
+    with pytest.raises(ValueTooLarge, match="Split it"):
+        store.read(*safe_read(("batch", [read, read])))
+
+
+def test_a_failing_rehearsal_is_left_to_the_call(store: Store) -> None:
+    call = command("zunionstore result x value")
+    assert estimate(store, call).refusal() is None
+    with pytest.raises(KeyspaceError):
+        store.write(*call)
