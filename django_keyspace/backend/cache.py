@@ -50,6 +50,7 @@ from django_keyspace.backend.twins import twins
 from django_keyspace.backend.values.codec import Unreadable
 from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, Waiting, seconds
 from django_keyspace.build_form import BUILD_FORM
+from django_keyspace.client import own_writes
 from django_keyspace.client.consistency import LastRead
 from django_keyspace.conf import REQUEST, default_timeout
 from django_keyspace.exceptions import (
@@ -515,6 +516,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
                 return answer
             except MissingKey as missing:
                 raise _missing_counter(key) from missing
+        own_writes.note()  # a folder's fast path bypasses its engine, and a counter can serve as a lock
         self._set_last_status(_SUCCESS)
         return number
 

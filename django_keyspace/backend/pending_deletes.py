@@ -315,6 +315,8 @@ def _outdated_by(call: Call, evictable: bool) -> Iterator[bytes | Call]:
             pass  # it would not have changed an existing value, which may be another process's lock
         case "invalidate", _, tag_keys:
             yield from tag_keys
+        case "remove", _, _ if not evictable:
+            pass  # the caller has not received the value
         case _ if _deletes(call):
             yield from named_keys(call) or ()
         case _ if not evictable or _renews(call):

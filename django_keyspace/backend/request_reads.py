@@ -20,10 +20,9 @@ from typing import Any, Final
 from django_keyspace._utils.process_id import process_id
 from django_keyspace.backend import running_requests
 from django_keyspace.backend.values.read_cache import shared_read_cache
-from django_keyspace.client import own_writes
 from django_keyspace.client.consistency import ReadNote
 from django_keyspace.client.embedded import Engine
-from django_keyspace.client.own_writes import any_key, any_slot, note_now
+from django_keyspace.client.own_writes import last_write, note_now
 from django_keyspace.conf import REQUEST, Config
 from django_keyspace.exceptions import UnknownOperation, ValueTooLarge
 from django_keyspace.operations import Call, ops
@@ -83,7 +82,6 @@ class RequestEngine(Steppable):
         self._locks: dict[int, threading.Lock] = {}  # by process, since a fork may copy a held one
         self._used: set[bytes] = set()
         self._hits = self._misses = self._report_at_ns = self._ask_from_ns = 0
-        own_writes.watch()
         running_requests.watch()
 
     def execute(self, name: str, *arguments: Any) -> Any:
@@ -131,7 +129,7 @@ class RequestEngine(Steppable):
         request, confirmed_ns = running_requests.current(), copy.confirmed_ns
         if request is None or confirmed_ns <= request.fresh_from[0] or confirmed_ns <= now_ns - self._staleness_ns:
             return False
-        return confirmed_ns > any_key[0] and confirmed_ns > any_slot[0]
+        return confirmed_ns > last_write[0]
 
     def _from_memory(self, keys: Sequence[bytes]) -> _Records | None:
         """Return the records if all of them are held and current."""
@@ -210,7 +208,7 @@ class RequestEngine(Steppable):
         else:
             updated = None
         if updated is None:  # the caller has now seen a state that may be ahead of the copy
-            note_now(any_key)
+            note_now(last_write)
         self._note((node, revision, 0))
         self._count(keys, len([record for record in records if record and not is_placeholder(record)]))
         return records

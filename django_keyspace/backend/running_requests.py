@@ -16,7 +16,7 @@ from django.conf import settings
 from django.core.signals import request_finished, request_started
 
 from django_keyspace._platform import register_at_fork
-from django_keyspace.client.own_writes import Latest, any_key, note_now
+from django_keyspace.client.own_writes import Latest, last_write, note_now
 from django_keyspace.store.clock import boot_ns
 
 _SESSION_PREFIX: Final = "django.contrib.sessions.cache"
@@ -66,7 +66,7 @@ def current() -> Request | None:
 def require_fresh_reads() -> None:
     """Make the request's next reads see every write that has finished by now."""
     request = current()
-    note_now(any_key if request is None else request.fresh_from)  # a thread without a request may work for one
+    note_now(last_write if request is None else request.fresh_from)  # a thread without a request may work for one
 
 
 def note_key(key: object) -> None:

@@ -11,8 +11,9 @@ from time import monotonic
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
+from django_keyspace.client import own_writes
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
-from django_keyspace.operations import RUNS, WRITES, Call, may_take_long, unwrap
+from django_keyspace.operations import CHANGES, RUNS, Call, may_take_long, unwrap
 from django_keyspace.store import Store, StoreOptions, open_store
 from django_keyspace.store.retention.clearing import clear_evictable
 from django_keyspace.store.scripting import ScriptRunner
@@ -95,12 +96,15 @@ class EmbeddedEngine:
 
     def execute(self, name: str, *arguments: Any) -> Any:
         """Run an operation in the calling thread."""
-        if name in WRITES:
-            if name == "clear" and not arguments[1]:
-                return clear_evictable(self.store, arguments[0], self._wait_s)
-            return self.write(name, *arguments)
-        if name in RUNS:
-            return self._scripts.run((name, *arguments))
+        if name in CHANGES:
+            try:
+                if name in RUNS:
+                    return self._scripts.run((name, *arguments))
+                if name == "clear" and not arguments[1]:
+                    return clear_evictable(self.store, arguments[0], self._wait_s)
+                return self.write(name, *arguments)
+            finally:
+                own_writes.note()
         began_s = monotonic()
         result = self.store.read(name, *arguments)
         if monotonic() - began_s >= SLOW_S:
@@ -114,10 +118,13 @@ class EmbeddedEngine:
         """
         if name == "clear" and not arguments[1]:
             return await asyncio.to_thread(self.execute, name, *arguments)
-        if name in WRITES:
-            return await self._write(name, arguments)
-        if name in RUNS:
-            return await asyncio.wrap_future(threads.submit(lambda: self._scripts.run((name, *arguments))))
+        if name in CHANGES:
+            try:
+                if name in RUNS:
+                    return await asyncio.wrap_future(threads.submit(lambda: self._scripts.run((name, *arguments))))
+                return await self._write(name, arguments)
+            finally:
+                own_writes.note()
         if takes_long(name, arguments):
             return await asyncio.to_thread(self.store.read, name, *arguments)
         return self.store.read(name, *arguments)

@@ -140,8 +140,8 @@ class RemoteEngine(Steppable):
         except TOO_LARGE as error:
             steps = in_parts((name, *arguments), error, self._hello)
         finally:
-            if own_writes.by_slot and name in CHANGES:
-                own_writes.note((name, *arguments))
+            if name in CHANGES:
+                own_writes.note()
         return self._run(steps)
 
     def _execute(self, call: Call) -> Any:
@@ -168,8 +168,8 @@ class RemoteEngine(Steppable):
         except TOO_LARGE as error:
             steps = in_parts((name, *arguments), error, self._hello)
         finally:
-            if own_writes.by_slot and name in CHANGES:
-                own_writes.note((name, *arguments))
+            if name in CHANGES:
+                own_writes.note()
         return await self._arun(steps)
 
     async def _aexecute(self, call: Call) -> Any:

@@ -11,7 +11,7 @@ from django.test import override_settings
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.backend.destructive_reads import DestructiveReads
-from django_keyspace.exceptions import CommandError, WrongType
+from django_keyspace.exceptions import CommandError, NoConnection, WrongType
 
 JOBS = [{"job": number} for number in range(3)]
 POPS = {
@@ -126,6 +126,19 @@ def test_an_unreadable_item_can_be_discarded(durable: KeyspaceCache) -> None:
     durable.rpush("jobs", ["ours"])
     durable.ltrim("jobs", len(JOBS), -1)
     assert [durable.lpop("jobs"), durable.lpop("jobs"), durable.lpop("jobs", 2)] == [["ours"], None, None]
+
+
+def test_a_pop_that_an_outage_prevents_is_not_repeated(location: str, durable: KeyspaceCache) -> None:
+    cache = KeyspaceCache(location, {"OPTIONS": {"evictable": False, "on_error": "miss"}})
+    send = cache._send_operation
+
+    def fail(*call: object) -> None:
+        raise NoConnection("The node is down.")
+
+    cache._send_operation = fail
+    assert cache.pop("job", "default") == "default"
+    cache._send_operation = send
+    assert_kept(cache)
 
 
 def test_other_errors_stay_the_same(cache: KeyspaceCache) -> None:

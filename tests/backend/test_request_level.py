@@ -52,7 +52,7 @@ class OtherProcess:
     def __getattr__(self, name: str) -> Any:
         def call(*args: Any, **kwargs: Any) -> Any:
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(own_writes, "note", lambda call: None)
+                patch.setattr(own_writes, "note", lambda: None)
                 return getattr(self.cache, name)(*args, **kwargs)
 
         return call
@@ -72,7 +72,9 @@ def connect(location: str, **options: Any) -> tuple[KeyspaceCache, list[str]]:
 
 
 @pytest.fixture(autouse=True)
-def _new_process() -> Iterator[None]:
+def _new_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    note = own_writes.note  # an earlier test's thread may still retry its deletes
+    monkeypatch.setattr(own_writes, "note", lambda: threading.current_thread().name == "keyspace-deletes" or note())
     begin_request()
     yield
     running_requests._finish()
@@ -153,6 +155,7 @@ CLAIMS = {
     "add": lambda cache: cache.add("claim", 1),
     "cas": lambda cache: cache.cas("claim", None, 1),
     "incr": lambda cache: cache.incr("claim", default=0),
+    "fast incr": lambda cache: KeyspaceCache.incr(cache, "claim", default=0),
     "delete": lambda cache: cache.delete("claim"),
     "sadd": lambda cache: cache.sadd("claim", 1),
     "block": in_block,
@@ -185,11 +188,12 @@ def assert_refreshed_by(action: Any, cache: KeyspaceCache, other: OtherProcess) 
     assert cache.get("k") == "new"
 
 
-@pytest.mark.parametrize("place", ["same alias", "another alias"])
+@pytest.mark.parametrize("place", ["same alias", "another alias", "a folder"])
 @pytest.mark.parametrize("claim", CLAIMS)
-def test_reads_after_a_claim_see_all_earlier_writes(address: str, claim: str, place: str) -> None:
+def test_reads_after_a_claim_see_all_earlier_writes(address: str, store_folder: Path, claim: str, place: str) -> None:
     cache = DjangoRedisCache(address, {"OPTIONS": LONG})
-    locks = cache if place == "same alias" else DjangoRedisCache(address, {"OPTIONS": {"timeout_ms": 40_000}})
+    location = str(store_folder) if place == "a folder" else address
+    locks = cache if place == "same alias" else DjangoRedisCache(location, {"OPTIONS": {"timeout_ms": 40_000}})
     assert_refreshed_by(lambda: CLAIMS[claim](locks), cache, OtherProcess(address))
 
 
@@ -417,7 +421,7 @@ def test_a_restore_is_noticed(address: str, tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.stress
 def test_threads_see_every_finished_write_through_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(own_writes, "note", lambda call: None)
+    monkeypatch.setattr(own_writes, "note", lambda: None)
     written, reads, stale, stop = dict.fromkeys("abc", 0), [], [], threading.Event()
 
     def serve() -> None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import redis
 
 from django_keyspace.backend.django_redis.errors import as_redis_error
+from django_keyspace.client import own_writes
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.exceptions import (
     AuthenticationFailed,
@@ -202,7 +203,9 @@ class InProcessConnection(redis.Connection):
     def _execute(self, call: Call) -> Any:
         state, name = self._cache._alias_state, call[0]
         if name in RUNS and isinstance(state.safe_engine, EmbeddedEngine):
-            return ScriptRunner(state.safe_engine.store, hosts={LIBRARY: RedisDatabase}).run(call)
+            result = ScriptRunner(state.safe_engine.store, hosts={LIBRARY: RedisDatabase}).run(call)
+            own_writes.note()
+            return result
         if state.config.consistency == "safe" or name in WRITES or name in RUNS or name in BLOCKS or name == "status":
             return state.engine.execute(*call)
         return state.engine.execute("at", "safe", 0, None, call)[0]
