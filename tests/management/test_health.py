@@ -61,7 +61,13 @@ STOPPED = {"heard_ms_ago": 60_000}
         ([leader(member("n2"), member("n3")), status("n2"), status("n3")], 0, "3 of 3 voters"),
         ([leader(member("n2"), member("n3", **LOST)), status("n2"), "n3"], 1, "without n3; one more loss stops writes"),
         ([leader(member("n2"), member("n3", **STOPPED)), status("n2"), "n3"], 1, "without n3"),
-        ([leader(member("n2"), member("n3")), status("n2"), status("n3", is_full=True)], 1, "without n3"),
+        ([leader(member("n2"), member("n3")), status("n2"), status("n3", is_full=True)], 1, "disk of n3 is full"),
+        (
+            [leader(member("n2"), member("n3")), status("n2", is_full=True), status("n3", is_full=True)],
+            2,
+            "writes need 2. The disks of n2, n3 are full",
+        ),
+        ([status("n2", leader=None, is_full=True), "n1", "n3"], 2, "disk of n2 is full"),
         (
             [leader(member("n2"), member("n3")), "n2", "n3"],
             0,

@@ -155,6 +155,7 @@ class SimDisk:
     Attributes:
         counts: how often each fault was fired, by its name in :data:`KINDS`.
         delay_us: the time that all operations so far would have taken. The simulator takes the difference.
+        foreign_bytes: what other programs' files take, besides ``capacity_bytes``.
         life: grows with each crash and kill; handles of an earlier life are dead.
         operations: how many operations were done so far.
     """
@@ -163,6 +164,7 @@ class SimDisk:
         self.random = random
         self.faults = faults or Faults()
         self.capacity_bytes = capacity_bytes
+        self.foreign_bytes = 0
         self.counts: Counter[str] = Counter()
         self.delay_us = 0
         self.life = 0
@@ -232,6 +234,15 @@ class SimDisk:
 
     def free_bytes(self) -> int:
         return max(0, self.capacity_bytes - self.used_bytes)
+
+    def size_bytes(self) -> int:
+        return self.capacity_bytes + self.foreign_bytes
+
+    def crowd(self, free_bytes: int = 0) -> None:
+        """Let other programs' files take all space but ``free_bytes``."""
+        taken_bytes = self.free_bytes() - free_bytes
+        self.capacity_bytes -= taken_bytes
+        self.foreign_bytes += taken_bytes
 
     # --- faults
 

@@ -104,6 +104,7 @@ def why_no_leader(answers: Answers) -> list[str]:
     present = [answer for answer in answers.answers if answer.status is not None and answer.member_id in ids]
     needed = len(voters) // 2 + 1
     sentences = [f"{len(present)} of {len(voters)} voters answer, and a majority is {needed}."]
+    sentences += about_full_disks(answers.statuses)
     if len(present) < needed:
         met = {answer.member_id for answer in present}
         missing = [voter for voter in voters if voter["id"] not in met]
@@ -129,6 +130,15 @@ def _why_no_leader_with_etcd(answers: Answers) -> list[str]:
             names.setdefault(reason, []).append(status["node"])
     reasons = [f"{', '.join(nodes)}: {reason}" for reason, nodes in names.items()]
     return reasons or ["The node that the others name as their leader does not answer.", *_silent(answers.answers)]
+
+
+def about_full_disks(statuses: list[dict[str, Any]]) -> list[str]:
+    """Return a sentence that names the nodes whose disks are full, if there are any."""
+    full = [status["node"] for status in statuses if status.get("is_full")]
+    if not full:
+        return []
+    disks = f"disk of {full[0]} is" if len(full) == 1 else f"disks of {', '.join(full)} are"
+    return [f"The {disks} full. Free some space: a node with a full disk can neither store writes nor lead."]
 
 
 def _silent(answers: list[Answer]) -> list[str]:
@@ -159,12 +169,7 @@ def _electable(statuses: list[dict[str, Any]], needed: int) -> list[str]:
         f"{status['node']} at {status['last_index']:,} of term {status['last_term']}" for status in statuses
     )
     complete = [status for status in statuses if sum(end(other) <= end(status) for other in statuses) >= needed]
-    full = [status["node"] for status in statuses if status["is_full"]]
     sentences = [f"The logs end: {ends}."]
-    if full:
-        sentences.append(
-            f"The disk of {', '.join(full)} is full. Free some space: a node with a full disk cannot lead."
-        )
     if all(status["is_full"] for status in complete):
         sentences.append("No node with an up-to-date log is able to lead.")
     elif len(complete) < len(statuses):

@@ -12,6 +12,7 @@ from django_keyspace.management.cluster.diagnosis import (
     DISK_FREE_BYTES_MIN,
     ETCD,
     Answers,
+    about_full_disks,
     lag_of,
     warnings_of,
     why_no_leader,
@@ -74,11 +75,12 @@ def health_of_nodes(answers: Answers) -> Verdict:
     lag = _lag(answers)
     sentence = f"{leader.name} leads in term {leader.facts['term']}; {there} of {counted(len(voters), 'voter')}"
     sentence += f" without {', '.join(lost)}" if lost else ""
+    disks = about_full_disks(answers.statuses)
     if there < needed:
-        return Verdict(Health.CRITICAL, f"{sentence}; writes need {needed}.")
+        return Verdict(Health.CRITICAL, " ".join([f"{sentence}; writes need {needed}.", *disks]))
     if len(voters) > 1 and there - 1 < needed:
-        return Verdict(Health.WARNING, f"{sentence}; one more loss stops writes.")
-    more = [warning for warning in warnings_of(answers) if not lost]
+        return Verdict(Health.WARNING, " ".join([f"{sentence}; one more loss stops writes.", *disks]))
+    more = disks if lost else warnings_of(answers)
     return Verdict(Health.OK, " ".join([f"{sentence}; lag {lag:,}.", *more]))
 
 

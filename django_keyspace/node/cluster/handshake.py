@@ -57,6 +57,7 @@ class PeerHello:
         host: the name of its machine: for messages only.
         moved_from: the address that its cluster knows it by, if the node was moved without the cluster; None if not.
         reads_room: whether it understands reports of disk space. Releases up to 0.2.0 close the link when they get one.
+        reads_crowded: whether it understands the last field of such a report. Release 0.3.0 closes the link.
         version: the version of the peer protocol.
         nonce: its random challenge, None if it has no secret.
         proof: shows that it knows the secret.
@@ -82,6 +83,7 @@ class PeerHello:
     proof: bytes | None = None
     more_proofs: tuple[bytes, ...] = ()
     reads_room: bool = True
+    reads_crowded: bool = True
 
     @property
     def name(self) -> str:
@@ -138,6 +140,7 @@ class PeerHello:
             hello_field(fields, "proof", bytes, None),
             hello_field(fields, "more_proofs", tuple, ()),
             hello_field(fields, "reads_room", bool, False),
+            hello_field(fields, "reads_crowded", bool, False),
         )
 
 

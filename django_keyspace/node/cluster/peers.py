@@ -142,8 +142,12 @@ class Peers:
     def send(self, to: str, frame: tuple[Any, ...]) -> None:
         """Send a frame, or drop it: see :meth:`Links.send`."""
         link = self._dialled.get(to) or self._accepted.get(to)
-        if link is not None and (frame[0] != ROOM or link.peer.reads_room):
+        if link is None:
+            return
+        if frame[0] != ROOM or link.peer.reads_crowded:
             link.send(frame, kind_of(frame))
+        elif link.peer.reads_room:
+            link.send(frame[:3], kind_of(frame))
 
     # Starting and stopping
 

@@ -38,6 +38,7 @@ from django_keyspace.node.etcd.snapshots import SnapshotMaker
 from django_keyspace.node.identity import name_of
 from django_keyspace.node.io.interfaces import Handle
 from django_keyspace.node.raft import Entry
+from django_keyspace.node.replication.disk_space import Room
 from django_keyspace.node.replication.fail_stop import fail_stop
 from django_keyspace.node.replication.log_driver import ChangeDone, LogDriver, Readers
 from django_keyspace.node.replication.parts import NodeParts
@@ -105,7 +106,7 @@ class EtcdDriver(LogDriver):
         self.reads = EtcdReads(self, etcd, keys, history, machine, clock, self._log_clock, scheduler, parts.settings)
         self.read = self.reads.read
         self._snapshot_maker = SnapshotMaker(
-            cluster, parts, lambda last_index: self.announce(snapshot=last_index), self.fail
+            cluster, parts, lambda last_index: self.announce(snapshot=last_index), self._limit_store, self.fail
         )
         self._catch_up = CatchUp(self, parts, ask, shared)
         self._pruner = Pruner(self, etcd, keys, parts, shared)
@@ -448,6 +449,15 @@ class EtcdDriver(LogDriver):
         self._note_room("disk", is_full=is_full)
         if is_full and len(self.directory.nodes) > 1:
             self.leadership.release()
+
+    def _limit_store(self, room: Room) -> None:
+        """Limit the store to this node's disk, unless other files are filling it and another node could take over."""
+        max_bytes = self._machine.store.options.max_bytes
+        lacks_room = room.store_bytes_max < max_bytes
+        if lacks_room != self._facts.lacks_room:
+            self.announce(lacks_room=lacks_room)
+        has_successor = any(facts.id != self.node and not facts.lacks_room for facts in self.directory.nodes.values())
+        self._machine.store.limit_to(max_bytes if room.is_crowded and has_successor else room.store_bytes_max)
 
     def quota_is_full(self, is_full: bool) -> None:
         """See :class:`~django_keyspace.node.etcd.appending.Leader`."""

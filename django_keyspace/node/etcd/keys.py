@@ -72,6 +72,7 @@ class NodeFacts:
         snapshot: the last index in its newest snapshot; 0 for none.
         needs: the index of the store that it is copying, from which the log must be kept; otherwise 0.
         release: its release of this package.
+        lacks_room: whether its disk has no room for a store of ``max_bytes``.
     """
 
     id: str
@@ -80,6 +81,7 @@ class NodeFacts:
     snapshot: int = 0
     needs: int = 0
     release: str = ""
+    lacks_room: bool = False
 
     def pack(self) -> bytes:
         """Return the key's value."""

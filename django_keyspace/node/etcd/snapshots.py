@@ -1,4 +1,4 @@
-"""Takes snapshots of a node's store, for recovery after a power cut and for pruning the log. Also enforces the disk limit."""
+"""Takes snapshots of a node's store, for recovery after a power cut and for pruning the log. Also measures the disk."""
 
 from __future__ import annotations
 
@@ -22,13 +22,20 @@ JITTER: Final = 0.25
 class SnapshotMaker:
     """Takes a snapshot when enough has been applied. Calls ``made`` with its index, or ``failed`` if the disk fails.
 
+    ``measured`` receives each measurement of the disk.
+
     Attributes:
         applied_bytes: bytes applied since the last snapshot.
         is_installing: whether the store is being replaced, which suspends snapshots.
     """
 
     def __init__(
-        self, cluster: str, parts: NodeParts, made: Callable[[int], None], failed: Callable[[BaseException], None]
+        self,
+        cluster: str,
+        parts: NodeParts,
+        made: Callable[[int], None],
+        measured: Callable[[Room], None],
+        failed: Callable[[BaseException], None],
     ) -> None:
         jitter = parts.random.random()
         share = 1 + JITTER * jitter  # so that nodes do not all take a snapshot at the same entry
@@ -39,6 +46,7 @@ class SnapshotMaker:
         self._snapshots = parts.snapshots
         self._scheduler = parts.scheduler
         self._on_made = made
+        self._on_measured = measured
         self._failed = failed
         self._space = StoreSpace(parts)
         self._is_making = self._is_measuring = False
@@ -61,7 +69,8 @@ class SnapshotMaker:
         if isinstance(room, Exception):
             self._handle_error("The free disk space could not be measured", room)
         else:
-            self._space.limit_store(room)
+            self._space.warn_if_small(room)
+            self._on_measured(room)
 
     def make(self) -> None:
         """Start a snapshot unless one is in progress."""

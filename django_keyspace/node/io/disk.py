@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import shutil
 from collections.abc import Iterator
 from typing import Final, Protocol
 
@@ -85,6 +86,9 @@ class Disk(Protocol):
 
     def free_bytes(self) -> int:
         """Return the number of bytes that this user can still write."""
+
+    def size_bytes(self) -> int:
+        """Return the size of the whole volume, including what other programs use."""
 
 
 def replace_file(disk: Disk, name: str, data: bytes) -> None:
@@ -268,6 +272,11 @@ class HostDisk:
         """See :meth:`Disk.free_bytes`."""
         with _explained("inspect", self.root):
             return free_disk_bytes(self.root)
+
+    def size_bytes(self) -> int:
+        """See :meth:`Disk.size_bytes`."""
+        with _explained("inspect", self.root):
+            return shutil.disk_usage(self.root).total
 
 
 def _take_room(descriptor: int, size_bytes: int) -> None:

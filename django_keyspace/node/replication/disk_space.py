@@ -52,6 +52,7 @@ class Room(NamedTuple):
         store_bytes_max: how large the store may become, while leaving room for its snapshots.
         store_bytes: how large the store is.
         volume_bytes: the free space plus the space that the node uses.
+        is_crowded: whether other programs' files, not the size of the disk, leave too little room for ``max_bytes``.
     """
 
     is_short: bool
@@ -59,6 +60,7 @@ class Room(NamedTuple):
     store_bytes_max: int
     store_bytes: int
     volume_bytes: int
+    is_crowded: bool = False
 
     @property
     def steady_bytes_max(self) -> int:
@@ -86,7 +88,7 @@ class StoreSpace:
         volume_bytes = self._volume_bytes()
         share_bytes = volume_bytes // VOLUME_SHARE
         self._max_bytes = min(parts.machine.store.options.max_bytes, share_bytes)
-        self.first_room = Room(False, 0, share_bytes, parts.machine.store.copy_bytes(), volume_bytes)
+        self.first_room = self._room(False, 0, share_bytes, parts.machine.store.copy_bytes())
         parts.machine.store.limit_to(self._max_bytes)
 
     def _journal_bytes(self) -> int:
@@ -127,12 +129,15 @@ class StoreSpace:
         left_bytes = free_bytes + others_bytes - needed_bytes
         # When the store grows, both snapshots grow with it. When it shrinks, only the next snapshot gets smaller.
         change_bytes = left_bytes // 4 if left_bytes > 0 else left_bytes
-        return Room(is_short, keep_free_bytes, needed_bytes + change_bytes, needed_bytes, self._volume_bytes())
+        return self._room(is_short, keep_free_bytes, needed_bytes + change_bytes, needed_bytes)
 
-    def limit_store(self, room: Room) -> None:
-        """Limit the store to what the disk has room for. The limit takes effect when this node leads."""
-        self._machine.store.limit_to(room.store_bytes_max)
-        self.warn_if_small(room)
+    def _room(self, is_short: bool, keep_free_bytes: int, store_bytes_max: int, store_bytes: int) -> Room:
+        max_bytes = self._machine.store.options.max_bytes
+        volume_bytes, disk_bytes = self._volume_bytes(), self._snapshots.disk.size_bytes()
+        # Up to a quarter of a disk can be missing without other files: reserved blocks, and the store's free pages.
+        is_own_limit = disk_bytes < VOLUME_SHARE * max_bytes and 4 * volume_bytes >= 3 * disk_bytes
+        is_crowded = store_bytes_max < max_bytes and not is_own_limit
+        return Room(is_short, keep_free_bytes, store_bytes_max, store_bytes, volume_bytes, is_crowded)
 
     def warn_if_small(self, room: Room) -> None:
         """Log a warning if the disk has no room for a store of ``max_bytes``."""
@@ -142,8 +147,8 @@ class StoreSpace:
                 logging.WARNING,
                 ("limit",),
                 f"The disk of {store.path} has room for a store of {max(room.store_bytes_max, 0):,} bytes, and max_bytes is "
-                f"{store.options.max_bytes:,}: records are evicted earlier. Make room for five times max_bytes, or start the "
-                "nodes with a smaller --max-bytes.",
+                f"{store.options.max_bytes:,}: records are evicted earlier, or the disk fills up. Make room for five times "
+                "max_bytes, or start the nodes with a smaller --max-bytes.",
             )
 
 

@@ -24,6 +24,7 @@ from django_keyspace.node.replication.entry_versions import MemberVersions
 from django_keyspace.node.replication.fail_stop import fail_stop
 from django_keyspace.node.replication.log_driver import ChangeDone, LogDriver, Readers
 from django_keyspace.node.replication.member_addresses import MemberDirectory
+from django_keyspace.node.replication.member_room import MemberRoom
 from django_keyspace.node.replication.membership import Changes
 from django_keyspace.node.replication.parts import Parts, RuntimeStatus
 from django_keyspace.node.replication.peer_messages import RAFT, core_message, needs_room
@@ -33,7 +34,9 @@ from django_keyspace.node.replication.reading.reads import NodeReads
 from django_keyspace.node.replication.snapshots import KINDS as SNAPSHOT_KINDS
 from django_keyspace.node.replication.snapshots import SnapshotKeeper
 from django_keyspace.node.replication.ticks import Ticks
+from django_keyspace.node.script_barrier import Granted, Hold
 from django_keyspace.node.state.entries import log_time_of, readable_log_time_of
+from django_keyspace.node.write_queue import Done
 from django_keyspace.operations import Call
 from django_keyspace.operations.results import Members
 from django_keyspace.protocol.arriving import LONG_BYTES
@@ -64,16 +67,18 @@ class RaftDriver(LogDriver):
         directory = MemberDirectory(self, parts.clock, 2 * settings.election_timeout_ms)
         self._directory, self.membership_at = directory, directory.membership_at
         self.address_of = directory.address_of
-        self.not_leader, self.public, self._no_room = directory.not_leader, directory.public, directory.no_room
+        self.not_leader, self.public = directory.not_leader, directory.public
         self._set_full, self.waits_for_room = directory.set_full, directory.waits_for_room
         self._changes = Changes(self, scheduler, parts.links, settings.election_timeout_ms)
         self.reads = NodeReads(self, machine, parts.clock, self._log_clock, scheduler, settings)
         self.read = self.reads.read
-        self._keeper = SnapshotKeeper(cluster, self, parts)
+        self._room = MemberRoom(self, parts)
+        self._keeper = SnapshotKeeper(cluster, self, parts, self._room)
         self._upkeep = Upkeep(self, machine, self._keeper, parts.clock, self._log_clock, settings.upkeep_ms)
         self._ticks = Ticks(parts.clock, settings)
         self._notices = CommitNotifier(scheduler, lambda: bool(self._proposals.entries), self.flush_soon)
         self._is_pumping = False
+        self._applied_term = 0
         self._timer: Handle | None = None
         self._begin()
 
@@ -138,6 +143,7 @@ class RaftDriver(LogDriver):
         if self.is_running and not self._persistence.is_installing:
             self._barrier.advance()  # a leadership transfer may have ended without an entry
             self._upkeep.run_if_due()
+            self._refuse_without_majority()
 
     def pass_time(self) -> None:
         """Deliver the due ticks before any input that arrived meanwhile (step 11 of the driver's contract)."""
@@ -150,6 +156,21 @@ class RaftDriver(LogDriver):
     def leads(self) -> bool:
         """Return whether this node leads and takes writes."""
         return self.is_running and not self.is_full and self.raft.role is Role.LEADER
+
+    @property
+    def may_log(self) -> bool:
+        """See :meth:`LogDriver.may_log`."""
+        return super().may_log and self._room.refusal() is None
+
+    def propose(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:
+        """See :meth:`LogDriver.propose`."""
+        self._require_majority()
+        super().propose(calls, size_bytes, done)
+
+    def hold(self, granted: Granted) -> Hold:
+        """See :meth:`LogDriver.hold`."""
+        self._require_majority()
+        return super().hold(granted)
 
     @property
     def takes_entries(self) -> bool:
@@ -210,6 +231,7 @@ class RaftDriver(LogDriver):
             self._give_results(entry, entry_results)
             if entry.kind == consensus.CHANGE:
                 self._changes.applied(entry)
+        self._applied_term = entries[-1].term
         self._keeper.hurry()
         self.raft.applied(entries[-1].index)
         self.reads.applied(entries[-1].index)
@@ -403,6 +425,7 @@ class RaftDriver(LogDriver):
         self._ticks.begin()
         self._begin()
         self.raft.set_may_lead(False)
+        self._keeper.report_room()
         self._pump()
 
     def _store_is_full(self, is_full: bool) -> None:
@@ -412,6 +435,22 @@ class RaftDriver(LogDriver):
         self._set_full(is_full)
         if self._has_core:
             self.raft.set_may_lead(not is_full)
+
+    def _no_room(self) -> KeyspaceError:
+        return self._directory.no_room(self._room.full_voters())
+
+    def _require_majority(self) -> None:
+        """Raise :class:`NoSpace` if this node leads, but full disks leave it no majority."""
+        if (refusal := self._room.refusal()) is not None and self.leads:
+            raise refusal
+
+    def _refuse_without_majority(self) -> None:
+        """End the calls that wait for a majority which full disks prevent, so that their clients learn the reason."""
+        if (refusal := self._room.refusal()) is not None and self.leads:
+            self._refuse_writes(refusal)
+            if self._applied_term < self.term:  # safe reads wait for the first commit of a term
+                self.reads.confirmations_ended(refusal)
+            self._report_answered()
 
     def has_room_again(self) -> None:
         """Accept writes again if the disk has room."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection
 from typing import Final, Protocol
 
 from django_keyspace.exceptions import (
@@ -16,6 +17,7 @@ from django_keyspace.exceptions import (
 from django_keyspace.node import raft as consensus
 from django_keyspace.node.identity import address_of, name_of
 from django_keyspace.node.io.clock import NodeClock
+from django_keyspace.node.replication.member_room import full_disks
 from django_keyspace.operations.results import MemberRow, Members
 
 logger = logging.getLogger("django_keyspace.node")
@@ -91,14 +93,18 @@ class MemberDirectory:
             logger.error("%s Node %s is waiting for disk space.", error, self._core.node)
         self.set_full(True)
 
-    def no_room(self) -> KeyspaceError:
-        """Return the error for a full disk: a redirect if another node leads or soon may, else :class:`NoSpace`."""
-        raft, name = self._core.raft, self._core.name
+    def no_room(self, also_full: Collection[str]) -> KeyspaceError:
+        """Return the error for a full disk: a redirect if another node leads or soon may, else :class:`NoSpace`.
+
+        Arguments:
+            also_full: the other voters whose disks are full.
+        """
+        raft = self._core.raft
         is_new = self._clock.monotonic_ms() - self._full_since_ms < self._patience_ms
         is_led = raft.leader not in (None, self._core.node)
         others = len(raft.membership.voters) > 1 and (is_new or is_led)
         if not others:
-            return NoSpace(f"The disk of node {name} is full. Nothing was done. Free some space on it.")
+            return NoSpace(f"{full_disks([self._core.node, *also_full])}. Nothing was done. Free some space there.")
         refusal = self.not_leader()
         return NotLeader(f"{refusal} Its disk is full.", refusal.leader, refusal.address)
 

@@ -1,18 +1,21 @@
 """Members report their disk space to the voters, so that the leader keeps the store small enough for them.
 
-The leader evicts for the smallest voter, but refuses writes only for a majority: one full disk must not stop the cluster. For
-the same reason it ignores a voter that has room for less than half of the store, unless a majority needs that voter.
+One full disk must neither stop the cluster nor empty its cache, so the store's limit is the room that a majority of the voters
+has. The leader's own disk counts like any other. A single voter lowers the limit for eviction only if its disk is simply
+small: not if it is full, crowded by other files, or too small for half of the store.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
+from django_keyspace.exceptions import NoSpace
 from django_keyspace.node.identity import name_of
 from django_keyspace.node.raft import Role
-from django_keyspace.node.raft.quorum import reached_by_majority
+from django_keyspace.node.raft.quorum import majority, reached_by_majority
 from django_keyspace.node.replication.parts import Parts
 
 if TYPE_CHECKING:
@@ -23,6 +26,8 @@ logger = logging.getLogger("django_keyspace.node")
 ROOM: Final = "room"
 """The tag of a frame that carries a :class:`Report`."""
 _MISSED_REPORTS_MAX: Final = 5
+_RECOVERY_CHECKS: Final = 2
+"""A full member may free space by itself within this many rounds of upkeep, with a snapshot. Writes wait that long."""
 
 
 class Report(NamedTuple):
@@ -31,10 +36,18 @@ class Report(NamedTuple):
     Attributes:
         store_bytes_max: the largest store that it has room for.
         is_full: whether it has stopped following the log for lack of space.
+        is_crowded: whether other programs' files have taken the space. Releases up to 0.3.0 do not report this.
     """
 
     store_bytes_max: int
     is_full: bool
+    is_crowded: bool = False
+
+
+def full_disks(members: Collection[str]) -> str:
+    """Return the start of a sentence that names the members whose disks are full."""
+    names = ", ".join(sorted(map(name_of, members)))
+    return f"The disk of node {names} is full" if len(members) == 1 else f"The disks of nodes {names} are full"
 
 
 class MemberRoom:
@@ -44,6 +57,7 @@ class MemberRoom:
         self._core = core
         self._parts = parts
         self._reports: dict[str, tuple[Report, int]] = {}
+        self._full_since_ms: dict[str, int] = {}
         self._is_small = False
         self._log = RateLimitedLog(logger)
 
@@ -58,7 +72,12 @@ class MemberRoom:
 
     def receive(self, member: str, report: Report) -> None:
         """Note the report of another member."""
-        self._reports[member] = report, self._parts.clock.monotonic_ms()
+        now_ms = self._parts.clock.monotonic_ms()
+        self._reports[member] = report, now_ms
+        if report.is_full:
+            self._full_since_ms.setdefault(member, now_ms)
+        else:
+            self._full_since_ms.pop(member, None)
 
     def _current(self) -> dict[str, Report]:
         """Return the reports that still apply. The report of a member that is down applies until it returns."""
@@ -67,20 +86,25 @@ class MemberRoom:
             silent_ms = min(now_ms - received_ms, self._parts.links.connected_ms(member))
             if silent_ms > patience_ms or member not in self._core.raft.membership.members:
                 del self._reports[member]
+                self._full_since_ms.pop(member, None)
         return {member: report for member, (report, _) in self._reports.items()}
 
-    def limits(self, own_bytes: int, store_bytes: int) -> tuple[int, int]:
+    def limits(self, own: Report, store_bytes: int) -> tuple[int, int]:
         """Return the size above which the leader evicts, and the size above which it refuses writes.
 
         Arguments:
-            own_bytes: the largest store that this member has room for.
+            own: this member's disk space.
             store_bytes: the size of the store.
         """
-        reports, voters = self._current(), self._core.raft.membership.voters
-        rooms = {voter: reports[voter].store_bytes_max if voter in reports else own_bytes for voter in voters}
-        refuse_bytes = min(own_bytes, reached_by_majority(list(rooms.values()))) if rooms else own_bytes
-        evict_bytes = min([refuse_bytes, *(room for room in rooms.values() if 2 * room >= store_bytes)])
-        small = [name_of(voter) for voter, room in rooms.items() if room == evict_bytes < own_bytes]
+        node, max_bytes = self._core.node, self._parts.machine.store.options.max_bytes
+        known, voters = self._current() | {node: own}, self._core.raft.membership.voters or (node,)
+        reports = {voter: known.get(voter, Report(max_bytes, is_full=False)) for voter in voters}
+        rooms = {voter: report.store_bytes_max for voter, report in reports.items()}
+        evict_bytes = refuse_bytes = min(reached_by_majority(list(rooms.values())), max_bytes)
+        for room_bytes, is_full, is_crowded in reports.values():
+            if not is_full and not is_crowded and 2 * room_bytes >= store_bytes:
+                evict_bytes = min(evict_bytes, room_bytes)
+        small = [name_of(voter) for voter, room in rooms.items() if room == evict_bytes < max_bytes and voter != node]
         if small and self._core.raft.role is Role.LEADER:
             self._log.log(
                 logging.WARNING,
@@ -89,6 +113,29 @@ class MemberRoom:
                 "Make room there for five times max_bytes.",
             )
         return evict_bytes, refuse_bytes
+
+    def full_voters(self) -> list[str]:
+        """Return the other voters whose disks have stayed full."""
+        if not self._full_since_ms:  # Fast path: every write asks
+            return []
+        self._current()
+        before_ms = self._parts.clock.monotonic_ms() - _RECOVERY_CHECKS * self._parts.settings.upkeep_ms
+        voters = self._core.raft.membership.voters
+        return [one for one, since_ms in self._full_since_ms.items() if since_ms <= before_ms and one in voters]
+
+    def refusal(self) -> NoSpace | None:
+        """Return the error for writes if full disks leave too few voters to commit them."""
+        full = self.full_voters()
+        if not full:
+            return None
+        voters, links = self._core.raft.membership.voters, self._parts.links
+        away = [one for one in voters if one not in (*full, self._core.node) and not links.connected_ms(one)]
+        if len(voters) - len(full) - len(away) >= majority(len(voters)):
+            return None
+        also = f", and {', '.join(map(name_of, away))} cannot be reached" if away else ""
+        return NoSpace(
+            f"{full_disks(full)}{also}, so no majority can store writes. Nothing was done. Free some disk space there."
+        )
 
     def awaits_snapshot(self, store_bytes: int) -> bool:
         """Return whether this node leads, and a snapshot of its store would fit on a lagging member's full disk."""

@@ -61,6 +61,7 @@ class SnapshotKeeper:
         cluster: the cluster's id.
         core: the runtime.
         parts: the node's components.
+        members: the disk space of the other members.
 
     Attributes:
         is_installing: whether the store is being replaced. No snapshot is made or received meanwhile.
@@ -72,6 +73,7 @@ class SnapshotKeeper:
         cluster: str,
         core: RaftDriver,
         parts: Parts,
+        members: MemberRoom,
     ) -> None:
         settings = parts.settings
         # Add jitter, so that nodes do not all slow down for a snapshot at the same entry.
@@ -79,7 +81,7 @@ class SnapshotKeeper:
         self._entries_max = int(settings.snapshot_entries * share)
         self._space = DiskSpace(parts)
         self._room = self._space.first_room
-        self._members = MemberRoom(core, parts)
+        self._members = members
         # The largest size that the store may reach during replay. After a start, file sizes are the only hint.
         self._peak_bytes = parts.snapshots.size_of(parts.snapshots.kept) + sum(parts.journal.file_sizes)
         self._bytes_max = int(self._space.snapshot_bytes * share)
@@ -151,13 +153,16 @@ class SnapshotKeeper:
 
     def report_room(self) -> None:
         """Tell the voters how much room this member has, and limit the store to the room of the cluster."""
-        self._members.send(Report(self._room.steady_bytes_max, self._core.is_full or self.is_short_of_room))
+        self._members.send(self._report(self._room.steady_bytes_max))
         self._limit_store()
+
+    def _report(self, store_bytes_max: int) -> Report:
+        return Report(store_bytes_max, self._core.is_full or self.is_short_of_room, self._room.is_crowded)
 
     def _limit_store(self) -> None:
         if not self.is_installing:
-            own_bytes = min(self._room.store_bytes_max, self._machine.store.options.max_bytes)
-            self._machine.store.limit_to(*self._members.limits(own_bytes, self._room.store_bytes))
+            own = self._report(self._room.store_bytes_max)
+            self._machine.store.limit_to(*self._members.limits(own, self._room.store_bytes))
 
     @property
     def is_behind(self) -> bool:
@@ -374,7 +379,7 @@ class SnapshotKeeper:
             self._on_ack(peer, SnapshotAck(*_checked(fields, (int, int, str, str))))
             return
         if kind == ROOM:
-            self._members.receive(peer, Report(*_checked(fields, (int, bool))))
+            self._members.receive(peer, Report(*_checked(fields, (int, bool, bool)[: max(len(fields), 2)])))
             self._limit_store()
             return
         message: SnapshotBegin | SnapshotChunk

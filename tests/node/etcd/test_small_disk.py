@@ -48,3 +48,20 @@ def test_non_evictable_writes_are_refused_before_the_disk_is_full(fleet: Fleet) 
     assert fleet.leader().write(*[delete(b"kept%d" % number) for number in range(6)]) == [True] * 6
     fleet.run(2_000)
     assert fleet.leader().write(put(b"again", bytes(PAGE_BYTES))) == [True]
+
+
+@pytest.mark.parametrize("count", [1, 2], ids=["the leader's", "all"])
+def test_disks_that_other_files_fill_evict_only_if_no_node_has_room(tmp_path: Path, count: int) -> None:
+    fleet = Fleet(tmp_path, count=2)
+    try:
+        fleet.start()
+        leader = fleet.leader()
+        for number in range(6):
+            leader.write(put(b"page%d" % number, bytes(PAGE_BYTES), kept=False))
+        for node in sorted(fleet, key=lambda node: node is not leader)[:count]:
+            node.disk.crowd()
+        fleet.run(5_000)
+        assert leader.write(put(b"new", bytes(10_000), kept=False)) == [True]
+        assert all(leader.here(b"page%d" % number) for number in range(6)) is (count == 1)
+    finally:
+        fleet.close()

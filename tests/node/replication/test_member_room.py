@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from django_keyspace.exceptions import NoSpace
+from django_keyspace.exceptions import LeadershipLost, NoSpace
 from tests.node.replicas import OPTIONS, Cluster, Node, incr, put
 
 pytestmark = pytest.mark.slow
@@ -70,3 +70,102 @@ def test_full_member_recovers_after_a_clear(make_cluster: Make) -> None:
     leader.write(("clear", 0, True))
     cluster.settle()
     cluster.until(lambda: not full.runtime.status().is_full)
+
+
+def with_pages(make_cluster: Make, size_bytes: int = 2**40) -> Cluster:
+    """Return a cluster that n1 leads, with eight cached pages."""
+    cluster = make_cluster()
+    for node in cluster:
+        node.disk.capacity_bytes = size_bytes
+    cluster.start()
+    write_pages(cluster.elect(cluster["n1"]), 8, kept=False)
+    cluster.run(1_000)
+    return cluster
+
+
+def write_somewhere(cluster: Cluster, key: bytes, size_bytes: int = 10_000) -> None:
+    while cluster.leader().write(put(key, bytes(size_bytes), kept=False)) != [True]:
+        cluster.run(100)
+
+
+def fill_up(cluster: Cluster, *names: str) -> object:
+    """Let other files take all that these nodes can free, and return the result of the next write."""
+    for _ in range(3):
+        cluster.run(1_000)
+        for name in names:
+            cluster[name].disk.crowd()
+    return cluster["n1"].write(put(b"large", bytes(PAGE_BYTES // 2), kept=False))[0]
+
+
+def pages_left(cluster: Cluster) -> int:
+    return sum(cluster.leader().here(b"page%d" % number) is not None for number in range(8))
+
+
+@pytest.mark.parametrize("name", ["n1", "n3"], ids=["leader", "follower"])
+@pytest.mark.parametrize("how", ["at once", "slowly", "before a restart"])
+def test_one_disk_that_other_files_fill_evicts_nothing(make_cluster: Make, name: str, how: str) -> None:
+    cluster = with_pages(make_cluster)
+    node = cluster[name]
+    steps = range(4_000_000, -1, -250_000) if how == "slowly" else [70_000 if how == "before a restart" else 0]
+    for free_bytes in steps:
+        node.disk.crowd(free_bytes)
+        if how == "before a restart":
+            node.shut_down()
+            node.start()
+            cluster.elect(cluster["n1"])
+        cluster.run(1_000)  # the node measures its disk before a write fails
+        write_somewhere(cluster, b"new")
+    for number in range(20):
+        write_somewhere(cluster, b"new%d" % number)
+    assert pages_left(cluster) == 8
+    assert cluster.leader().machine.store.limit_bytes == OPTIONS.max_bytes
+    node.disk.crowd(2**30)
+    cluster.settle()
+
+
+def test_the_leader_evicts_when_other_files_leave_a_majority_little_room(make_cluster: Make) -> None:
+    cluster = with_pages(make_cluster)
+    for name in ("n2", "n3"):
+        cluster[name].disk.crowd(2_000_000)
+    cluster.until(lambda: cluster["n1"].machine.store.limit_bytes < OPTIONS.max_bytes / 2)
+
+
+@pytest.mark.parametrize(
+    ("full", "down", "words"),
+    [
+        (("n2", "n3"), None, "disks of nodes n2, n3 are full"),
+        (("n1", "n2"), None, "disks of nodes n1, n2 are full"),
+        (("n2",), "n3", "disk of node n2 is full.*n3 cannot be reached"),
+    ],
+)
+def test_writes_name_the_full_disks_that_a_majority_needs(
+    make_cluster: Make, full: tuple[str, ...], down: str | None, words: str
+) -> None:
+    cluster = with_pages(make_cluster)
+    if down:
+        cluster[down].end()
+    assert isinstance(fill_up(cluster, *full), LeadershipLost), "its client retries, and learns the reason"
+    cluster.run(5_000)
+    (leader,) = (node for node in cluster if node.leads)
+    with pytest.raises(NoSpace, match=words):
+        leader.propose(incr())
+    with pytest.raises(NoSpace, match=words):
+        leader.runtime.hold(lambda *_: None)
+    assert isinstance(leader.view(), NoSpace) is ("n1" in full), "a new leader cannot read before its first commit"
+    cluster["n2"].disk.crowd(2**30)
+    cluster.run(3_000)
+    assert cluster.leader().write(incr()) == [1]
+
+
+def test_a_full_node_without_a_leader_names_all_full_disks(make_cluster: Make) -> None:
+    cluster = with_pages(make_cluster)
+    fill_up(cluster, "n1", "n2", "n3")
+    cluster.run(5_000)
+    with pytest.raises(NoSpace, match="disks of nodes n1, n2, n3 are full"):
+        cluster["n2"].propose(incr())
+
+
+def test_the_report_of_an_earlier_release_is_understood(make_cluster: Make) -> None:
+    cluster, leader = started(make_cluster)
+    leader.runtime.receive(cluster["n3"].id, [("room", OPTIONS.max_bytes // 2, False)])
+    assert leader.machine.store.limit_bytes == OPTIONS.max_bytes // 2
