@@ -36,13 +36,19 @@ BYTES = 1_000
 BYTES_LEAST, BYTES_MOST = 100, 100_000
 SESSIONS = 5_000
 """Of the mixed site: the numbers below this are sessions, and the others pages."""
+CODE_BYTES, LARGE_BYTES = 20, 8_000
+CODE_EVERY, CODE_LATER = 100, 25
+"""One request in a hundred makes a code, which is read when 25 further codes were made."""
 PATTERNS = {
     "popular": "few pages are popular",
     "crawler": "the same, and a crawler reads others now and then",
     "changing": "the popular pages change four times",
     "sizes": f"popular pages of {BYTES_LEAST} bytes to {BYTES_MOST // 1000} kB",
     "site": "sessions and pages of 4 to 40 kB, with crawlers",
+    "codes": "codes that are read once, later, among pages of 8 kB; only the codes count",
+    "flood": "pages of 8 kB in a flood of codes that are never read; only the pages count",
 }
+CODE_PATTERNS = ("codes", "flood")
 SUBJECTS = ("folder", "node", "redis-lru", "redis-lfu", "memcached")
 
 
@@ -57,9 +63,12 @@ class Outcome:
     megabytes: float
 
 
-def requests(pattern: str, number: int) -> Iterator[int]:
-    """Numbers of pages, the same at each call. From :data:`PAGES` on they are those that only a crawler reads."""
+def requests(pattern: str, number: int, megabytes: int = 16) -> Iterator[int]:
+    """Numbers of pages, the same at each call. From :data:`PAGES` on they are those that only a crawler reads, or codes."""
     draw = random.Random(7)
+    if pattern in CODE_PATTERNS:
+        yield from _requests_with_codes(pattern, number, (megabytes << 20) // LARGE_BYTES, draw)
+        return
     pages = draw.sample(range(PAGES), PAGES)
     weights = list(itertools.accumulate((rank + 1) ** -0.9 for rank in range(PAGES)))
     ranks = draw.choices(range(PAGES), cum_weights=weights, k=number)
@@ -73,6 +82,18 @@ def requests(pattern: str, number: int) -> Iterator[int]:
             yield pages[(rank + place * 5 // number * (PAGES // 20)) % PAGES]
         else:
             yield pages[rank]
+
+
+def _requests_with_codes(pattern: str, number: int, fitting: int, draw: random.Random) -> Iterator[int]:
+    """Equally popular pages: a few more than fit, or in the flood two thirds of what fits, with four codes for each request."""
+    codes = itertools.count(PAGES)
+    for place in range(number):
+        yield draw.randrange(fitting * 11 // 10 if pattern == "codes" else fitting * 2 // 3)
+        if pattern == "flood":
+            yield from itertools.islice(codes, 4)
+        elif place % CODE_EVERY == 0:
+            code = next(codes)
+            yield from (code, code - CODE_LATER) if code - CODE_LATER >= PAGES else (code,)
 
 
 def make_contents(kind: str) -> str:
@@ -100,6 +121,8 @@ def is_session(page: int) -> bool:
 
 def key_of(pattern: str, page: int) -> str:
     """Return a page's key. Those of the mixed site are hashed, as Django's are."""
+    if pattern in CODE_PATTERNS and page >= PAGES:
+        return "code:" + hashlib.blake2b(b"%d" % page, digest_size=16).hexdigest()
     if pattern != "site":
         return f"page:{page}"
     prefix = "django.contrib.sessions.cache" if is_session(page) else "views.decorators.cache.cache_page..GET."
@@ -110,16 +133,21 @@ def page_bytes(pattern: str, page: int) -> int:
     """How long a page is: the same at each call."""
     if pattern == "site":
         return 200 if is_session(page) else random.Random(page).randint(4_000, 40_000)
+    if pattern in CODE_PATTERNS:
+        return LARGE_BYTES if page < PAGES else CODE_BYTES
     if pattern != "sizes":
         return BYTES
     return int(BYTES_LEAST * (BYTES_MOST / BYTES_LEAST) ** random.Random(page).random())
 
 
-def measure(cache: Any, pattern: str, number: int, contents: str) -> tuple[float, float]:
+def measure(cache: Any, pattern: str, number: int, contents: str | bytes, megabytes: int = 16) -> tuple[float, float]:
     """The share of requests that a cache answers, and this process's time for each in µs."""
     asked = found = 0
+    pages, newest = list(requests(pattern, number, megabytes)), 0
+    if pattern in CODE_PATTERNS:  # incompressible, so that the same number of pages fits into each cache
+        contents = random.Random(7).randbytes(BYTES_MOST)
     began = time.process_time()
-    for place, page in enumerate(requests(pattern, number)):
+    for place, page in enumerate(pages):
         key = key_of(pattern, page)
         is_there = cache.get(key) is not None
         if not is_there:
@@ -130,10 +158,11 @@ def measure(cache: Any, pattern: str, number: int, contents: str) -> tuple[float
             except Exception as error:  # memcached refuses values now and then that it has no room for
                 if "ALLOCATE" not in str(error):
                     raise
-        if place >= number // 4 and page < PAGES:
+        newest = max(newest, page)
+        if place >= len(pages) // 4 and (PAGES <= page < newest if pattern == "codes" else page < PAGES):
             asked += 1
             found += is_there
-    return found / asked, (time.process_time() - began) / number * 1e6
+    return found / asked, (time.process_time() - began) / len(pages) * 1e6
 
 
 def resident_megabytes(process: int) -> float:
@@ -150,14 +179,14 @@ def run(subject: str, pattern: str, megabytes: int, number: int, contents: str, 
     options = {"max_bytes": megabytes << 20}
     if subject == "folder":
         add_alias(alias, {"BACKEND": peers.KEYSPACE, "LOCATION": str(folder), "OPTIONS": options})
-        outcome = measure(caches[alias], pattern, number, contents)
+        outcome = measure(caches[alias], pattern, number, contents, megabytes)
         caches[alias].shutdown()
         taken = sum(file.stat().st_blocks * 512 for file in folder.iterdir()) / 1e6
     elif subject == "node":
         with running_node(**options) as node:
             add_alias(alias, {"BACKEND": peers.KEYSPACE, "LOCATION": node.location})
             cache = caches[alias]
-            outcome = measure(cache, pattern, number, contents)
+            outcome = measure(cache, pattern, number, contents, megabytes)
             taken = cache.status()["file_bytes"] / 1e6
     else:
         if subject == "memcached":
@@ -171,7 +200,7 @@ def run(subject: str, pattern: str, megabytes: int, number: int, contents: str, 
         else:
             backend = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": f"redis://{place}/0"}
         add_alias(alias, backend)
-        outcome = measure(caches[alias], pattern, number, contents)
+        outcome = measure(caches[alias], pattern, number, contents, megabytes)
         taken = resident_megabytes(server.process.pid)
         workspace.stop(server)
     return Outcome(pattern, subject, round(outcome[0], 4), round(outcome[1], 1), round(taken, 1))

@@ -10,7 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.hit_ratio import BYTES_LEAST, BYTES_MOST, PAGES, PATTERNS, page_bytes, requests
+from benchmarks.hit_ratio import (
+    BYTES_LEAST,
+    BYTES_MOST,
+    CODE_BYTES,
+    CODE_PATTERNS,
+    PAGES,
+    PATTERNS,
+    page_bytes,
+    requests,
+)
 
 pytestmark = pytest.mark.exhaustive
 
@@ -22,9 +31,9 @@ def test_requests_are_the_same_each_time(pattern: str) -> None:
     asked = list(islice(requests(pattern, 20_000), 16_000))
     assert asked == list(islice(requests(pattern, 20_000), 16_000))
     assert len(set(asked)) < 15_000
-    assert (max(asked) >= PAGES) is (pattern in ("crawler", "site"))
+    assert (max(asked) >= PAGES) is (pattern in ("crawler", "site", *CODE_PATTERNS))
     sizes = [page_bytes(pattern, page) for page in asked[:100]]
-    assert BYTES_LEAST <= min(sizes) <= max(sizes) <= BYTES_MOST
+    assert (CODE_BYTES if pattern in CODE_PATTERNS else BYTES_LEAST) <= min(sizes) <= max(sizes) <= BYTES_MOST
 
 
 def test_a_short_run(tmp_path: Path) -> None:

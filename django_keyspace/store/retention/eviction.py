@@ -1,10 +1,13 @@
 """Chooses the records to evict when a store is full. ``capacity.py`` decides when, and evicts them, before ``apply``.
 
-Expired records go first. The others fall into three tiers: idle, newly written, and recently read. A clock hand walks
+Expired records go first. The others fall into four tiers: idle, newly written, recently read, and small. A clock hand walks
 through the records in key order and takes the idle ones of the lowest worth: those that are large and were used rarely
 and long ago. The threshold comes from a sample of the whole store. A higher tier loses records only after a search in
 many places has found too few of a lower one. So a recently read record stays while unread ones are plentiful, whatever
 the sizes and the key order. Records that are not evictable and leases (:attr:`Flag.LEASE`) are never taken.
+
+The last tier keeps values that are written once and read later, such as login codes. A record is small if it is far below the
+average size. So that tier holds a bounded share of the store: a flood of small records lowers the average until they drop out.
 
 The choice is handed to the ``evict`` operation as a list of keys. ``MAX_ENTRIES`` is enforced here too: see
 :meth:`Evictor.cull`.
@@ -16,13 +19,14 @@ import random
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
+from heapq import nlargest
 from itertools import accumulate, islice
 from math import log2
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from django_keyspace.store.collections import size_of
 from django_keyspace.store.record import Flag, deadline_of, flags_and_revision, unpack_header
-from django_keyspace.store.retention.access_frequency import HALF_LIFE, UNKNOWN
+from django_keyspace.store.retention.access_frequency import HALF_LIFE, TICKS, UNKNOWN
 from django_keyspace.store.retention.expiry import bucket_of, due_entries
 from django_keyspace.store.tag_records import TAG_PREFIX, value_bytes_of
 
@@ -33,18 +37,20 @@ Address = tuple[int, bytes]
 Worth = tuple[int, int, int, int]
 """Tier, value per byte (from the score in ``access_frequency.py``), revision relative to the store's, and size in bytes."""
 
-_IDLE, _NEW, _READ = range(3)
+_IDLE, _NEW, _READ, _SMALL = range(4)
 _RECENT_TICKS: Final = HALF_LIFE
 """A read protects a record until at least this much time has passed: about half a turnover of the store."""
+_SMALL_SHARE: Final = 12
+"""A record is small if the average is this many times as large. Any use protects it for a turnover of the store."""
 ROUND_ADDRESSES_MAX: Final = 250
 _EXPIRED_MAX: Final = 250
 _BARREN_MAX: Final = 128
 """A stretch ends after this many consecutive records that are not chosen. The hand then jumps."""
 _STRETCH_ROWS_MAX: Final = 1536
 """A longer stretch ends the round: sparse victims rewrite many pages, which would make the file grow."""
-_STRETCHES: Final = {_IDLE: 6, _NEW: 6, _READ: 36}
+_STRETCHES: Final = {_IDLE: 6, _NEW: 6, _READ: 36, _SMALL: 6}
 """How many more stretches a round searches before it settles for the records of a tier that it has passed."""
-_SHORT_STRETCHES: Final = {_IDLE: 3, _NEW: 0, _READ: 0}
+_SHORT_STRETCHES: Final = {_IDLE: 3, _NEW: 0, _READ: 0, _SMALL: 36}
 _SHORT_ROUNDS: Final = 32
 """After a full search has found almost only recently read records, this many rounds search less."""
 _PLACES_KEPT: Final = 16
@@ -101,6 +107,7 @@ class Evictor:
         self._least: Worth = (_IDLE, UNKNOWN - 1, 0, 0)  # below all records: the first round takes a sample
         self._stride = self._entries = 1
         self._rows_scanned = self._revision = self._new_after = self._rounds = self._short_until = 0
+        self._small_bytes = 0
         self._places: deque[Address] = deque(maxlen=_PLACES_KEPT)  # where stretches last found victims
         self._worths: deque[Worth] = deque(maxlen=_WORTHS_KEPT)
 
@@ -177,12 +184,19 @@ class Evictor:
         """Return the keys of a database's evictable records: expired ones first, then by ascending worth."""
         self._read_revisions(context, context.txn.stat(context.databases[database])["entries"])
         rows = []
-        weigh = self._weigher(context, database)
+        weigh = self._weigher(context, database, 0)
         for key, record in context.txn.cursor(db=context.databases[database]):
             worth = weigh(key, record)
             if worth is not None:
                 (deadline_ms,) = deadline_of(record)
                 rows.append((not 0 < deadline_ms <= context.log_time_ms, worth, key))
+        # A limit on the number of records makes small ones cost as much as others, so only the newest are protected.
+        small_bytes = sum(worth[3] for _, worth, _ in rows) // (_SMALL_SHARE * len(rows) or 1)
+        small = [(worth[2], at) for at, (_, worth, _) in enumerate(rows) if worth[3] <= small_bytes]
+        for _, at in nlargest(len(rows) // _SMALL_SHARE, small):
+            is_live, worth, key = rows[at]
+            if worth[1] != UNKNOWN:
+                rows[at] = is_live, (_SMALL, *worth[1:]), key
         rows.sort()
         return [key for _, _, key in rows]
 
@@ -194,6 +208,7 @@ class Evictor:
         if not self._numbers:
             return
         self._read_revisions(context, self._entries)
+        self._small_bytes = _average_bytes(context, self._numbers) // _SMALL_SHARE
         passed: dict[Address, Worth] = {}
         is_short = self._rounds <= self._short_until
         for tier, stretches in (_SHORT_STRETCHES if is_short else _STRETCHES).items():
@@ -229,7 +244,7 @@ class Evictor:
             self._database, self._key = self._numbers[0], b""
         database, least, barren, has_found = self._database, self._least, 0, False
         cursor = context.txn.cursor(db=context.databases[database])
-        weigh, last_row = self._weigher(context, database), self._rows_scanned + _STRETCH_ROWS_MAX
+        weigh, last_row = self._weigher(context, database, self._small_bytes), self._rows_scanned + _STRETCH_ROWS_MAX
         for key, record in cursor if cursor.set_range(self._key or b"\0") else ():
             worth = weigh(key, record)
             barren += 1
@@ -274,8 +289,13 @@ class Evictor:
         if self._worths:
             self._least = _quantile(self._worths)
 
-    def _weigher(self, context: WriteContext, database: int) -> Callable[[bytes, bytes], Worth | None]:
-        """Return a function that computes the worth of a database's record, or None if the record must stay."""
+    def _weigher(
+        self, context: WriteContext, database: int, small_bytes: int
+    ) -> Callable[[bytes, bytes], Worth | None]:
+        """Return a function that computes the worth of a database's record, or None if the record must stay.
+
+        Records of up to ``small_bytes`` count as small.
+        """
         usage, footprint = context.store.usage, context.store.footprint
         score_of, was_read = usage.scorer(database), usage.was_read
         large, oldest = len(_SPANS) - 1, -len(_RARITIES)
@@ -294,14 +314,16 @@ class Evictor:
                 rarity -= _READ_BONUS
                 if score >= -_RECENT_TICKS:
                     tier = _READ
-            if key.startswith(TAG_PREFIX):  # a tag record should last as long as its value, and not much longer
-                weight = value_bytes_of(record)
-                span = int(_SCALE * log2(footprint(weight))) if weight > large else _SPANS[weight]
-                return tier, -rarity - span, revision - latest, size_bytes
             if size_bytes > large:  # LMDB gives it pages of its own
                 size_bytes = footprint(size_bytes)
-                return tier, -rarity - int(_SCALE * log2(size_bytes)), revision - latest, size_bytes
-            return tier, -rarity - _SPANS[size_bytes], revision - latest, size_bytes
+            weight = size_bytes
+            if key.startswith(TAG_PREFIX):  # a tag record should last as long as its value, and not much longer
+                weight = value_bytes_of(record)
+                weight = footprint(weight) if weight > large else weight
+            if weight <= small_bytes and score >= -TICKS:
+                tier = _SMALL
+            span = int(_SCALE * log2(weight)) if weight > large else _SPANS[weight]
+            return tier, -rarity - span, revision - latest, size_bytes
 
         return worth
 
@@ -328,6 +350,14 @@ def _quantile(worths: Collection[Worth]) -> Worth:
     sums = list(accumulate(worth[3] for worth in ranked))
     quarter = bisect_left(sums, sums[-1] // 4)
     return ranked[quarter if _FEW * quarter <= len(ranked) else bisect_left(sums, sums[-1] // 2)]
+
+
+def _average_bytes(context: WriteContext, databases: Sequence[int]) -> int:
+    """Return the average page space of the records in some databases."""
+    stats = [context.txn.stat(context.store.databases[number]) for number in databases]
+    pages: int = sum(stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
+    entries: int = sum(stat["entries"] for stat in stats)
+    return pages * context.store.page_bytes // max(entries, 1)
 
 
 def has_evictable(context: WriteContext, database: int) -> bool:

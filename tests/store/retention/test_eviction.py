@@ -103,6 +103,62 @@ def test_recently_read_records_outlast_unread_ones(
         assert None not in store.read("get_many", 0, keys)
 
 
+def browse(store: Store, draw: random.Random, pages: int, size_bytes: int, misses: int, *before: Any) -> None:
+    """Read pages at random and store the missing ones, until so many were missing."""
+    while misses:
+        key = b"page%05d" % draw.randrange(pages)
+        if got(store, key) is None:
+            store.write("batch", [*[(*call[:2], [key], *call[2:]) for call in before], set_call(key, size_bytes)])
+            misses -= 1
+
+
+def set_call(key: bytes, size_bytes: int) -> Any:
+    return ("set", 0, key, val(bytes(size_bytes)), None, "always")
+
+
+@pytest.mark.parametrize(("page_bytes", "pages", "code_bytes"), [(8_000, 250, 6), (8_000, 250, 300), (900, 1_700, 6)])
+@pytest.mark.parametrize("prefix", [b"code:", b"state:"])
+def test_small_unread_records_stay_among_pages_that_were_all_read(
+    make_store: MakeStore, page_bytes: int, pages: int, code_bytes: int, prefix: bytes
+) -> None:
+    store, draw = make_store(), random.Random(1)
+    browse(store, draw, pages * 6 // 5, page_bytes, 2 * pages)
+    keys = [prefix + b"%016x" % draw.getrandbits(64) for _ in range(60)]
+    for key in keys:
+        put(store, key, bytes(code_bytes))
+        browse(store, draw, pages * 6 // 5, page_bytes, 1)
+    browse(store, draw, pages * 6 // 5, page_bytes, pages // 3)
+    assert store.counters.evicted > pages and None not in store.read("get_many", 0, keys)
+
+
+@pytest.mark.parametrize("code_bytes", [6, 200])
+def test_a_flood_of_small_records_leaves_popular_pages_alone(make_store: MakeStore, code_bytes: int) -> None:
+    store, draw = make_store(), random.Random(1)
+    keys = [b"page%05d" % number for number in range(170)]  # two thirds of the store
+    for key in keys:
+        put(store, key, bytes(8_000))
+    for _ in range(4 * MIB // (code_bytes + 70) // 100):
+        assert None not in store.read("get_many", 0, keys)
+        codes = [(b"code:%016x" % draw.getrandbits(64), val(bytes(code_bytes))) for _ in range(100)]
+        store.write("set_many", 0, codes, None)
+    assert store.counters.evicted > 5_000
+
+
+def test_culling_keeps_a_few_small_unread_records_but_no_flood(make_store: MakeStore) -> None:
+    store, draw, cull = make_store(max_bytes=4 * MIB), random.Random(1), ("cull", 0, 300, 10)
+
+    def write_codes(numbers: range) -> None:
+        for key in (b"code%04d" % number for number in numbers):
+            store.write("batch", [("cull", 0, [key], 300, 10), set_call(key, 6)])
+
+    browse(store, draw, 330, 4_000, 500, cull)
+    write_codes(range(20))
+    browse(store, draw, 330, 4_000, 80, cull)
+    assert counted(store, b"code") == 20
+    write_codes(range(20, 1_000))
+    assert counted(store, b"page") > 200
+
+
 def test_a_store_of_recently_read_records_still_makes_room(make_store: MakeStore) -> None:
     store = make_store(max_bytes=MIB)
     for number in range(700):
