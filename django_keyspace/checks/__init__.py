@@ -1,6 +1,7 @@
 """System checks of the aliases that use this backend, and of models: ``keyspace.E...`` errors, ``keyspace.W...`` warnings.
 
-They look at settings and at the folder from outside; nothing is opened and nothing is written.
+They look at settings and at the folder from outside; no store is opened and nothing is written. Only an alias that
+needs the durability ``commit`` makes them contact its node.
 
 ``django.setup()`` imports this module in every process, and most never run a check. So the checks import what they need.
 """
@@ -38,6 +39,7 @@ def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     from django_keyspace._utils.quoting import printable
     from django_keyspace.aliases import keyspace_aliases
     from django_keyspace.backend.settings import native_options
+    from django_keyspace.checks.nodes import check_databases, check_durability
     from django_keyspace.checks.settings import check_entry, check_names
     from django_keyspace.conf import read_config
     from django_keyspace.exceptions import ConfigurationError
@@ -57,8 +59,9 @@ def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
             messages += _check_replica(alias, config, config.replica)
         if not config.is_remote:
             messages += _check_folder(alias, config)
-            configs[alias] = config
-    return [*messages, *_check_shared_folders(configs), *check_names()]
+        messages += check_durability(alias, config)
+        configs[alias] = config
+    return [*messages, *_check_shared_folders(configs), *check_databases(configs), *check_names()]
 
 
 def _check_options(alias: str, entry: dict[str, Any], config: Config) -> Iterator[CheckMessage]:
@@ -175,6 +178,8 @@ def _check_room(alias: str, config: Config) -> Iterator[CheckMessage]:
 def _check_shared_folders(configs: dict[str, Config]) -> Iterator[CheckMessage]:
     first: dict[str, tuple[str, Config]] = {}
     for alias, config in configs.items():
+        if config.is_remote:
+            continue
         path = os.path.realpath(config.location)
         other, other_config = first.setdefault(path, (alias, config))
         if other_config.store != config.store:

@@ -15,7 +15,6 @@ from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, count_signatures
 from django_keyspace.store.files.folder import Folder
-from django_keyspace.store.options import DURABILITIES
 
 
 def check_stores(app_configs: object = None, **kwargs: object) -> list[CheckMessage]:
@@ -46,7 +45,7 @@ def _check_node(alias: str) -> Iterator[CheckMessage]:
     engine = keyspace_cache(alias)._alias_state.safe_engine
     status = engine.execute("status")
     unmet = []
-    if DURABILITIES.index(options.get("durability", "none")) < DURABILITIES.index(status["durability"]):
+    if options.get("durability") == "interval" and status["durability"] == "none":  # check_durability covers "commit"
         if engine.execute("members")["cluster"] is None:  # a cluster syncs every write
             unmet.append("durability")
     if parse_size(str(options.get("max_bytes", 0))) > status["max_bytes"]:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import socket
 import sys
 from argparse import ArgumentParser
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,26 +17,28 @@ from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.management.base import KeyspaceCommand
+from django_keyspace.management.cluster.alias_locations import asks_for_commit, location_lines, site_configs
 from django_keyspace.node.app import run
 from django_keyspace.node.cli import add_arguments, command_of, config_from, log_format_of
-from django_keyspace.node.config import parse_listen
+from django_keyspace.node.config import NodeConfig, parse_listen
 from django_keyspace.node.config_check import check
 from django_keyspace.node.exit_codes import EXIT_CONFIGURATION, exit_code, last_words
 from django_keyspace.node.log_format import log_line, set_up_logging
+from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.protocol.security import is_loopback
 
 DEVELOPMENT_FOLDER: Final = "keyspace-node"
 _DEPLOYMENT_FLAGS: Final = ("id", "data", "config", "peer", "join", "log")
-_CACHES_ENTRY: Final = """
-This is a development node. Ctrl-C stops it. To use it, put this into your settings:
-
+_DEVELOPMENT: Final = """
+This is a development node, which only this host can reach. Ctrl-C stops it. For other hosts or containers, add:
+  --id NAME --data DIR --listen 0.0.0.0:7080 --secret-file FILE --durability %s"""
+_CACHES_ENTRY: Final = """\
 CACHES = {
     "default": {
         "BACKEND": "django_keyspace.backend.KeyspaceCache",
         "LOCATION": "%s",
     }
-}
-"""
+}"""
 
 
 class Command(KeyspaceCommand):
@@ -58,6 +63,8 @@ class Command(KeyspaceCommand):
         try:
             is_development = _is_development(options, site)
             if is_development:
+                if any(map(asks_for_commit, site_configs())):
+                    site = {"DURABILITY": "commit", **site}
                 options |= {
                     "id": "dev",
                     "data": str(Path(getattr(settings, "BASE_DIR", ""), DEVELOPMENT_FOLDER).absolute()),
@@ -67,16 +74,43 @@ class Command(KeyspaceCommand):
                 self.stdout.write("\n".join(check(config)))
                 return
             config = replace(config, command=command_of(options, sys.argv[0], "keyspace_node"))
-            run(config, on_ready=self._print_settings if is_development and log_format == "text" else None)
+            on_ready = partial(self._print_settings, config, is_development)
+            run(config, on_ready=on_ready if log_format == "text" else None)
         except KeyspaceError as error:
             if log_format == "json":
                 self.stderr.write(log_line(logging.CRITICAL, last_words(error), log_format))
                 sys.exit(exit_code(error))
             raise CommandError(last_words(error), returncode=exit_code(error)) from error
 
-    def _print_settings(self, location: str) -> None:
-        self.stdout.write(_CACHES_ENTRY % location)
-        self.stdout.flush()
+    def _print_settings(self, config: NodeConfig, is_development: bool, location: str) -> None:
+        aliases = site_configs()
+        if not is_development and all(alias.is_remote for alias in aliases.values()):
+            return  # the site has moved to nodes already
+        lines = [_DEVELOPMENT % config.durability] if is_development else []
+        lines.append("\nTo use this node, put this at the end of your settings:\n")
+        lines += location_lines(_reachable(location, config), aliases) or [_CACHES_ENTRY % location]
+        lines.append("")
+        if not all(alias.is_remote for alias in aliases.values()):
+            lines.append("Records stay in their folders until you move them with keyspace_copy.")
+        if config.secret:
+            lines.append("The sites need the node's secret: set KEYSPACE_SECRET_FILE, or the option secret.")
+        if config.durability != "commit" and config.log is None and not config.seeks_cluster:
+            lines += [
+                f"The alias {alias!r} asks for durability 'commit'. Unless this node is in a cluster, restart it with "
+                "--durability commit."
+                for alias in filter(asks_for_commit, aliases)
+            ]
+        with contextlib.suppress(OSError):  # the node serves even if its launcher has closed the pipe
+            self.stdout.write("\n".join(lines))
+            self.stdout.flush()
+
+
+def _reachable(location: str, config: NodeConfig) -> str:
+    """Return a node's location for other hosts. They cannot connect to an address such as 0.0.0.0."""
+    (endpoint,) = parse_location(location).endpoints
+    if endpoint.host in ("0.0.0.0", "::"):
+        endpoint = endpoint._replace(host=socket.gethostname())
+    return f"{location.partition('://')[0]}://{config.advertise or endpoint}/0"
 
 
 def _is_development(options: dict[str, Any], site: dict[str, Any]) -> bool:

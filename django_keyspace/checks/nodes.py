@@ -1,0 +1,62 @@
+"""System checks for the two mistakes of a move from folders to a node: a shared database, and lost durability."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import combinations
+from typing import Final
+
+from django.core.checks import CheckMessage, Info, Warning
+
+from django_keyspace.aliases import entry_config
+from django_keyspace.client.remote import ask_node
+from django_keyspace.conf import Config
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.cluster.alias_locations import asks_for_commit, overwrite_each_other
+from django_keyspace.protocol.addresses import parse_location
+
+ASK_TIMEOUT_MS: Final = 500
+"""Most management commands run the checks, and should not wait long for a node that is down."""
+
+
+def check_databases(configs: Mapping[str, Config]) -> Iterator[CheckMessage]:
+    """Warn about aliases that overwrite each other's records."""
+    for first, second in combinations(configs, 2):
+        if overwrite_each_other(first, second, configs):
+            config = configs[second]
+            how = "end LOCATION with another number, such as /1" if config.is_remote else "set OPTIONS['database']"
+            yield Warning(
+                f"CACHES[{first!r}] and CACHES[{second!r}] both use database {config.database} of one store: a write through "
+                "one alias replaces the other's record of the same key.",
+                hint=f"Give each alias its own database: {how}. Existing records stay in database {config.database}.",
+                id="keyspace.W014",
+            )
+
+
+def check_durability(alias: str, config: Config) -> Iterator[CheckMessage]:
+    """Ask the node of an alias with the durability ``commit`` whether it runs with that durability."""
+    if not config.is_remote or not asks_for_commit(alias):
+        return
+    endpoints, used = parse_location(config.location).endpoints, entry_config(alias)
+    if len(endpoints) > 1 or used is None or used.original is not None:
+        return  # a cluster syncs every write, and tests must not contact the site's node
+    hint = "Start the node with --durability commit, or remove the option."
+    try:
+        if ask_node(endpoints[0], config.security, "members", timeout_ms=ASK_TIMEOUT_MS)["cluster"] is not None:
+            return
+        durability = ask_node(endpoints[0], config.security, "status", timeout_ms=ASK_TIMEOUT_MS)["durability"]
+    except KeyspaceError:
+        yield Info(
+            f"CACHES[{alias!r}] asks for durability 'commit', but only its node decides that, and {endpoints[0]} could not "
+            "be asked.",
+            hint=hint,
+            id="keyspace.I002",
+        )
+        return
+    if durability != "commit":
+        yield Warning(
+            f"CACHES[{alias!r}] asks for durability 'commit', but its node runs with {durability!r}: a power cut loses "
+            "acknowledged writes.",
+            hint=hint,
+            id="keyspace.W023",
+        )

@@ -1,0 +1,85 @@
+"""Gives each alias of a site its own database on a node, and finds aliases whose keys would meet in one."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from itertools import count
+from typing import Any
+
+from django.conf import settings
+
+from django_keyspace.aliases import entry_config, keyspace_aliases
+from django_keyspace.backend.settings import native_options
+from django_keyspace.conf import Config
+from django_keyspace.protocol.addresses import parse_location
+from django_keyspace.protocol.security import is_loopback
+
+
+def site_configs() -> dict[str, Config]:
+    """Return the valid aliases of this package, as the settings have them."""
+    configs = {alias: entry_config(alias) for alias in keyspace_aliases()}
+    return {alias: config.as_written for alias, config in configs.items() if config is not None}
+
+
+def asks_for_commit(alias: str) -> bool:
+    """Return whether an alias has the durability ``commit``, which only a folder obeys."""
+    return native_options(settings.CACHES[alias]).get("durability") == "commit"
+
+
+def overwrite_each_other(first: str, second: str, configs: Mapping[str, Config]) -> bool:
+    """Return whether two aliases have the same keys in one database, without being two ways to read the same records."""
+    one, other = configs[first], configs[second]
+    if not _share_database(one, other) or _key_settings(first) != _key_settings(second):
+        return False
+    return one.evictable != other.evictable or (one.consistency, one.replica) == (other.consistency, other.replica)
+
+
+def location_lines(location: str, configs: Mapping[str, Config]) -> list[str]:
+    """Return statements for ``settings.py`` that move the aliases to a node or a cluster.
+
+    Arguments:
+        location: the ``LOCATION`` of its database 0.
+        configs: the aliases, from :func:`site_configs`.
+    """
+    lines = []
+    for alias, database in _databases(configs).items():
+        entry = f'CACHES["{alias}"]'
+        lines.append(f'{entry} |= {{"LOCATION": "{location.removesuffix("/0")}/{database}"}}')
+        for name, value in (settings.CACHES[alias].get("OPTIONS") or {}).items():
+            if str(name).lower() == "database" and value != database:
+                lines.append(f'{entry}["OPTIONS"]["{name}"] = {database}')
+    return lines
+
+
+def _databases(configs: Mapping[str, Config]) -> dict[str, int]:
+    """Return a database for each alias. Aliases that are on a node already keep theirs, non-evictable ones first."""
+    chosen: dict[str, int] = {}
+    taken = {config.database for config in configs.values()}
+    for alias in sorted(configs, key=lambda name: (0, configs[name].evictable) if configs[name].is_remote else (1, 0)):
+        config = configs[alias]
+        beside = [other for other in chosen if _share_database(config, configs[other])]
+        if beside and not any(overwrite_each_other(alias, other, configs) for other in beside):
+            chosen[alias] = chosen[beside[0]]
+        elif config.database not in chosen.values():
+            chosen[alias] = config.database
+        else:
+            chosen[alias] = next(number for number in count() if number not in taken)
+            taken.add(chosen[alias])
+    return {alias: chosen[alias] for alias in configs}
+
+
+def _share_database(one: Config, other: Config) -> bool:
+    return one.database == other.database and not _places(one).isdisjoint(_places(other))
+
+
+def _places(config: Config) -> set[object]:
+    if not config.is_remote:
+        return {os.path.realpath(config.location)}
+    endpoints = parse_location(config.location).endpoints
+    return {one._replace(host="localhost") if one.host and is_loopback(one.host) else one for one in endpoints}
+
+
+def _key_settings(alias: str) -> tuple[Any, ...]:
+    entry = settings.CACHES[alias]
+    return entry.get("KEY_PREFIX", ""), entry.get("VERSION", 1), entry.get("KEY_FUNCTION")

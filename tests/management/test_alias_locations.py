@@ -1,0 +1,110 @@
+"""A site that moves from folders to a node keeps its aliases apart and durable, or is warned."""
+
+from __future__ import annotations
+
+import copy
+import socket
+import subprocess
+import sys
+from itertools import takewhile
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from django_keyspace.checks import check_aliases
+from django_keyspace.management.cluster.alias_locations import location_lines, site_configs
+from django_keyspace.node_process import node_environment
+from django_keyspace.testing import running_node
+
+NODE = "keyspace://127.0.0.1:1"
+DURABLE = {"durability": "commit", "evictable": False}
+
+
+def entry(location: object, prefix: str = "", **options: Any) -> dict[str, Any]:
+    backend = "django_keyspace.backend.KeyspaceCache"
+    return {"BACKEND": backend, "LOCATION": str(location), "TIMEOUT": None, "KEY_PREFIX": prefix, "OPTIONS": options}
+
+
+def ids() -> list[str | None]:
+    return [message.id for message in check_aliases() if message.id != "keyspace.W011"]
+
+
+@pytest.mark.parametrize(
+    ("other", "is_warned"),
+    [
+        (entry(f"{NODE}/0", evictable=False), True),
+        (entry("localhost:1", evictable=False, consistency="dirty"), True),
+        (entry(f"{NODE},127.0.0.1:2", on_error="miss"), True),
+        (entry(f"{NODE}/1", evictable=False), False),
+        (entry(NODE, database=1), False),
+        (entry("keyspace://127.0.0.1:2"), False),
+        (entry(NODE, "other"), False),
+        (entry(NODE, consistency="dirty"), False),
+    ],
+)
+def test_aliases_with_the_same_keys_are_warned(settings: Any, other: dict[str, Any], is_warned: bool) -> None:
+    settings.CACHES = {"default": entry(NODE), "other": other}
+    assert ids() == ["keyspace.W014"] * is_warned
+
+
+def test_aliases_of_one_folder_are_warned_too(settings: Any, tmp_path: Path) -> None:
+    settings.CACHES = {"default": entry(tmp_path, durability="commit"), "records": entry(tmp_path, **DURABLE)}
+    assert ids() == ["keyspace.W014"]
+
+
+@pytest.mark.slow
+@pytest.mark.node
+@pytest.mark.parametrize(("durability", "found"), [("interval", ["keyspace.W023"]), ("commit", [])])
+def test_the_node_is_asked_for_its_durability(settings: Any, durability: str, found: list[str]) -> None:
+    with running_node(durability=durability) as node:
+        settings.CACHES = {"default": entry(node.location, **node.options, **DURABLE)}
+        assert ids() == found
+
+
+def test_a_node_that_is_down_causes_only_a_note(settings: Any) -> None:
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        settings.CACHES = {"default": entry(f"127.0.0.1:{unused.getsockname()[1]}", **DURABLE)}
+        assert ids() == ["keyspace.I002"]
+
+
+@pytest.mark.parametrize(
+    ("entries", "databases"),
+    [
+        ([entry("/a"), entry("/b", evictable=False), entry("/c")], [0, 1, 2]),
+        ([entry("/a"), entry("/b"), entry("/a", database=1)], [0, 2, 1]),
+        ([entry("/a", database=1), entry("/b", DATABASE=1)], [1, 0]),
+        ([entry("/a"), entry("/a", "other"), entry("/b")], [0, 0, 1]),
+        ([entry("/a"), entry(NODE), entry(f"{NODE}/3")], [1, 0, 3]),
+        ([entry(NODE), entry(NODE, evictable=False)], [1, 0]),
+    ],
+)
+def test_printed_locations_keep_aliases_apart_and_stay_the_same(
+    settings: Any, entries: list[dict[str, Any]], databases: list[int]
+) -> None:
+    settings.CACHES = dict(zip(("default", "second", "third"), entries, strict=False))
+    for _ in range(2):
+        moved = copy.deepcopy(settings.CACHES)
+        exec("\n".join(location_lines(f"{NODE}/0", site_configs())), {"CACHES": moved})
+        settings.CACHES = moved
+        assert [config.database for config in site_configs().values()] == databases and ids() == []
+
+
+@pytest.mark.slow
+@pytest.mark.node
+@pytest.mark.parametrize("flags", [[], ["--id=n1", "--data=n1"]], ids=["development", "production"])
+def test_the_node_prints_a_location_for_each_alias(settings: Any, tmp_path: Path, flags: list[str]) -> None:
+    caches = {"default": entry(tmp_path / "cache"), "records": entry(tmp_path / "records", **DURABLE)}
+    (tmp_path / "shop.py").write_text(f"INSTALLED_APPS = ['django_keyspace']\nSECRET_KEY = 'x'\nCACHES = {caches}\n")
+    command = [sys.executable, "-m", "django", "keyspace_node", "--settings=shop", "--listen=0", *flags]
+    with subprocess.Popen(command, cwd=tmp_path, env=node_environment(), stdout=subprocess.PIPE, text=True) as node:
+        try:
+            lines = list(takewhile(lambda line: "keyspace_copy" not in line, node.stdout))
+            exec("".join(line for line in lines if line.startswith("CACHES")), {"CACHES": caches})
+            settings.CACHES = caches
+            assert [(one.is_remote, one.database) for one in site_configs().values()] == [(True, 0), (True, 1)]
+            assert ids() == (["keyspace.W023"] if flags else [])
+        finally:
+            node.terminate()
+        assert ("restart it with --durability commit" in node.stdout.read()) is bool(flags)
