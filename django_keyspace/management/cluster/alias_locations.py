@@ -32,7 +32,10 @@ def overwrite_each_other(first: str, second: str, configs: Mapping[str, Config])
     one, other = configs[first], configs[second]
     if not _share_database(one, other) or _key_settings(first) != _key_settings(second):
         return False
-    return one.evictable != other.evictable or (one.consistency, one.replica) == (other.consistency, other.replica)
+    if one.evictable != other.evictable:
+        return True
+    # A folder is named twice on purpose, but an address is copied from alias to alias.
+    return one.is_remote and (one.consistency, one.replica) == (other.consistency, other.replica)
 
 
 def location_lines(location: str, configs: Mapping[str, Config]) -> list[str]:
@@ -46,7 +49,8 @@ def location_lines(location: str, configs: Mapping[str, Config]) -> list[str]:
     for alias, database in _databases(configs).items():
         entry = f'CACHES["{alias}"]'
         lines.append(f'{entry} |= {{"LOCATION": "{location.removesuffix("/0")}/{database}"}}')
-        for name, value in (settings.CACHES[alias].get("OPTIONS") or {}).items():
+        written: Mapping[str, Any] = settings.CACHES[alias]
+        for name, value in (written.get("OPTIONS") or {}).items():
             if str(name).lower() == "database" and value != database:
                 lines.append(f'{entry}["OPTIONS"]["{name}"] = {database}')
     return lines
