@@ -82,8 +82,9 @@ def _sizes(execute: Execute, piece: Sequence[Call], names: Set[str]) -> Sequence
         returning = [index for index, call in enumerate(piece) if call[0] in _RETURNS]
         lengths = [("length", piece[index][1], key_of(piece[index])) for index in returning]
         for index, (_, length) in zip(returning, execute("batch", lengths) if lengths else (), strict=True):
-            sizes[index] += length or 0
-            if piece[index][0] == "cas" and _COMPRESSED_BYTES_MIN <= (length or 0) < len(piece[index][2][3]):
+            length = length if type(length) is int else 0  # a missing key, or the error for a collection
+            sizes[index] += length
+            if piece[index][0] == "cas" and _COMPRESSED_BYTES_MIN <= length < len(piece[index][2][3]):
                 sizes[index] += PIECE_BYTES  # perhaps compressed: send it alone, so that execute_write() can compare it
     return sizes
 

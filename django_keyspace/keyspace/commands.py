@@ -7,12 +7,13 @@ documentation.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, InvalidKey, MissingKey, WrongType
-from django_keyspace.operations import Call, Value, check_key, compared_key, value_too_large
-from django_keyspace.store.record import NATIVE_TAGS, Flag, Tag, inflate, payload_of, unchanged, unpack_header
+from django_keyspace.operations import Call, Value, check_key, compared_key, named_keys, value_too_large
+from django_keyspace.store.record import NATIVE_TAGS, Flag, Tag, inflate, payload_of, unchanged
+from django_keyspace.store.tag_records import UNCOUNTED_KEY
 
 Text = str | bytes
 
@@ -84,19 +85,37 @@ def plain_payload(record: bytes, limit_bytes: int) -> bytes:
         WrongType: it holds a Python object that was serialized, not text, bytes or a number.
         DamagedStore: the record is corrupt.
     """
-    header = unpack_header(record)
-    tag, flags = header[0], header[1]
-    if tag not in _PLAIN_TAGS or flags & _SIGNED:
+    if not _is_plain(record):
         raise WrongType(
             "The value under the key is a serialized Python object that a cache has stored, not text, bytes or a number. "
             "Read it through that cache."
         )
     payload = payload_of(record)
-    return inflate(payload, limit_bytes) if flags & _COMPRESSED else payload
+    return inflate(payload, limit_bytes) if record[1] & _COMPRESSED else payload
+
+
+def _is_plain(record: bytes) -> bool:
+    return record[0] in _PLAIN_TAGS and not record[1] & _SIGNED
+
+
+def _sparing_objects(execute: Callable[..., Any], calls: Sequence[Call]) -> list[Call]:
+    """Turn each ``remove`` of a value that this API cannot return into a read, which then fails without deleting it."""
+    removes = [call for call in calls if call[0] == "remove"]
+    if not removes:
+        return list(calls)
+    written = {key for call in calls if call[0] != "remove" for key in named_keys(call) or ()}
+    keys = [key for _, _, key in removes]
+    records = zip(keys, execute("get_many", removes[0][1], [*keys, UNCOUNTED_KEY]), strict=False)
+    spared = {key for key, record in records if record and not _is_plain(record)} - written
+    return [("get", *call[1:]) if call[0] == "remove" and call[2] in spared else call for call in calls]
 
 
 def execute_write(execute: Callable[..., Any], limit_bytes: int, name: str, *arguments: Any) -> Any:
     """Execute a write. The store compares stored bytes, so a ``cas`` on a value that a cache has compressed is compared here."""
+    if name == "remove":
+        return execute(*_sparing_objects(execute, [(name, *arguments)])[0])
+    if name == "batch":
+        return execute(name, _sparing_objects(execute, arguments[0]))
     answer = execute(name, *arguments)
     if name == "cas":
         database, (_, key, _, test), *rest = arguments
@@ -106,11 +125,7 @@ def execute_write(execute: Callable[..., Any], limit_bytes: int, name: str, *arg
 
 
 def _holds(record: bytes | None, payload: bytes, limit_bytes: int) -> bool:
-    if record is None:
-        return False
-    tag, flags = unpack_header(record)[:2]
-    is_plain = tag in _PLAIN_TAGS and not flags & _SIGNED
-    return is_plain and plain_payload(record, limit_bytes) == payload
+    return record is not None and _is_plain(record) and plain_payload(record, limit_bytes) == payload
 
 
 def missing(key: bytes) -> MissingKey:
