@@ -203,9 +203,6 @@ def change_mode(file: str | int, mode: int) -> None:
 
 # ---------------------------------------------------------------------------------------------------- processes
 
-CATCHES_SIGTERM: Final[bool] = True
-"""Whether a process can still act when another one terminates it."""
-
 register_at_fork: Final = os.register_at_fork
 yield_processor: Final = os.sched_yield
 

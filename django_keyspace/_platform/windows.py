@@ -309,7 +309,6 @@ def read_boot_id() -> str:
 
 # ---------------------------------------------------------------------------------------------------- processes
 
-CATCHES_SIGTERM: Final[bool] = False
 SO_COOKIE: Final[int] = 0
 
 _this_process: Final = _function("GetCurrentProcess", HANDLE)

@@ -21,6 +21,7 @@ import lmdb
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import StorageError
 from django_keyspace.store.clock import wall_ms
+from django_keyspace.store.concurrency.exit_guard import ends_without_notice
 from django_keyspace.store.concurrency.signal_safe_thread import run_apart
 from django_keyspace.store.errors import advice
 from django_keyspace.store.files.checkpoint_file import Checkpoint, read_checkpoint, save_checkpoint
@@ -128,6 +129,8 @@ class Checkpoints:
         self.is_urgent = context.needs_checkpoint or self._durability == "commit"
         if self.is_urgent:
             size_bytes += BUDGET_BYTES_MAX  # if this process is killed first, the next writer takes the checkpoint
+        elif context.kept:
+            self.is_urgent = ends_without_notice()
         self.is_due = 0 < checkpoint_bytes + self._budget_bytes // 2 - written_bytes <= size_bytes
         context.txn.put(STAMP_KEY, STAMP.pack(txn_id, written_bytes + size_bytes, checkpoint, checkpoint_bytes))
         return True

@@ -20,7 +20,7 @@ from tests.waiting import await_condition
 pytestmark = pytest.mark.slow
 
 PROGRAM = """
-import concurrent.futures, ctypes, multiprocessing, os, signal, sys, threading, time
+import concurrent.futures, multiprocessing, os, pickle, re, signal, sys, threading, time
 from django_keyspace.store import StoreOptions, maintenance, open_store
 maintenance.TICK_S = 3600
 store = open_store(sys.argv[1], StoreOptions(databases=2))
@@ -39,16 +39,15 @@ ENDINGS = {
     "executor": ("with concurrent.futures.ProcessPoolExecutor(2, fork) as pool: pool.map(save, range(20))", 0),
     "forked job": ("save(0)\nif not os.fork(): save_all(); os._exit(0)\nos.wait(); os._exit(3)", 3),
     "exec": ("save_all(); os.execlp('true', 'true')", 0),
-    "SIGTERM": ("save_all(); terminate()", -signal.SIGTERM),
-    "SIGTERM after writes in a thread": (
-        "thread = threading.Thread(target=save_all); thread.start(); thread.join(); terminate()",
-        -signal.SIGTERM,
+    "spawned pool": (
+        f"code = {PROGRAM + 'save_all()'!r}\n"
+        "with multiprocessing.get_context('spawn').Pool(1) as pool: pool.apply(exec, (code, {}))",
+        0,
     ),
-    "SIGTERM while blocked in C": (
-        "save_all(); threading.Timer(0.1, terminate).start()\n"
-        "lock, libc = ctypes.create_string_buffer(64), ctypes.CDLL(None)\n"
-        "libc.pthread_mutex_init(lock, None); libc.pthread_mutex_lock(lock); libc.pthread_mutex_lock(lock)",
-        -signal.SIGTERM,
+    "daemon that its parent leaves behind": (
+        "saved = fork.Event()\n"
+        "fork.Process(target=lambda: (save_all(), saved.set(), time.sleep(60)), daemon=True).start(); saved.wait()",
+        0,
     ),
     "a handler that was installed first": (
         "signal.signal(signal.SIGTERM, lambda *_: os._exit(4)); save_all(); terminate()",
@@ -57,10 +56,6 @@ ENDINGS = {
     "a handler that was installed later": (
         "save_all(); signal.signal(signal.SIGTERM, lambda *_: sys.exit(4)); store.shutdown(); terminate()",
         4,
-    ),
-    "SIGTERM after a daemon has closed all descriptors": (
-        "save_all(); os.closerange(3, 4096); save(0); terminate()",
-        -signal.SIGTERM,
     ),
     "SIGTERM to a child only": (
         "save_all(); child = fork.Process(target=terminate); child.start(); child.join(); sys.exit(-child.exitcode)",
@@ -91,11 +86,45 @@ def test_writes_survive_a_power_cut_after_their_process_has_ended(tmp_path: Path
     assert count_after_a_power_cut(tmp_path) == 20
 
 
-def test_no_write_returns_after_the_last_checkpoint(tmp_path: Path) -> None:
-    code = "threading.Timer(0.3, terminate).start()\nfor n in range(10**6): save(n); print(n, flush=True)"
-    done = run(tmp_path, code)
-    assert done.returncode == -signal.SIGTERM
-    assert count_after_a_power_cut(tmp_path) >= len(done.stdout.split())
+@pytest.mark.parametrize("is_daemon", [False, True])
+def test_sigterm_ends_a_job_that_holds_the_gil(tmp_path: Path, is_daemon: bool) -> None:
+    code = f"""
+reading, writing = os.pipe()
+def job():
+    save_all(); os.write(writing, b"."); re.match(r"(a+)+$", "a" * 99 + "!")
+child = fork.Process(target=job, daemon={is_daemon})
+child.start(); os.read(reading, 1); time.sleep(0.2)
+child.terminate(); child.join(20); print(child.exitcode); child.kill()
+"""
+    assert run(tmp_path, code).stdout == f"{-signal.SIGTERM}\n"
+
+
+def test_a_pool_worker_waits_only_for_its_non_evictable_writes(tmp_path: Path) -> None:
+    code = """
+def is_synced(*call):
+    store.write("set", 0, b"page", (1, 4, b"v"), None, "always")
+    store.write(*call)
+    return not store._opened().checkpoints.is_behind()
+def job():
+    save(0)
+    for flags in 0, 4:
+        calls = [("set", 0, b"k", (1, flags, b"v"), None, "always"), ("set_many", 0, [(b"m", (1, flags, b"v"))], None)]
+        calls += [("incr", 0, b"n", 1, 0, None, flags)]
+        print({is_synced(*call) for call in [*calls, *calls, ("delete_many", 0, [b"k", b"m", b"n"])]}, flush=True)
+    signal.signal(signal.SIGTERM, print)
+    print(is_synced("delete", 0, b"0"), flush=True)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+with fork.Pool(1) as pool: pool.apply(job)
+"""
+    assert run(tmp_path, code).stdout.split() == ["{True}", "{False}", "False"]
+
+
+def test_wrapped_functions_can_be_pickled(tmp_path: Path) -> None:
+    code = (
+        "before = os._exit; save_all()\n"
+        "print(os._exit is before, {pickle.loads(pickle.dumps(f)) is f for f in (before, os._exit, os.execv, os.execve)})"
+    )
+    assert run(tmp_path, code).stdout == "False {True}\n"
 
 
 def test_cache_installs_no_exit_hooks(tmp_path: Path) -> None:
@@ -104,11 +133,6 @@ def test_cache_installs_no_exit_hooks(tmp_path: Path) -> None:
         "print(os._exit is before, [thread.name for thread in threading.enumerate()])"
     )
     assert run(tmp_path, code).stdout == "True ['MainThread', 'keyspace-maintenance']\n"
-
-
-def test_sigterm_is_caught_only_until_the_store_is_clean(tmp_path: Path) -> None:
-    code = "for step in save_all, store.mark_clean: step(); print(bool(ctypes.pythonapi.PyOS_getsig(signal.SIGTERM)))"
-    assert run(tmp_path, code).stdout.split() == ["True", "False"]
 
 
 @contextmanager
@@ -122,7 +146,8 @@ def reader(path: Path) -> Iterator[Store]:
 
 
 @pytest.mark.parametrize("kind", ["idle", "opened as a cache", "opened beside a writer", "shut down"])
-def test_a_reader_takes_the_checkpoint_of_a_killed_writer(tmp_path: Path, kind: str) -> None:
+@pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.exhaustive)])
+def test_a_reader_takes_the_checkpoint_of_a_killed_writer(tmp_path: Path, kind: str, number: int) -> None:
     first = make(tmp_path)
     put(first, b"0", kept=kind != "opened as a cache")
     first.shutdown()
@@ -134,27 +159,10 @@ def test_a_reader_takes_the_checkpoint_of_a_killed_writer(tmp_path: Path, kind: 
         if kind == "shut down":
             store._maintenance.start = lambda: None
         got(store, b"0")
-        assert run(tmp_path, "save_all(); os.kill(os.getpid(), signal.SIGKILL)").returncode == -signal.SIGKILL
+        assert run(tmp_path, f"save_all(); os.kill(os.getpid(), {number:d})").returncode == -number
         if kind == "shut down":
             store.shutdown()
         else:
             checkpoints = store._opened().checkpoints
             await_condition(lambda: (kind == "idle" or got(store, b"0")) and not checkpoints.is_behind())
     assert count_after_a_power_cut(tmp_path) == 20
-
-
-@pytest.mark.slow
-def test_a_restored_default_handler_blocks_no_write(tmp_path: Path) -> None:
-    program = """
-import os, signal, sys, time
-from django_keyspace.store import open_store
-from django_keyspace.store.concurrency import exit_guard
-for name in "ab":
-    signal.signal(signal.SIGTERM, signal.signal(signal.SIGTERM, print))
-    open_store(os.path.join(sys.argv[1], name)).write("set", 0, b"k", (1, 0, b"kept"), None, "always")
-print(bool(exit_guard._get_handler(signal.SIGTERM)), flush=True)
-os.kill(os.getpid(), signal.SIGTERM)
-time.sleep(60)
-"""
-    done = subprocess.run([sys.executable, "-c", program, tmp_path], capture_output=True, text=True, timeout=50)
-    assert (done.stdout, done.returncode) == ("True\n", -signal.SIGTERM), done.stderr

@@ -5,7 +5,7 @@ leaves it frozen or kills it. At each stop the simulator notes which sectors hav
 every sector has its last synced content or any later one. The copy is opened as after a reboot, sometimes cut again during that
 recovery, and compared with the history of commits.
 
-Calls are also interrupted at a random line, and processes end with ``os._exit`` or SIGTERM. Every third store is on a small
+Calls are also interrupted at a random line, and processes end with ``os._exit``. Every third store is on a small
 volume that other programs fill now and then; a limit on the size of files stands in for it.
 """
 
@@ -48,7 +48,7 @@ FILES = (DATA_FILE, CHECKPOINT_FILE, STATE_FILE)
 SEQUENCES = [b"sshop.order\0", b"sshop.item\0"]
 CUTS_PER_RUN = 50
 SMALL_VOLUME_BYTES = MIB
-ENDINGS = ("exit", "terminate")
+ENDINGS = ("exit",)
 listeners: list[Callable[..., None]] = []
 boots = itertools.count()
 
@@ -179,9 +179,6 @@ class Worker:
             line, name, *arguments = pipe.recv()
             if name == "exit":
                 os._exit(0)
-            elif name == "terminate":
-                os.kill(os.getpid(), signal.SIGTERM)
-                time.sleep(3600)
             try:
                 store._opened()
                 interrupt_at(line)
