@@ -22,7 +22,7 @@ def is_keyspace_entry(entry: Mapping[str, Any]) -> bool:
     """Return True if an entry of ``CACHES`` names ``KeyspaceCache`` or a subclass."""
     try:
         backend = import_string(entry.get("BACKEND", ""))
-    except ImportError:  # Django reports this when the alias is used
+    except Exception:  # Django reports it when the alias is used; a backend may import only in production
         return False
     return isinstance(backend, type) and issubclass(backend, KeyspaceCache)
 

@@ -1,4 +1,4 @@
-"""The Django app: registers system checks. It opens nothing."""
+"""The Django app: registers system checks and the hooks that isolate tests. It opens nothing."""
 
 from __future__ import annotations
 
@@ -12,5 +12,8 @@ class KeyspaceConfig(AppConfig):
     verbose_name = "Keyspace"
 
     def ready(self) -> None:
-        """Register the system checks."""
+        """Register the system checks, and the hooks that isolate tests."""
         from django_keyspace.checks import tags  # noqa: F401 - the package registers the other checks
+        from django_keyspace.testing import hooks
+
+        hooks.install()

@@ -10,16 +10,22 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
+from django_keyspace.redirects import sandboxes
 from django_keyspace.testing import hooks, rollback
+from django_keyspace.testing.sandbox import is_ours
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from django_keyspace.testing import RunningNode
+
+_NOTICE: Final = "keyspace: tests use temporary stores in place of those in CACHES (see ISOLATE_TESTS)"
+_HAS_NOTICE: Final = pytest.StashKey[bool]()
+_HAS_SAVEPOINT: Final = pytest.StashKey[bool]()
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -34,17 +40,44 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(lambda: hooks.stop(config))
 
 
+def pytest_report_header(config: pytest.Config) -> list[str]:
+    """Say so if the site's stores are replaced."""
+    config.stash[_HAS_NOTICE] = any(is_ours(entry) for each in sandboxes for entry in each.read_settings().values())
+    return [_NOTICE] if config.stash[_HAS_NOTICE] else []
+
+
+def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
+    """Say so at the end, if the settings or the site's backend were loaded only after the header."""
+    if not config.stash.get(_HAS_NOTICE, True):
+        for line in pytest_report_header(config):
+            terminalreporter.write_line(line)
+
+
 @pytest.hookimpl(hookwrapper=True)
-def pytest_fixture_setup(fixturedef: Any) -> Iterator[None]:
-    """Keep the objects of fixtures that outlive a test."""
-    with contextlib.nullcontext() if fixturedef.scope == "function" else rollback.kept():
+def pytest_fixture_setup(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Roll back the objects of a test's own fixtures, and keep those of fixtures that outlive it."""
+    if request.scope == "function":
+        _roll_back_after(request.node)
         yield
+    else:
+        with rollback.kept():
+            yield
 
 
-@pytest.fixture(autouse=True)
-def _keyspace_rollback() -> Iterator[None]:
-    with hooks.isolated_test():
-        yield
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_call(item: pytest.Item) -> None:
+    """Roll back the objects of a test without fixtures."""
+    _roll_back_after(item)
+
+
+def _roll_back_after(item: pytest.Item) -> None:
+    """Do what an autouse fixture would, without adding one to the tests of every project."""
+    if not item.stash.get(_HAS_SAVEPOINT, False):
+        stack = contextlib.ExitStack()
+        item.addfinalizer(stack.close)
+        stack.enter_context(hooks.isolated_test())
+        item.stash[_HAS_SAVEPOINT] = True
+        stack.callback(item.stash.__delitem__, _HAS_SAVEPOINT)  # plugins may run an item again
 
 
 @pytest.fixture(scope="session")

@@ -1,9 +1,10 @@
-"""Integrates the cache backend with Django's settings and system checks."""
+"""Integrates the cache backend with Django's settings, system checks and tests."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
+from importlib import import_module
 from types import FrameType
 from typing import Any, Final
 
@@ -57,3 +58,7 @@ def list_addresses(location: str) -> None:
         first, *others = hosts.split(",")
         for entry in entries:
             entry["LOCATION"] = [f"{scheme}{mark}{first}{slash}{database}", *others]
+
+
+# A site may use the backend without the app. Imported by name, since the test helpers are a layer above this one.
+import_module("django_keyspace.testing.hooks").install()

@@ -381,21 +381,6 @@ def send_to_own_receivers(signal: Signal, sender: type, **named: object) -> None
         receiver(signal=signal, sender=sender, **named)
 
 
-def open_savepoints(connection: Any) -> frozenset[str]:
-    """Return the ids of the savepoints of a connection's open atomic blocks."""
-    return frozenset(filter(None, connection.savepoint_ids))
-
-
-def first_commit_hook(connection: Any) -> object:
-    """Return the function that will run first after a commit, or None."""
-    return connection.run_on_commit[0][1] if connection.run_on_commit else None
-
-
-def on_commit_first(connection: Any, hook: Callable[[], None], savepoints: frozenset[str]) -> None:
-    """Like ``on_commit`` inside some savepoints, but ahead of the site's hooks, which may fail and so skip later ones."""
-    connection.run_on_commit.insert(0, (set(savepoints), hook, False))
-
-
 @functools.cache
 def support_generic_foreign_keys() -> None:
     """Let a ``GenericForeignKey`` point at an object. Django would mistake the object's cache alias for a database."""

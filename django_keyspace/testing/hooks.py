@@ -4,7 +4,7 @@ Django has no signal for this, so methods of its test classes are wrapped when t
 test, a test runner or ``create_test_db`` has an effect. Importing ``django.test``, using its client or calling
 ``setup_test_environment()`` in a shell leaves a process on the site's stores, as it leaves it on the site's database.
 
-Every process imports this module, so it imports the rest only in tests.
+The app and the backend install these hooks in every process, so this module imports the rest only in tests.
 """
 
 from __future__ import annotations
@@ -165,8 +165,9 @@ class _WrappingLoader:
         _wrap_methods(module)
 
 
+@functools.cache
 def install() -> None:
-    """Wrap the methods now, or when their modules are imported."""
+    """Wrap the methods now, or when their modules are imported. Later calls do nothing."""
     sys.meta_path.insert(0, _ImportWatcher())
     for name in _WRAPPERS.keys() & sys.modules.keys():
         _wrap_methods(sys.modules[name])
@@ -174,7 +175,7 @@ def install() -> None:
 
 
 def _join_running_tests() -> None:
-    """Isolate a test run that began before this package was imported, as on a site that has not installed the app."""
+    """Isolate a test run that began before the backend was imported, as on a site that has not installed the app."""
     frame: FrameType | None = sys._getframe()
     while frame is not None and _RUNNER in sys.modules:
         if frame.f_globals.get("__name__") == _RUNNER and frame.f_code.co_qualname.startswith("DiscoverRunner."):

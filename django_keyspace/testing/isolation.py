@@ -15,7 +15,7 @@ from typing import Any, Final
 from django.conf import settings
 from django.test import override_settings
 
-from django_keyspace.aliases import is_keyspace_entry, keyspace_cache, valid_configs
+from django_keyspace.aliases import is_keyspace_entry, keyspace_cache
 from django_keyspace.backend.settings import native_options
 from django_keyspace.conf import Config, read_config
 from django_keyspace.locations import parse_store_location
@@ -23,7 +23,8 @@ from django_keyspace.node_process import running_node
 from django_keyspace.operations import DATABASES_DEFAULT
 from django_keyspace.protocol.security import make_security
 from django_keyspace.redirects import sandboxes
-from django_keyspace.testing.sandbox import Sandbox, addresses, aliases_by_address, site_settings
+from django_keyspace.testing.rollback import temporary_aliases
+from django_keyspace.testing.sandbox import Sandbox, addresses, aliases_by_address, possible_stores, site_settings
 
 _OF_THE_REAL_NODE: Final = ("secret", "tls", "replica")
 
@@ -53,9 +54,8 @@ def isolated_caches(folder: Path | str | None = None) -> Iterator[dict[str, dict
 
 def clear_caches() -> None:
     """Delete all cache records in the temporary stores, including non-evictable ones. Objects are left to the rollback."""
-    for alias, config in valid_configs().items():
-        if sandboxes and sandboxes[-1].owns(config.location):
-            keyspace_cache(alias)._execute(("clear", config.database, True))
+    for alias, config in temporary_aliases():
+        keyspace_cache(alias)._execute(("clear", config.database, True))
 
 
 class _SettingsSandbox(Sandbox):
@@ -73,7 +73,8 @@ class _SettingsSandbox(Sandbox):
             for alias, entry in entries.items()
             if is_keyspace_entry(entry)
         }
-        present = aliases_by_address(entries)
+        site, current = possible_stores(site_settings().CACHES), possible_stores(entries)
+        present = aliases_by_address({alias: entries[alias] for alias in places})
         options = {alias: native_options(entries[alias]) for alias in places}
         numbers = {alias: options[alias].get("database", place.database or 0) for alias, place in places.items()}
         locations: dict[str, str] = {}
@@ -89,10 +90,10 @@ class _SettingsSandbox(Sandbox):
             self._moved[alias] = read_config(locations[first], options[alias])
             self._made.add(self._moved[alias].location)
         # An override that was built before this block still names the site's stores, or those of an enclosing block.
-        enclosing: dict[Hashable, str] = aliases_by_address(site_settings().CACHES)
+        enclosing: dict[Hashable, str] = aliases_by_address(site)
         for outer in sandboxes:
-            enclosing |= outer.read_settings()
-        self._site = enclosing | present
+            enclosing |= aliases_by_address(outer.read_settings()) | outer._site
+        self._site, self._entries = enclosing | present, site | current
         return entries
 
     def _stand_in(self, alias: str, config: Config) -> Config:

@@ -2,6 +2,8 @@
 
 With ``--keepdb`` or ``--reuse-db``, migrations do not run again, but the temporary stores start empty. So their objects are
 saved in a table of the test database. The table exists only if a migration has created objects.
+
+A fixture may create objects before the test database exists. Those are set aside while the migrations run, and never saved.
 """
 
 from __future__ import annotations
@@ -14,38 +16,75 @@ from django.apps.registry import Apps
 from django.db import DEFAULT_DB_ALIAS, models
 from django.db.models.signals import pre_migrate
 
+from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.store.record import payload_of
 from django_keyspace.testing.rollback import Records, dump_objects, kept, load_objects
 
 TABLE: Final = "keyspace_test_objects"
+# How keys begin: see kv/persistence/key_layout.py. The other counter is that of fencing tokens.
+_COUNTERS: Final = (b"s", b"t")
+_SCHEMA: Final = b"m"
+
+Dump = dict[str, Records]
 
 
 @contextlib.contextmanager
 def keeping_migrated_objects(connection: Any) -> Iterator[None]:
     """Around ``create_test_db``: load the saved objects before the migrations run, and save the objects afterwards."""
+    with kept(), _saving(connection) if connection.alias == DEFAULT_DB_ALIAS else contextlib.nullcontext():
+        yield
+
+
+@contextlib.contextmanager
+def _saving(connection: Any) -> Iterator[None]:
+    final = earlier = dump_objects()
+    # The counters stay, so that migrations do not hand out the ids of the objects that are set aside.
+    counters = {
+        alias: {key: record for key, record in records.items() if key.startswith(_COUNTERS)}
+        for alias, records in earlier.items()
+    }
+    saved: Dump = {}
 
     def load(**kwargs: object) -> None:
         pre_migrate.disconnect(load)  # it is sent once per app
         if TABLE in connection.introspection.table_names():
-            dump: dict[str, Records] = {}
             for row in _model().objects.using(connection.alias):
-                dump.setdefault(row.alias, {})[bytes(row.key)] = bytes(row.record)
-            load_objects(dump)
+                saved.setdefault(row.alias, {})[bytes(row.key)] = bytes(row.record)
+            load_objects(_merged(saved, counters))
 
-    with kept():
-        if connection.alias != DEFAULT_DB_ALIAS:
-            yield
-            return
-        pre_migrate.connect(load)
-        try:
-            yield
-        finally:
-            pre_migrate.disconnect(load)
-        _save(connection, dump_objects())
+    load_objects(counters)
+    pre_migrate.connect(load)
+    try:
+        yield
+        migrated, made = dump_objects(), dict(saved)
+        for alias, records in migrated.items():
+            untouched = {key for key, record in counters.get(alias, {}).items() if records.get(key) == record}
+            made[alias] = {key: records[key] for key in records if key not in untouched or key in saved.get(alias, ())}
+        if saved or any(made.values()):
+            _save(connection, made)
+        final = _merged(migrated, earlier)
+    finally:
+        pre_migrate.disconnect(load)
+        load_objects(final)
 
 
-def _save(connection: Any, dump: dict[str, Records]) -> None:
-    if not dump:
-        return
+def _merged(migrated: Dump, earlier: Dump) -> Dump:
+    """Add the earlier records to those of migrations. Raises ConfigurationError if two objects have one key."""
+    merged = {alias: earlier.get(alias, {}) | records for alias, records in migrated.items()}
+    for alias, records in merged.items():
+        for key, record in earlier.get(alias, {}).items():
+            if key.startswith(_COUNTERS):
+                records[key] = max(record, records[key], key=lambda each: int(payload_of(each)))
+            elif not key.startswith(_SCHEMA) and payload_of(record) != payload_of(records[key]):
+                label = key[1:].partition(b"\0")[0].decode(errors="replace")
+                raise ConfigurationError(
+                    f"An object of {label} that was created before the test database has the same key or unique value as "
+                    "one from a migration. Let its fixture request django_db_setup, and run once with --create-db."
+                )
+    return merged
+
+
+def _save(connection: Any, dump: Dump) -> None:
     model = _model()
     exists = TABLE in connection.introspection.table_names()
     with connection.schema_editor() as editor:

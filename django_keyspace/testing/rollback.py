@@ -5,16 +5,17 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from django_keyspace.redirects import sandboxes
+from django_keyspace.testing.sandbox import is_ours
 
 if TYPE_CHECKING:
     from django_keyspace.conf import Config
 
 Records = dict[bytes, bytes]
-"""The records of a database of models, by key."""
+"""The records of a database of models, by key. Savepoints share these, so they are never changed in place."""
 Savepoint = dict[tuple[str, int], Records]
 """The records of the temporary databases, by location and number."""
 
@@ -42,33 +43,43 @@ def kept() -> Iterator[None]:
     yield
     for database, after in (_snapshot() if enclosing else {}).items():
         earlier = before.get(database, {})
-        for saved in enclosing:
-            records = saved.setdefault(database, {})
-            records.update(after.items() - earlier.items())
-            for key in earlier.keys() - after.keys():
-                records.pop(key, None)
+        if after is not earlier:
+            for saved in enclosing:
+                saved[database] = records = saved.get(database, {}) | dict(after.items() - earlier.items())
+                for key in earlier.keys() - after.keys():
+                    records.pop(key, None)
 
 
 def dump_objects() -> dict[str, Records]:
     """Return the objects of each alias that has a temporary store."""
-    return {alias: records for alias, config in _temporary_aliases() if (records := _read(config))}
+    if "django_keyspace.kv" not in sys.modules:
+        return {}
+    return {alias: _read(config) for alias, config in temporary_aliases()}
 
 
 def load_objects(dump: Mapping[str, Records]) -> None:
     """Replace the objects in temporary stores with those of :func:`dump_objects`."""
-    for alias, config in _temporary_aliases() if dump else ():
+    for alias, config in temporary_aliases(dump) if dump else ():
         if alias in dump:
             _write(config, dump[alias])
 
 
-def _temporary_aliases() -> Iterator[tuple[str, Config]]:
-    if "django_keyspace.kv" not in sys.modules:
-        return
-    from django_keyspace.aliases import valid_configs
+def temporary_aliases(named: Container[str] = ()) -> Iterator[tuple[str, Config]]:
+    """Yield the aliases that have a temporary store. Imports a site's own backend only for the named aliases."""
+    from django.conf import settings
+    from django.core.exceptions import ImproperlyConfigured
 
-    for alias, config in valid_configs().items():
-        if sandboxes and sandboxes[-1].owns(config.location):
-            yield alias, config
+    from django_keyspace.aliases import alias_config
+    from django_keyspace.exceptions import ConfigurationError
+
+    for alias, entry in settings.CACHES.items():
+        if alias in named or is_ours(entry):
+            try:
+                config = alias_config(alias)
+            except (ConfigurationError, ImproperlyConfigured, ImportError):
+                continue  # the system checks report it
+            if sandboxes and sandboxes[-1].owns(config.location):
+                yield alias, config
 
 
 def _databases() -> dict[tuple[str, int], Config]:
@@ -88,15 +99,34 @@ def _call(config: Config, operation: str, *arguments: object) -> Any:
     return runtime_for(config).safe_engine.execute(operation, MODELS_BASE + config.database, *arguments)
 
 
+def _version(config: Config) -> object:
+    """Return a value that changes when an object does. Only this process's writes to a folder are told from cache writes."""
+    from django_keyspace.backend.alias import runtime_for
+    from django_keyspace.store import open_store
+
+    revision = runtime_for(config).safe_engine.execute("status")["revision"]
+    if config.is_remote:
+        return revision
+    store = open_store(config.location)
+    return store.model_commits, revision - store.counters.commits
+
+
 def _read(config: Config) -> Records:
+    """Return a database's records: the same dict as last time, if they have not changed."""
     from django_keyspace.operations import AFTER, PAGE_ROWS_MAX
 
-    records: Records = {}
-    more = config.is_remote or os.path.exists(config.location)
-    while more:
-        rows, more = _call(config, "list", b"", next(reversed(records), b""), AFTER, True, PAGE_ROWS_MAX, True)
-        records.update(rows)
-    return records
+    if not (config.is_remote or os.path.exists(config.location)):
+        return {}
+    last_reads = next(sandbox for sandbox in sandboxes if sandbox.owns(config.location)).last_reads
+    database, version = (config.location, config.database), _version(config)
+    if database not in last_reads or last_reads[database][0] != version:
+        records: Records = {}
+        more = True
+        while more:
+            rows, more = _call(config, "list", b"", next(reversed(records), b""), AFTER, True, PAGE_ROWS_MAX, True)
+            records.update(rows)
+        last_reads[database] = version, records
+    return last_reads[database][1]
 
 
 def _write(config: Config, wanted: Records) -> None:
@@ -108,6 +138,8 @@ def _write(config: Config, wanted: Records) -> None:
         return (tag, flags, payload_of(record)), ("at", deadline_ms) if deadline_ms else None
 
     present = _read(config)
+    if present is wanted:
+        return
     added = sorted(present.keys() - wanted)
     for start in range(0, len(added), PAGE_ROWS_MAX):
         _call(config, "delete_many", added[start : start + PAGE_ROWS_MAX])

@@ -3,30 +3,35 @@
 ``make_config`` asks the innermost sandbox about every alias. Stores are recognized by their location, not by their alias, so
 the site's store is also replaced when ``override_settings`` names it, and a location of the test's own is left alone.
 
-The pytest plugin loads this module in every project. So it imports Django and the backend only when an alias is used.
+The pytest plugin loads this module in every project. So it imports the rest of the package only when a cache is created, and
+never imports a ``BACKEND``.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import gc
+import logging
 import os
 import shutil
 import sys
 import tempfile
 import threading
 import zlib
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Hashable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from django_keyspace.redirects import redirected, sandboxes
+from django_keyspace.redirects import live_caches, redirected, sandboxes
 
 if TYPE_CHECKING:
-    from django_keyspace.backend.cache import KeyspaceCache
     from django_keyspace.conf import Config
+
+logger = logging.getLogger("django_keyspace.testing")
+
+Entries = Mapping[str, Mapping[str, Any]]
+"""Entries of ``CACHES``, by alias."""
 
 
 class Sandbox:
@@ -37,19 +42,25 @@ class Sandbox:
 
     Attributes:
         databases: the temporary databases that aliases have named so far, by location and number.
+        last_reads: what ``rollback.py`` has last read from each of them.
     """
 
     def __init__(self, folder: Path | str | None = None) -> None:
         self.root = Path(folder or Path(tempfile.gettempdir(), f"keyspace-tests-{os.urandom(8).hex()}")).resolve()
         self.databases: dict[tuple[str, int], Config] = {}
+        self.last_reads: dict[tuple[str, int], tuple[object, dict[bytes, bytes]]] = {}
         self._made: set[str] = set()
         self._cleaner_pid = None if folder else os.getpid()
-        self._site: dict[Hashable, str] | None = None
+        self._entries: Entries | None = None
+        self._site: dict[
+            Hashable, str
+        ] = {}  # an alias for each address and database number that is known to be the site's
+        self._probed_alias: str | None = None
         self._lock = threading.RLock()
 
     def __enter__(self) -> Self:
         sandboxes.append(self)
-        if self._site is None:
+        if self._entries is None:
             self.read_settings()
         else:
             _reattach_caches()
@@ -77,32 +88,71 @@ class Sandbox:
         """Return True if a location is one of this sandbox's stores."""
         return location in self._made
 
-    def read_settings(self) -> dict[Hashable, str]:
-        """Return an alias for each address of the site's stores. The settings are read once, as soon as Django has them."""
+    def read_settings(self) -> Entries:
+        """Return the site's aliases that may have a store. The settings are read once, as soon as Django has them."""
         with self._lock:
-            if self._site is None and (site := site_settings()) is not None:
+            if self._entries is None and (site := site_settings()) is not None:
                 keyspace = getattr(site, "KEYSPACE", {})
                 is_off = isinstance(keyspace, Mapping) and keyspace.get("ISOLATE_TESTS") is False
-                self._site = {}  # finding a subclass's location creates its cache, which reenters this method
+                self._entries = {} if is_off else possible_stores(site.CACHES)
                 try:
-                    self._site = {} if is_off else aliases_by_address(site.CACHES)
+                    if self._entries:
+                        _reattach_caches()
                 except BaseException:
-                    self._site = None  # the next test must fail as well, rather than reach the site's stores
+                    self._entries = None  # the next test must fail as well, rather than reach the site's stores
                     raise
-                if self._site:
-                    _reattach_caches()
-            return self._site or {}
+            return self._entries or {}
 
     def redirect(self, config: Config) -> Config:
         """Return a configuration with a temporary store in place of the site's. Other locations are kept."""
         _close_stores_after_overrides()
-        site = self.read_settings()
-        alias = next((site[address] for address in addresses(config.location) if address in site), None)
-        if alias is not None and _database_in(config.location) in site:
+        with self._lock:
+            entries = self.read_settings()
+            if self._alias_at(config.location) is None and not self.owns(config.location):
+                if self._probed_alias is not None:
+                    _add_store(self._site, self._probed_alias, config.location, config.database)
+                else:
+                    self._site = aliases_by_address(entries) | self._site
+                    for name, entry in entries.items():
+                        if self._alias_at(config.location) is None:
+                            self._probe(name, entry)
+            alias = self._alias_at(config.location)
+        if alias is not None:
             config = replace(self._stand_in(alias, config), tls=None, replica=None, original=config)
         if self.owns(config.location):
             self.databases[config.location, config.database] = config
         return config
+
+    def _alias_at(self, location: str) -> str | None:
+        if _database_in(location) not in self._site:
+            return None
+        return next((self._site[address] for address in addresses(location) if address in self._site), None)
+
+    def _probe(self, alias: str, entry: Mapping[str, Any]) -> None:
+        """Create the cache of an entry whose backend may choose its own location, which then reaches :meth:`redirect`.
+
+        A backend that is not imported yet has no cache. It is probed when its first cache is created.
+        """
+        from django.core.exceptions import ImproperlyConfigured
+
+        from django_keyspace.exceptions import ConfigurationError
+
+        backend = _imported_backend(entry)
+        if backend is None or getattr(backend.__init__, "__module__", "").startswith("django_keyspace."):
+            return
+        params = {name: value for name, value in entry.items() if name not in ("BACKEND", "LOCATION")}
+        self._probed_alias = alias
+        try:
+            backend(entry.get("LOCATION", ""), params)
+        except Exception as error:
+            if is_ours(entry) and not isinstance(error, ConfigurationError | ImproperlyConfigured | ImportError):
+                error.add_note(
+                    f"Tests cannot be isolated without the location of the cache {alias!r}. Fix its settings."
+                )
+                raise
+            logger.debug("The cache %r cannot be created, so tests cannot reach its store: %r", alias, error)
+        finally:
+            self._probed_alias = None
 
     def _stand_in(self, alias: str, config: Config) -> Config:
         from django_keyspace.operations import DATABASES_DEFAULT, MODELS_BASE
@@ -162,68 +212,72 @@ def _database_in(location: str) -> int:
     return parse_store_location(location).database or 0
 
 
-def aliases_by_address(entries: Mapping[str, Mapping[str, Any]]) -> dict[Hashable, str]:
-    """Return the first alias of each store in ``CACHES``, under every address of that store.
+def possible_stores(entries: Entries) -> dict[str, Mapping[str, Any]]:
+    """Return copies of the entries whose backend is not one of Django's. Any of them may use this package."""
+    return {
+        alias: dict(entry)
+        for alias, entry in entries.items()
+        if not str(entry.get("BACKEND")).startswith("django.core.")
+    }
+
+
+def is_ours(entry: Mapping[str, Any]) -> bool:
+    """Return True if an entry names a backend of this package, or a subclass that is imported already."""
+    paths = [str(entry.get("BACKEND")), *(base.__module__ for base in getattr(_imported_backend(entry), "__mro__", ()))]
+    return any(path.startswith("django_keyspace.") for path in paths)
+
+
+def _imported_backend(entry: Mapping[str, Any]) -> Any:
+    module, _, name = str(entry.get("BACKEND")).rpartition(".")
+    return getattr(sys.modules.get(module), name, None)
+
+
+def aliases_by_address(entries: Entries) -> dict[Hashable, str]:
+    """Return the first alias of each ``LOCATION`` that could be a store, under every address of that store.
 
     The numbers of the databases in use are keys, too: a URL with another number is a location of the test's own.
     """
-    found: dict[Hashable, str] = {}
-    for alias, entry in entries.items():
-        for location, database in _locations(entry):
-            known = addresses(location)
-            first = next((found[address] for address in known if address in found), alias)
-            found = dict.fromkeys((*known, database, _database_in(location)), first) | found
-    return found
-
-
-def _locations(entry: Mapping[str, Any]) -> Iterator[tuple[str, Hashable]]:
-    """Yield the location and the database in an entry of this package, and those that a subclass's ``__init__`` chooses."""
-    if str(entry.get("BACKEND")).startswith("django.core."):
-        return
-    from django.core.exceptions import ImproperlyConfigured
-    from django.utils.module_loading import import_string
-
-    from django_keyspace.aliases import is_keyspace_entry
-    from django_keyspace.backend.settings import native_options
     from django_keyspace.exceptions import ConfigurationError
     from django_keyspace.locations import parse_store_location
 
-    if not is_keyspace_entry(entry):
-        return
-    invalid = (ConfigurationError, ImproperlyConfigured, ImportError)  # the checks and the alias's first use report it
-    with contextlib.suppress(*invalid):
-        yield parse_store_location(entry.get("LOCATION")).location, native_options(entry).get("database", 0)
-    backend = import_string(entry["BACKEND"])
-    if not backend.__init__.__module__.startswith("django_keyspace."):
-        params = {name: value for name, value in entry.items() if name not in ("BACKEND", "LOCATION")}
-        with contextlib.suppress(*invalid):
-            config = backend(entry.get("LOCATION", ""), params)._alias_state.config.as_written
-            yield config.location, config.database
+    found: dict[Hashable, str] = {}
+    for alias, entry in entries.items():
+        options = entry.get("OPTIONS")
+        number = str(options.get("database", options.get("DATABASE"))) if isinstance(options, Mapping) else ""
+        with contextlib.suppress(ConfigurationError):  # no cache of this package can have such a location
+            location = parse_store_location(entry.get("LOCATION")).location
+            _add_store(found, alias, location, int(number) if number.isdecimal() else 0)
+    return found
+
+
+def _add_store(found: dict[Hashable, str], alias: str, location: str, database: int) -> None:
+    known = addresses(location)
+    first = next((found[address] for address in known if address in found), alias)
+    for key in (*known, database, _database_in(location)):
+        found.setdefault(key, first)
 
 
 def _reattach_caches() -> None:
     """Move existing cache objects, such as a module's ``records = caches["records"]``, to the stores that apply now."""
-    if "django_keyspace.backend.cache" not in sys.modules or site_settings() is None:
+    if "django_keyspace.backend.alias" not in sys.modules or site_settings() is None:
         return
-    from django_keyspace.aliases import entry_config, keyspace_aliases
     from django_keyspace.backend.alias import forget_runtimes, runtime_for
 
     forget_runtimes()
-    options = {config.location: config.store for config in map(entry_config, keyspace_aliases()) if config}
-    for cache in _cache_objects():
+    # Unlike values(), valuerefs() is safe while other threads create caches.
+    existing = [cache for reference in live_caches.valuerefs() if (cache := reference()) is not None]
+    if not existing:
+        return
+    from django.conf import settings
+
+    from django_keyspace.aliases import entry_config
+
+    configs = [entry_config(alias) for alias, entry in settings.CACHES.items() if is_ours(entry)]
+    options = {config.location: config.store for config in configs if config and config.original is None}
+    for cache in existing:
         old = cache._alias_state
         config = redirected(old.config.as_written)
         # A cache of a past test may have other options than those with which the site opens the folder.
-        if config != old.config and options.get(config.location, config.store) == config.store:
+        if config != old.config and (config.original or options.get(config.location, config.store) == config.store):
             cache._attach(runtime_for(config))
             cache._alias_state.scripts.update(old.scripts)
-
-
-def _cache_objects() -> list[KeyspaceCache]:
-    """Ask the garbage collector: a registry would slow down production, where Django creates a cache for each task."""
-    from django_keyspace.backend.cache import KeyspaceCache
-
-    kinds = {KeyspaceCache}
-    while more := {subclass for kind in kinds for subclass in kind.__subclasses__()} - kinds:
-        kinds |= more
-    return [found for found in gc.get_referrers(*kinds) if type(found) in kinds and "_alias_state" in vars(found)]

@@ -1,4 +1,7 @@
-"""Defers invalidations until the database transaction that caused them commits."""
+"""Defers invalidations until the database transaction that caused them commits.
+
+All access to Django's undocumented state of transactions is here, also that of ``kv/persistence/rollbacks.py``.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +60,21 @@ def _is_of_test_case(block: object) -> bool:
     return getattr(block, "_from_testcase", False)
 
 
+def open_savepoints(connection: Any) -> frozenset[str]:
+    """Return the ids of the savepoints of a connection's open atomic blocks."""
+    return frozenset(filter(None, connection.savepoint_ids))
+
+
+def first_commit_hook(connection: Any) -> object:
+    """Return the function that will run first after a commit, or None."""
+    return connection.run_on_commit[0][1] if connection.run_on_commit else None
+
+
+def on_commit_first(connection: Any, hook: Callable[[], None], savepoints: frozenset[str]) -> None:
+    """Like a robust ``on_commit`` inside some savepoints, but ahead of the site's hooks, which may fail and skip later ones."""
+    connection.run_on_commit.insert(0, (set(savepoints), hook, True))
+
+
 def open_transactions() -> list[Any]:
     """Return this thread's database connections that are in a transaction."""
     if "django.db" not in sys.modules or not settings.configured:
@@ -81,10 +99,10 @@ def defer(connection: Any, names: Collection[str], invalidate: Invalidate) -> De
     found = next((each for each in waiting if each.connection is connection and each.invalidate == invalidate), None)
     if found is None:
         found = DeferredInvalidation(connection, invalidate)
-        connection.on_commit(found.run, robust=True)
-        if not in_test_case(connection):
-            # First in line: a callback that raises would cancel the later ones, and one that reads must find no old values.
-            connection.run_on_commit.insert(0, connection.run_on_commit.pop())
+        if in_test_case(connection):
+            connection.on_commit(found.run, robust=True)  # captureOnCommitCallbacks() looks only at the end
+        else:
+            on_commit_first(connection, found.run, open_savepoints(connection))  # later hooks must find no old values
         _deferred.set((*waiting, found))
     found.names.update(names)
     return found

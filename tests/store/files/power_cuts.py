@@ -22,7 +22,6 @@ import shutil
 import signal
 import sys
 import tempfile
-import time
 import traceback
 from collections import Counter
 from collections.abc import Callable
@@ -48,7 +47,6 @@ FILES = (DATA_FILE, CHECKPOINT_FILE, STATE_FILE)
 SEQUENCES = [b"sshop.order\0", b"sshop.item\0"]
 CUTS_PER_RUN = 50
 SMALL_VOLUME_BYTES = MIB
-ENDINGS = ("exit",)
 listeners: list[Callable[..., None]] = []
 boots = itertools.count()
 
@@ -254,7 +252,7 @@ class Run:
     def some_task(self) -> tuple[Any, ...]:
         choose = self.choose
         if choose.random() < 0.025:
-            return 0, choose.choice(ENDINGS)
+            return 0, "exit"
         line = choose.randrange(1, 400) if choose.random() < 0.3 else 0
         if choose.random() < 0.05:
             return line // 4, choose.choice(["sync"] * 4 + ["repair_checkpoint"] * 2 + ["mark_clean", "shutdown"])
@@ -284,7 +282,7 @@ class Run:
         try:
             event, detail = worker.pipe.recv()
         except EOFError:
-            assert name in ENDINGS, "a worker has died"
+            assert name == "exit", "a worker has died"
             event, detail = "ended", None
         if event in ("returned", "refused", "interrupts", "full disks"):
             worker.task = None
