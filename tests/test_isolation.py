@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import gc
 import os
 import subprocess
 import sys
@@ -13,7 +15,8 @@ from django.test import override_settings
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.conf import make_config
-from django_keyspace.testing import isolated_caches, running_node, sandbox
+from django_keyspace.operations import MODELS_BASE
+from django_keyspace.testing import isolated_caches, rollback, running_node, sandbox
 from django_keyspace.testing.isolation import clear_caches
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -175,15 +178,84 @@ def test_a_location_that_a_subclass_chooses_is_replaced(site_settings, store_fol
     assert held.get("whose") == "the site's"
 
 
-def test_settings_that_cannot_be_read_never_fall_back_on_the_sites_store(site_settings, store_folder: Path) -> None:
-    site_settings.CACHES = {
-        "default": {"BACKEND": BACKEND, "LOCATION": store_folder},
-        "broken": {"BACKEND": f"{__name__}.FixedLocationCache"},
-    }
+def make_cache(location: str, params: dict) -> KeyspaceCache:
+    return KeyspaceCache(params["FOLDER"], {})
+
+
+@pytest.mark.parametrize("backend", [FixedLocationCache, make_cache])
+def test_a_backend_that_is_imported_during_the_tests_is_replaced(
+    site_settings, store_folder, monkeypatch, backend
+) -> None:
+    site_settings.CACHES = {"default": {"BACKEND": "late.Cache", "FOLDER": store_folder}}
+    with sandbox.Sandbox():
+        monkeypatch.setitem(sys.modules, "late", module := type(sys)("late"))
+        module.Cache = backend
+        caches.create_connection("default").set("key", 1)
+    assert not store_folder.exists()
+
+
+def test_a_relative_location_is_replaced_in_every_working_directory(site_settings, tmp_path, monkeypatch) -> None:
+    site_settings.CACHES = {"default": {"BACKEND": BACKEND, "LOCATION": "./cache"}}
+    with sandbox.Sandbox() as box:
+        for folder in (tmp_path, tmp_path.parent):
+            monkeypatch.chdir(folder)
+            assert box.owns(make_config("./cache", {}).location)
+
+
+def test_frozen_caches_and_their_copies_are_moved(site_settings, store_folder: Path) -> None:
+    site_settings.CACHES = {"default": {"BACKEND": BACKEND, "LOCATION": store_folder}}
+    held = [
+        caches["default"],
+        copy.copy(caches["default"]),
+        KeyspaceCache(store_folder, {"OPTIONS": {"timeout_ms": 9000}}),
+    ]
+    gc.freeze()
+    try:
+        with sandbox.Sandbox():
+            assert all(cache.set("key", 1) for cache in held)
+    finally:
+        gc.unfreeze()
+    assert not store_folder.exists()
+
+
+def test_a_location_that_cannot_be_told_from_the_sites_is_an_error(site_settings, store_folder: Path) -> None:
+    site_settings.CACHES = {"default": {"BACKEND": f"{__name__}.FixedLocationCache"}}
     broken = sandbox.Sandbox()
     for _ in range(2):
-        with pytest.raises(KeyError, match="FOLDER"):
+        with pytest.raises(KeyError, match="location of the cache 'default'"):
             broken.redirect(make_config(store_folder, {}))
+
+
+def test_the_rollback_reads_objects_only_after_they_have_changed(monkeypatch: pytest.MonkeyPatch) -> None:
+    cache, calls, call = caches["default"], [], rollback._call
+    monkeypatch.setattr(rollback, "_call", lambda *arguments: calls.append(arguments[1]) or call(*arguments))
+
+    def write(value: bytes) -> None:
+        cache._execute(("set_many", MODELS_BASE, [(b"r", (1, 0, value))], None))
+
+    write(b"seeded")
+    with rollback.rolled_back():
+        calls.clear()
+    with rollback.rolled_back():
+        cache.set("page", 1)
+        cache.delete("page")
+    assert calls == []
+    with rollback.rolled_back():
+        write(b"changed")
+    assert rollback.dump_objects()["default"][b"r"].endswith(b"seeded")
+
+
+@pytest.mark.slow
+def test_the_rollback_notices_objects_of_another_process() -> None:
+    config = caches["default"]._alias_state.config
+    caches["default"].delete("opens-the-store")
+    program = (
+        "import sys; from django_keyspace.store import open_store\n"
+        f"open_store(sys.argv[1]).write('set', {MODELS_BASE}, b'r', (1, 0, b'v'), None, 'always')"
+    )
+    with rollback.rolled_back():
+        subprocess.run([sys.executable, "-c", program, config.location], check=True)
+    assert caches["default"]._execute(("get", MODELS_BASE, b"r")) is None
 
 
 def test_scripts_loaded_at_startup_stay_loaded(site_settings, store_folder: Path) -> None:

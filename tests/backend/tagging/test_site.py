@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import logging
 import threading
 from collections.abc import Iterator
@@ -306,7 +307,8 @@ def test_the_commit_invalidates_and_uncommitted_data_is_never_cached(shop: Any) 
     seen = []
 
     def read_elsewhere() -> None:
-        thread = threading.Thread(target=lambda: seen.append(cache.get("k")))
+        # On Python's free-threaded build, a thread would inherit this context, and with it the pending invalidations.
+        thread = threading.Thread(target=contextvars.Context().run, args=[lambda: seen.append(cache.get("k"))])
         thread.start()
         thread.join()
 
@@ -326,6 +328,20 @@ def test_the_commit_invalidates_and_uncommitted_data_is_never_cached(shop: Any) 
         cache.set("uncommitted", 1, tags="anything")
     read_elsewhere()
     assert seen == ["committed", None] and cache.get("uncommitted") is None
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_thread_that_inherits_the_context_misses_what_the_transaction_has_outdated(shop: Any) -> None:
+    pear = shop[0].objects.create()
+    cache.set("k", "committed", tags=pear)
+    seen = []
+    with transaction.atomic():
+        pear.save()
+        thread = threading.Thread(target=contextvars.copy_context().run, args=[lambda: seen.append(cache.get("k"))])
+        thread.start()
+        thread.join()
+        transaction.set_rollback(True)
+    assert seen == [None] and cache.get("k") == "committed"
     assert cache.get_or_set("k", "new", tags=pear) == "new" == cache.get("k")
 
 

@@ -1,0 +1,119 @@
+"""Test isolation on sites that do something unusual, and the pytest plugin in projects that do not use the package."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.project.site import Site
+
+pytestmark = pytest.mark.slow
+
+NOTICE = "keyspace: tests use temporary stores"
+UNIMPORTABLE = "CACHES['edge'] = {'BACKEND': 'edge.EdgeCache', 'LOCATION': 'https://edge.example'}"
+KEPT_DATABASE = "DATABASES['default']['TEST'] = {'NAME': BASE_DIR / 'test.db'}"
+EARLY_FIXTURE = """
+import pytest
+
+@pytest.fixture(scope="session", autouse=True)
+def _a_player_before_the_database():
+    from shop.models import Player
+    for name in %r:
+        Player.objects.create(name=name)
+"""
+SHOW_PLAYERS = """
+from shop.models import Player
+
+def test_show(db):
+    Player.objects.create(name="own")
+    print("players:", *Player.objects.order_by("name").values_list("name", flat=True), end=".")
+"""
+
+
+def test_tests_are_isolated_after_the_heap_was_frozen(tmp_path: Path) -> None:
+    site = Site(tmp_path, has_model=True)
+    site.seed()
+    with (tmp_path / "shop/apps.py").open("a") as module:
+        module.write("    def ready(self):\n        import gc; gc.freeze()\n")
+    before = site.files()
+    site.manage("test")
+    assert site.files() == before
+
+
+def test_the_plugin_leaves_other_projects_alone(tmp_path: Path) -> None:
+    settings = f"INSTALLED_APPS = []\nCACHES = {{'default': {{'BACKEND': 'edge.EdgeCache'}}}}\n{UNIMPORTABLE}"
+    site = Site(tmp_path, has_model=False, settings=settings)
+    site.write("edge.py", "raise SystemExit('imported')")
+    site.write(
+        "test_other.py",
+        """
+import sys
+from django.test import SimpleTestCase
+
+def test_it(request):
+    assert not {"lmdb", "django_keyspace.backend"} & set(sys.modules)
+    assert "keyspace" not in str(request.fixturenames)
+    assert not hasattr(SimpleTestCase.__call__, "__wrapped__")
+""",
+    )
+    assert NOTICE not in site.pytest("-v", "test_other.py")
+
+
+def test_the_header_says_that_stores_are_replaced_and_unused_backends_stay_unimported(tmp_path: Path) -> None:
+    site = Site(tmp_path, has_model=True, settings=UNIMPORTABLE)
+    site.write("edge.py", "raise SystemExit('imported')")
+    output = site.pytest("-v", "shop/pytest_functions.py", "-k", "without_a_database")  # Django would import it for one
+    assert output.count(NOTICE) == 1 and output.index(NOTICE) < output.index("collected")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("is_isolated", [True, False])
+def test_the_notice_follows_the_tests_if_the_backend_is_imported_late(tmp_path: Path, is_isolated: bool) -> None:
+    settings = "INSTALLED_APPS = []\nCACHES['default']['BACKEND'] = 'mine.Cache'\ndel CACHES['records']\n"
+    site = Site(tmp_path, has_model=False, settings=f"{settings}KEYSPACE = {{'ISOLATE_TESTS': {is_isolated}}}")
+    site.write("mine.py", "from django_keyspace.backend import KeyspaceCache\nclass Cache(KeyspaceCache): pass")
+    site.write("test_late.py", "from django.core.cache import cache\ndef test_it(): cache.set('a', 1)")
+    assert (NOTICE in site.pytest("-v", "test_late.py")) == is_isolated != (tmp_path / "cache").exists()
+
+
+def test_a_kept_database_has_only_the_objects_of_migrations(tmp_path: Path) -> None:
+    site = Site(tmp_path, has_model=True, settings=KEPT_DATABASE)
+    site.write("test_show.py", SHOW_PLAYERS)
+
+    def run(*names: str, flags: tuple[str, ...] = ()) -> str:
+        site.write("conftest.py", EARLY_FIXTURE % (names,))
+        return site.pytest("-s", "--reuse-db", "test_show.py", *flags)
+
+    assert "players: first migrated own." in run("first")
+    assert "players: changed migrated own." in run("changed")
+    assert "players: migrated own." in run()
+    with pytest.raises(AssertionError, match=r"shop\.player that was created before .* --create-db"):
+        run("one", "with the id of the migrated player")
+
+
+@pytest.mark.exhaustive
+def test_plain_unittest_and_child_processes_go_where_the_database_goes(tmp_path: Path) -> None:
+    site = Site(tmp_path, has_model=False)
+    site.seed()
+    site.environment["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+    site.write(
+        "test_rule.py",
+        """
+import subprocess, sys, unittest, django
+django.setup()
+from django.core.cache import cache
+from django.test import SimpleTestCase
+
+class OfDjango(SimpleTestCase):
+    def test_it(self):
+        assert cache.get("page") is None
+        child = "from django.core.cache import cache; assert cache.get('page') == 1"
+        subprocess.run([sys.executable, "-c", child], check=True)
+
+class Plain(unittest.TestCase):
+    def test_it(self):
+        assert cache.get("page") == 1
+""",
+    )
+    assert "Ran 2 tests" in site.python("-m", "unittest", "test_rule")
