@@ -28,7 +28,7 @@ from django_keyspace.redirects import live_caches, redirected, sandboxes
 if TYPE_CHECKING:
     from django_keyspace.conf import Config
 
-logger = logging.getLogger("django_keyspace.testing")
+logger = logging.getLogger("django_keyspace.backend")
 
 Entries = Mapping[str, Mapping[str, Any]]
 """Entries of ``CACHES``, by alias."""

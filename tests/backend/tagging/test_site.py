@@ -328,6 +328,7 @@ def test_the_commit_invalidates_and_uncommitted_data_is_never_cached(shop: Any) 
         cache.set("uncommitted", 1, tags="anything")
     read_elsewhere()
     assert seen == ["committed", None] and cache.get("uncommitted") is None
+    assert cache.get_or_set("k", "new", tags=pear) == "new" == cache.get("k")
 
 
 @pytest.mark.django_db(transaction=True)
@@ -342,7 +343,6 @@ def test_a_thread_that_inherits_the_context_misses_what_the_transaction_has_outd
         thread.join()
         transaction.set_rollback(True)
     assert seen == [None] and cache.get("k") == "committed"
-    assert cache.get_or_set("k", "new", tags=pear) == "new" == cache.get("k")
 
 
 @pytest.mark.django_db(transaction=True)
