@@ -357,11 +357,6 @@ def mark_unique(field: Any) -> None:
     vars(field).pop("unique", None)
 
 
-def has_receiver_for(signal: Signal, sender: type) -> bool:
-    """Return True if a receiver was connected for exactly this sender."""
-    return any(entry[0][1] == id(sender) for entry in signal.receivers)
-
-
 _NO_SENDER: Final = type("NoSender", (), {})
 
 
