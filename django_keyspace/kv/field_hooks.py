@@ -64,14 +64,15 @@ class FieldHooks:
 
     Attributes:
         adapts: whether the field has its own ``get_db_prep_value`` or ``get_db_prep_save``.
+        parses: whether it has its own ``to_python``.
     """
 
     def __init__(self, field: models.Field[Any, Any]) -> None:
         self._field = field
         self.adapts = overrides(field, "get_db_prep_value", "get_db_prep_save")
-        self._parses = overrides(field, "to_python")
+        self.parses = overrides(field, "to_python")
         # An inherited to_python() knows only the base field's values. It would turn a list into its repr.
-        self._cleans_first = self._parses or not (self.adapts or overrides(field, "get_prep_value"))
+        self._cleans_first = self.parses or not (self.adapts or overrides(field, "get_prep_value"))
 
     @functools.cached_property
     def converters(self) -> list[Callable[..., Any]]:
@@ -107,7 +108,7 @@ class FieldHooks:
     def _apply(self, hook: Callable[[Any], Any], value: Any) -> Any:
         if value is None:
             return _for_none(hook)
-        if self._parses and _has_text(value):  # to_python() may trust its input, and unpickle it
+        if self.parses and _has_text(value):  # to_python() may trust its input, and unpickle it
             return hook(value)
         if not self._cleans_first:
             try:

@@ -268,6 +268,18 @@ class FieldPlan:
         """Return a stored value in the form that the field has now. Raises InvalidValue or ModelChanged if it has none."""
         return self.stored(self.loaded(stored))
 
+    def narrows(self, stored: Any, restored: Any) -> bool:
+        """Return True if the result of :meth:`restored` has lost a part of the value: digits, a time or a date."""
+        if self.kind in (bool, int, float, Decimal, datetime.timedelta):
+            if isinstance(stored, str) and re.match(r"\s*(\+|-?0\d)", stored):  # such as a phone number
+                return True
+            with contextlib.suppress(InvalidOperation):
+                old, new = (Decimal(each if type(each) is bool else str(each)) for each in (stored, restored))
+                return old != new and not old.is_nan()
+        elif self.kind is datetime.date:
+            return datetime.datetime.fromisoformat(stored).time() != datetime.time()
+        return self.kind is datetime.time and "T" in stored[1:]
+
     def prepared(self, value: Any) -> Any:
         """Return the column value to compare with. It may be one that no object can have, such as a huge number."""
         if self._is_address:
@@ -417,14 +429,13 @@ class CustomFieldPlan(FieldPlan):
     def __init__(self, field: models.Field[Any, Any]) -> None:
         super().__init__(field)
         self._hooks, self._declared, self.plain = FieldHooks(field), column_kind(field), None
-        self._encoding = super().encoding
+        self._encoding, self._base_kind = super().encoding, self.kind
+        self._prepares = overrides(field, "get_prep_value")
         if self.kind is object or overrides(field, *PYTHON_HOOKS):
             self._encoding, self.is_ordered = f"{self.kind.__name__} of {type(field).__name__}", True
         # A key has the type that get_prep_value() returns: objects are stored under it.
         is_key = field in getattr(getattr(getattr(field, "model", None), "_meta", None), "key_fields", ())
-        self._is_untyped = self._declared is object or (
-            is_key and (self.kind is object or overrides(field, "get_prep_value"))
-        )
+        self._is_untyped = self._declared is object or (is_key and (self.kind is object or self._prepares))
         if not self._is_untyped:
             self.kind = self._declared
 
@@ -460,7 +471,10 @@ class CustomFieldPlan(FieldPlan):
             if self.kind is Json and isinstance(self.field, models.JSONField):
                 return json.loads(adapted) if isinstance(adapted, str) else adapted
             is_readable = hooks.converters or self.kind in (str, bytes, object, Json) or adapted is None
-            if is_readable or type(_typed(self.kind, _plain_form(adapted))) is self.kind:
+            is_packed = isinstance(adapted, bytes) and self._base_kind not in (str, bytes, object, Json)
+            if is_packed and not hooks.converters and not hooks.parses:
+                is_readable = False
+            if is_readable or (not is_packed and type(_typed(self.kind, _plain_form(adapted))) is self.kind):
                 return adapted
             # Nothing converts it back, so it only suits a column type, such as a UUID as 16 bytes.
         if self.kind is not Json:
@@ -478,12 +492,43 @@ class CustomFieldPlan(FieldPlan):
         kind = self._declared
         if kind in (int, Decimal, datetime.datetime) and type(value := self.column(stored)) is kind:
             value = self._refiners[kind](value)
-            return stored if kind is int else _plain_form(value)
+            if kind is int or (limited := _plain_form(value)) == stored:
+                return stored
+            # The field may store times without an offset, in a zone that only it knows.
+            is_shifted = kind is datetime.datetime and self._prepares and self.loaded(limited) != self.loaded(stored)
+            return stored if is_shifted else limited
         return stored
 
     def restored(self, stored: Any) -> Any:
         self.loaded(stored)
-        return self._limited(stored)
+        return self._limited(self._adapted(stored))
+
+    def narrows(self, stored: Any, restored: Any) -> bool:
+        return self._declared is Decimal and bool(self.column(stored) != self.column(restored))
+
+    def _adapted(self, stored: Any) -> Any:
+        """Apply ``get_db_prep_value`` to a value that was stored before 0.3.0, if both forms load as the same value."""
+        hooks = self._hooks
+        if hooks.adapts and (self._prepares or not hooks.converters):  # release 0.2.0 refused other fields
+            try:
+                value = self._python(stored)
+                if self._is_form_of(value, stored):
+                    saved, sought = (self._for_column(value, each) for each in (hooks.for_saving, hooks.for_lookup))
+                    if saved == sought and (new := _plain_form(saved)) != stored and self._python(new) == value:
+                        return new
+            except HOOK_ERRORS as error:
+                reraise_interrupt(error)
+        return stored
+
+    def _is_form_of(self, value: Any, stored: Any) -> bool:
+        """Return True if ``get_prep_value`` makes a stored value from a Python value."""
+        try:
+            return bool(
+                _typed(self._declared, _plain_form(self._hooks.prepare(value))) == _typed(self._declared, stored)
+            )
+        except HOOK_ERRORS as error:
+            reraise_interrupt(error)
+            return False
 
     def prepared(self, value: Any) -> Any:
         if value is None:
@@ -505,15 +550,23 @@ class CustomFieldPlan(FieldPlan):
             raise self._misfit(stored) from error
 
     def _python(self, stored: Any) -> Any:
-        if self._declared is not Json or stored is None or not self._hooks.converters:
-            return self._hooks.load(_typed(self._declared, stored), stored)
-        forms = json.dumps(stored), stored
-        return self._hooks.load(*(forms if self._hooks.parses_json else reversed(forms)))
+        forms = _typed(self._declared, stored), stored
+        if self._declared is Json and stored is not None and self._hooks.converters:
+            forms = (json.dumps(stored), stored) if self._hooks.parses_json else (stored, json.dumps(stored))
+        value = self._hooks.load(*forms)
+        if self._prepares and forms[0] is not stored and not self._is_form_of(value, stored):
+            # The field may have a form of its own, such as seconds for a duration, and expect to get that back.
+            try:
+                if self._is_form_of(other := self._hooks.load(stored), stored):
+                    return other
+            except HOOK_ERRORS as error:
+                reraise_interrupt(error)
+        return value
 
     def column(self, stored: Any) -> Any:
-        if type(stored) is self.kind or stored is None:
+        if stored is None or type(stored := self._adapted(stored)) is self.kind:
             return stored
-        if self._is_untyped:
+        if self._is_untyped and self.kind is not str:
             return _typed(type(self._hooks.prepare(self.loaded(stored))), stored)
         return _typed(self.kind, stored)
 
@@ -537,7 +590,7 @@ def _typed(kind: type, stored: Any) -> Any:
     """Return a stored value as a column of some type would. Like SQLite, a column keeps what it cannot convert."""
     if kind in (object, bytes, type(stored)) or kind not in STOCK_PLANS or isinstance(stored, bytes | dict | list):
         return stored
-    if kind is bool and isinstance(stored, str):  # such as "t", which the field's own hook expects back
+    if (kind is bool and stored not in (0, 1)) or (kind is datetime.timedelta and type(stored) is float):
         return stored
     try:
         value = STOCK_PLANS[kind].loaded(stored)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import datetime
 from collections.abc import Callable, Mapping, Sequence
@@ -276,7 +277,8 @@ class Options(OptionsBase):
             if plan.kind in (Json, float, datetime.datetime, datetime.timedelta) or (
                 plan in self.key_plans and plan.kind is str
             ):
-                plan.field.validators.append(partial(self._validate_storable, plan))
+                with contextlib.suppress(KeyError):  # Django has no validators for an IntegerField with a text column
+                    plan.field.validators.append(partial(self._validate_storable, plan))
 
     def _validate_storable(self, plan: FieldPlan, value: object) -> None:
         """Report the store's limits as validation errors in forms and serializers, which copy a field's validators."""

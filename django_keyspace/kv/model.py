@@ -298,7 +298,7 @@ class Model(ModelHooks, metaclass=ModelBase):
             version: the version that wrote the data; 1 if none is stored.
         Returns:
             The data for the current version. Missing fields get their defaults. Other names are kept until
-            ``keyspace_reindex`` runs.
+            ``keyspace_reindex --discard`` deletes them.
         """
         return data
 

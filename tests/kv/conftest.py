@@ -29,6 +29,12 @@ def settings_of(place: Place) -> dict[str, Any]:
 
 
 @pytest.fixture
+def no_waiting_for_readers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Readers trust no field record, so ``keyspace_reindex`` need not wait for them."""
+    monkeypatch.setattr("django_keyspace.kv.persistence.index_status.TRUSTED_S", 0)
+
+
+@pytest.fixture
 def alias(place: Place) -> Iterator[Place]:
     """The aliases "default" and "other" are on the engine, and no model has an object there."""
     for database in (0, 1):

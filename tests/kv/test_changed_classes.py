@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import io
 import uuid
@@ -20,7 +21,7 @@ from django_keyspace.kv import checks
 from django_keyspace.kv.persistence import field_changes, key_migration
 from tests.kv.drift import drift
 
-pytestmark = pytest.mark.usefixtures("embedded_alias")
+pytestmark = pytest.mark.usefixtures("embedded_alias", "no_waiting_for_readers")
 both_releases = pytest.mark.parametrize("has_layout", [True, False], ids=["today", "0.1.0"])
 
 
@@ -29,11 +30,17 @@ def alone(only_models: Any) -> None:
     only_models("changed")
 
 
-def reindex(model: Any, needed: bool = True) -> None:
+def run(*flags: str) -> str:
+    call_command("keyspace_reindex", *flags, verbosity=0, stdout=(out := io.StringIO()), stderr=io.StringIO())
+    return out.getvalue()
+
+
+def reindex(model: Any, *flags: str, needed: bool = True) -> str:
     hints = [message.hint for message in checks.check_objects_on_migrate(databases=["default"])]
     assert ["keyspace_reindex changed.Item" in hint for hint in hints] == [True] * needed
-    call_command("keyspace_reindex", verbosity=0, stdout=io.StringIO(), stderr=io.StringIO())
+    said = run(*flags)
     assert checks.check_objects() == [] and drift(model._storage().runtime.engine, model) == []
+    return said
 
 
 def define(meta: dict[str, Any] | None = None, **fields: Any) -> Any:
@@ -191,23 +198,147 @@ def test_an_undeclared_rename_loses_nothing(has_record: bool) -> None:
     model = define(y=f.IntegerField(default=0))
     model.objects.get(pk=1).save()
     model.objects.filter(pk=2).update(y=9)
-    before = records(model)
-    with pytest.raises(CommandError, match=r"was x renamed to y\?.*db_column='x'.*--discard x"):
-        reindex(model)
-    assert records(model) == before
-    reindex(model := define(y=f.IntegerField(default=0, db_column="x")))
+    assert "was x renamed to y? If so, give the new field db_column='x'" in reindex(model)
+    model = define(y=f.IntegerField(default=0, db_column="x"))
+    assert list(model.objects.values_list("y", flat=True)) == [5, 9, 7]
+    reindex(model)
     assert records(model) == [{"id": 1, "y": 5}, {"id": 2, "y": 9}, {"id": 3, "y": 7}]
 
 
-def test_a_replaced_field_is_discarded_on_request() -> None:
+def test_a_removed_field_is_deleted_only_on_request() -> None:
     store(f.IntegerField(), [5])
-    model, out = define(y=f.IntegerField(default=0)), io.StringIO()
-    model.objects.get().save()
-    with pytest.raises(CommandError, match="renamed"):
-        reindex(model)
-    call_command("keyspace_reindex", "--discard", "x", verbosity=0, stdout=out)
-    assert "converted 1 object, and deleted the values of x" in out.getvalue()
-    assert records(model) == [{"id": 1, "y": 0}]
+    assert "keeping 1 value of the removed field x. Pass --discard x" in reindex(define(y=f.TextField()))
+    assert "--discard z: no object has" in run("--discard", "z")
+    reindex(model := define(x=f.IntegerField(default=0)), "--discard", "x")
+    assert records(model) == [{"id": 1, "x": 5, "y": ""}]
+    assert "converted 1 object, and deleted the values of y (1)" in run("--discard", "y")
+    assert records(model) == [{"id": 1, "x": 5}] and "nothing to build" in run("--discard", "y")
+
+
+def cents(places: int, **options: Any) -> Any:
+    return f.DecimalField(max_digits=9, decimal_places=places, **options)
+
+
+@pytest.mark.parametrize(
+    ("wide", "values", "narrow", "narrowed"),
+    [
+        (cents(2), ["1.26", "1.2"], cents(1, db_index=True), "1.3"),
+        (f.FloatField(), [1.26, 0.1], cents(1), "1.3"),
+        (f.IntegerField(), [2**53 + 1, 3], f.FloatField(), 2.0**53),
+        (f.IntegerField(), [5, 1], f.BooleanField(), True),
+        (f.TextField(), ["007", "8"], f.IntegerField(), 7),
+        (f.DateTimeField(), ["2024-01-02T03:00Z", "2024-01-02T00:00Z"], f.DateField(db_index=True), "2024-01-02"),
+        (f.DateTimeField(), ["2024-01-02T03:00Z"], f.TimeField(), "03:00:00"),
+    ],
+)
+def test_values_are_narrowed_only_on_request(wide: Any, values: list[Any], narrow: Any, narrowed: Any) -> None:
+    before = list(store(wide.clone(), values).objects.values_list())
+    assert "keeping 1 value of x that its type cannot hold" in reindex(define(x=narrow.clone()))
+    reindex(model := define(x=wide.clone()))
+    assert list(model.objects.values_list()) == before
+    assert "rounded or cut 1 value of x" in reindex(model := define(x=narrow.clone()), "--narrow", "x")
+    assert records(model)[0]["x"] == narrowed and "--narrow x: no field" in run("--narrow", "x")
+
+
+def test_a_key_is_narrowed_only_if_it_stays_distinct() -> None:
+    old = store(cents(2, primary_key=True), ["1.26", "1.27"])
+    model = define(x=cents(1, primary_key=True))
+    for flags, reason in (((), "Not ready"), (("--narrow", "x"), "occurs twice")):
+        with pytest.raises(CommandError, match=reason):
+            run(*flags)
+    old.objects.get(x="1.27").delete()
+    reindex(model, "--narrow", "x")
+    assert model.objects.get(x="1.3")
+
+
+def test_a_dry_run_prints_the_plan_and_writes_nothing() -> None:
+    old = define(a=cents(2), b=f.TextField(), c=f.BooleanField(default=True), d=f.BooleanField(default=True))
+    old.objects.bulk_create([old(a="1.26"), old(a="1.2")])
+    model = define(a=cents(1), e=f.TextField(db_column="b"), g=f.IntegerField(default=0, db_index=True))
+    before = list(model._storage().pages(b""))
+    assert run("--dry-run", "--narrow", "a", "--discard", "c").replace("changed.Item: ", "").splitlines() == [
+        "keeping 2 values of the removed field d. Pass --discard d to delete them.",
+        "would convert 2 of 2 objects.",
+        "would store the default as 2 values of g.",
+        "would move 2 values of b to its new name.",
+        "would convert 2 values of a.",
+        "would round or cut 1 value of a.",
+        "would delete 2 values of c.",
+        "would build the index on g for 2 objects.",
+    ]
+    assert list(model._storage().pages(b"")) == before
+
+
+@pytest.mark.parametrize("writes", range(12))
+def test_an_interrupted_run_can_be_repeated(writes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("django_keyspace.kv.persistence.storage.PAGE_ROWS", 1)
+    old = define(a=f.TextField(db_column="c"), gone=f.IntegerField(default=1), kept=f.IntegerField(default=2))
+    old.objects.bulk_create([old(a='"12"'), old(a='"\\"b\\""'), old(a="[1]")])
+    storage, left = (model := define(b=f.JSONField(db_column="c")))._storage(), iter(range(writes))
+    send = storage._send_operation
+
+    def failing(name: str, *arguments: Any) -> Any:
+        if name in ("atomic", "set_many") and next(left, None) is None:
+            raise KeyboardInterrupt
+        return send(name, *arguments)
+
+    with monkeypatch.context() as patch, contextlib.suppress(KeyboardInterrupt):
+        patch.setattr(storage, "_send_operation", failing)
+        run("--discard", "gone")
+        assert writes > 6
+    run("--discard", "gone")
+    assert records(model) == [{"id": n, "b": b, "kept": 2} for n, b in enumerate(["12", '"b"', [1]], 1)]
+    assert checks.check_objects() == []
+
+
+@pytest.mark.parametrize("column", [None, "c"])
+@pytest.mark.parametrize("default", [0, lambda: 0], ids=["constant", "computed"])
+def test_old_and_new_classes_share_a_renamed_field(column: str | None, default: Any) -> None:
+    old = store(f.IntegerField(db_column=column, default=default, db_index=True), [0] * 5)
+    new = define(y=f.IntegerField(db_column=column or "x", default=default, db_index=True))
+    total = 0
+    for stored_name in "xy":
+        for writer, name in ((new, "y"), (old, "x"), (new, "y")):
+            total += 1
+            assert writer.objects.get(pk=1).incr(name) == total
+            added = writer.objects.create(**{name: 100})
+            assert old.objects.get(x=100).pk == new.objects.get(y=100).pk == added.pk
+            assert old.objects.get(x=total).pk == new.objects.get(y=total).pk == 1
+            assert {tuple(each) for each in records(new)} == {("id", stored_name)}
+            writer.objects.filter(pk=added.pk).delete()
+        reindex(new)
+
+
+def test_a_write_learns_that_the_values_have_moved() -> None:
+    store(f.IntegerField(db_column="c"), [5])
+    worker = define(y=f.IntegerField(db_column="c"))
+    worker.objects.create(y=6)
+    reindex(model := define(y=f.IntegerField(db_column="c")))
+    worker.objects.create(y=7)
+    assert [each["y"] for each in records(model)] == [5, 6, 7]
+
+
+def test_a_rename_in_a_store_without_a_field_record() -> None:
+    old = store(f.IntegerField(), [5])
+    erase(old, old._storage().schema.fields.key)
+    model = define(y=f.IntegerField(db_column="x"))
+    model.objects.create(y=6)
+    assert [each["x"] for each in records(model)] == [5, 6]
+    reindex(model)
+    assert records(model) == [{"id": 1, "y": 5}, {"id": 2, "y": 6}]
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_name_with_the_values_of_another_column_is_refused(is_removed: bool) -> None:
+    define(x=f.IntegerField(), y=f.IntegerField()).objects.create(x=1, y=2)
+    if is_removed:
+        reindex(define(y=f.IntegerField()))
+    model = define(x=f.IntegerField(db_column="y"), **{} if is_removed else {"y": f.IntegerField(db_column="x")})
+    for use in (model.objects.get, run):
+        with pytest.raises((kv.ModelChanged, CommandError), match="--discard x with a class that has no field x"):
+            use()
+    reindex(define(y=f.IntegerField()), "--discard", "x", needed=not is_removed)
+    assert define(x=f.IntegerField(db_column="y")).objects.get().x == 2
 
 
 def test_a_renamed_field_is_read_before_the_command_runs() -> None:
@@ -255,7 +386,7 @@ def test_backfilled_values_match_a_migration() -> None:
 def test_an_upgrade_is_stored_and_older_code_leaves_it_alone() -> None:
     store(f.IntegerField(), [5])
     upgrade = classmethod(lambda cls, data, version: data | {"y": data["x"]})
-    reindex(model := define({"version": 2}, y=f.IntegerField(), upgrade=upgrade))
+    reindex(model := define({"version": 2}, y=f.IntegerField(), upgrade=upgrade), "--discard", "x")
     reindex(define(x=f.IntegerField(default=0)))
     assert records(model) == [{"@version": 2, "id": 1, "y": 5}]
 
@@ -264,10 +395,10 @@ def test_a_write_during_the_conversion_is_kept(monkeypatch: pytest.MonkeyPatch) 
     store(f.TextField(), ["1", "2"])
     model, rewrite = define(x=f.IntegerField()), field_changes.FieldChanges.rewrite
 
-    def after_writes(self: Any, rows: Any) -> Any:
+    def after_writes(self: Any, *arguments: Any) -> Any:
         model.objects.filter(pk=1).update(x=f.F("x") + 10)
         model.objects.filter(pk=2).delete()
-        return rewrite(self, rows)
+        return rewrite(self, *arguments)
 
     monkeypatch.setattr(field_changes.FieldChanges, "rewrite", after_writes)
     reindex(model)

@@ -111,6 +111,7 @@ def states(transactional_db: None, embedded_alias: None, only_models: Any, setti
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_waiting_for_readers")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_generated_changes(states: list[ProjectState], seed: int) -> None:
     chance, history = random.Random(seed), [Fields()]
@@ -123,7 +124,7 @@ def test_generated_changes(states: list[ProjectState], seed: int) -> None:
         if chance.random() < 0.5 and (obj := ours.objects.last()):  # the site runs before the command does
             with contextlib.suppress(IntegrityError):  # it has None where that is no longer allowed
                 obj.save()
-        call_command("keyspace_reindex", verbosity=0, stdout=io.StringIO())
+        call_command("keyspace_reindex", discard=[*"abcd"], narrow=[*"abcd"], verbosity=0, stdout=io.StringIO())
         values = {
             name: chance.choice(TYPES[kind].values) for name, (kind, _) in fields.items() if chance.random() < 0.6
         }

@@ -144,13 +144,13 @@ def test_a_value_that_would_not_load_is_refused() -> None:
 
 def test_a_field_with_a_column_of_another_type() -> None:
     """Libraries for encryption are built like this."""
-    sealed = custom(
+    backwards = custom(
         f.DateField,
         load=lambda data: datetime.date.fromisoformat(bytes(data)[::-1].decode()),
         get_internal_type=lambda self: "BinaryField",
         get_db_prep_save=lambda self, value, connection: connection.Database.Binary(str(value).encode()[::-1]),
     )
-    model = define(x=sealed(db_default=DAY))
+    model = define(x=backwards(db_default=DAY))
     obj = model.objects.create()
     assert model._storage().data_of(obj._state.record)["x"] == b"92-20-4202" and model.objects.get().x == DAY
 
@@ -178,6 +178,70 @@ def test_keys_have_the_type_that_get_prep_value_returns(field: Any, value: Any, 
     model = define(x=field(primary_key=True))
     assert model.objects.create(x=value).key_bytes() == ordered(key)
     assert model.objects.get(x=value).x == value
+
+
+def seconds(value: Any) -> datetime.timedelta:
+    return value if isinstance(value, datetime.timedelta) else datetime.timedelta(seconds=value)
+
+
+def in_utc(value: Any) -> Any:
+    return datetime.datetime.fromisoformat(value).replace(tzinfo=datetime.UTC) if isinstance(value, str) else value
+
+
+def sealed(self: Any, value: str, connection: Any, prepared: bool = False) -> str:
+    return f"sealed {value}"
+
+
+NOON, TOKEN = datetime.datetime(2024, 2, 29, 12), uuid.UUID(int=1)
+
+
+@pytest.mark.parametrize("option", ["null", "db_index", "primary_key"])
+@pytest.mark.parametrize(
+    ("field", "value", "stored", "column"),
+    [
+        (custom(f.DurationField, datetime.timedelta.total_seconds, seconds), seconds(1.5), 1.5, 1.5),
+        (custom(f.DurationField, lambda span: span.seconds, seconds), seconds(90), 90, 90),
+        (custom(f.JSONField, json.dumps), [1], "[1]", "[1]"),
+        (custom(f.TextField, lambda size: size.value, {2: Size.LARGE}.get), Size.LARGE, 2, 2),
+        (custom(f.BooleanField, lambda size: size.value, Size), Size.LARGE, 2, 2),
+        (
+            custom(f.DateTimeField, lambda moment: moment.replace(tzinfo=None), in_utc),
+            NOON.replace(tzinfo=datetime.UTC),
+            NOON.isoformat(),
+            NOON,
+        ),
+        (custom(f.TextField, str, lambda text: text.removeprefix("sealed "), get_db_prep_value=sealed), "a", "a", "a"),
+        (custom(f.IntegerField, load=int, get_internal_type=lambda self: "CharField"), 10, 10, 10),
+        (
+            custom(
+                f.UUIDField,
+                get_internal_type=lambda self: "BinaryField",
+                get_db_prep_value=lambda self, value, *_, **__: value.bytes,
+            ),
+            TOKEN,
+            str(TOKEN),
+            TOKEN,
+        ),
+    ],
+)
+def test_values_that_release_0_2_0_stored(
+    field: Any, value: Any, stored: Any, column: Any, option: str, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That release stored what get_prep_value() returned, used that in keys, and had no field record."""
+    settings.TIME_ZONE = "Asia/Tokyo"
+    old = define(x=field(**{option: True}))
+    monkeypatch.setattr(old._meta.plans["x"], "stored", lambda value: stored)
+    monkeypatch.setattr(old._meta.plans["x"], "column", lambda stored: column)
+    old.objects.create(x=value)
+    erase(old, old._storage().schema.fields.key)
+    items = define(x=field(**{option: True})).objects
+    try:
+        assert items.get(x=value).x == value
+    except kv.ModelChanged as error:
+        assert option == "primary_key" and "keyspace_reindex" in str(error)
+    call_command("keyspace_reindex", verbosity=0, stdout=io.StringIO())
+    items.get(x=value).save()
+    assert items.get().x == items.get(x=value).x == value
 
 
 def test_an_index_of_numbers_as_text_is_rebuilt(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -122,6 +122,8 @@ def _deletion(storage: Storage, state: IndexState, found: list[Found]) -> Call:
     """Return the atomic block that deletes some objects with their index entries, unless one of them has changed."""
     database, prefix = storage.database, storage.meta.record_prefix
     keys, rows = [key for key, _ in found], storage.data_of_many([record for _, record in found])
+    if storage.schema.fields.has_renames:
+        rows = list(map(storage.schema.fields.renamed, rows))
     gone = [prefix + key for key in keys]
     conditions = [(database, unchanged(key, record)) for key, (_, record) in zip(gone, found, strict=True)]
     for index in storage.meta.indexes.values():

@@ -1,8 +1,11 @@
 """Migrates stored objects as ``migrate`` would migrate rows, after fields were added, removed, renamed or altered.
 
 An object does not say which type a value had, nor in which column a field was. The model's *field record* does: it
-describes the fields as they were when all objects last fitted them. It is only a hint. Earlier releases ignore it, and
-no write depends on it, so ``keyspace_reindex`` always checks the objects themselves.
+describes the fields as they were when all objects last fitted them, and the former fields that objects may still have.
+Releases before 0.3.0 ignore it, so ``keyspace_reindex`` always checks the objects themselves.
+
+Every process stores a column under the name in the record, so old and new classes share a renamed field. Writes are
+conditional on the record, which lets ``keyspace_reindex`` switch all processes to the new name before it moves values.
 """
 
 from __future__ import annotations
@@ -11,8 +14,10 @@ import contextlib
 import datetime
 import itertools
 import json
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgpack
@@ -29,12 +34,18 @@ from django_keyspace.kv.queries.terms import Json
 from django_keyspace.kv.records import Data, Found
 from django_keyspace.operations import ops
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import payload_of
+from django_keyspace.store.record import payload_of, unchanged
 
 if TYPE_CHECKING:
     from django_keyspace.kv.persistence.storage import Storage
 
 FIELDS_FORMAT: Final = 1
+_PARSED: Final = "@parsed"
+"""The entry of an object that lists the fields whose text was parsed as JSON, and gave text that could be parsed again.
+
+It lasts until the field record has the new type, so that a run that was interrupted can be repeated.
+"""
+FILLED, CONVERTED, MOVED, NARROWED, REMOVED = "filled", "converted", "moved", "narrowed", "removed"
 
 
 class Definition(NamedTuple):
@@ -51,21 +62,42 @@ class Definition(NamedTuple):
     decimal_places: int | None
 
 
+class Consent(NamedTuple):
+    """The losses that the operator has asked for.
+
+    Attributes:
+        discard: the former fields whose values are deleted.
+        narrow: the fields whose values are rounded or cut.
+    """
+
+    discard: Collection[str] = ()
+    narrow: Collection[str] = ()
+
+
 @dataclass
 class Findings:
     """What a pass over the objects has found.
 
     Attributes:
         outdated: the number of objects that have to be rewritten.
-        removed: the names that objects have, and that are not fields.
-        added: the fields that some of those objects lack.
+        misplaced: the number of objects that get another key.
+        values: the number of values by change and field. It includes the losses that lack consent.
+        added: the fields that some objects with a removed field lack.
+        has_marks: whether a converted object gets a mark that has to be removed afterwards.
         problems: the objects that cannot be converted.
     """
 
+    consent: Consent = field(default_factory=Consent)
     outdated: int = 0
-    removed: set[str] = field(default_factory=set)
+    misplaced: int = 0
+    values: Counter[tuple[str, str]] = field(default_factory=Counter)
     added: set[str] = field(default_factory=set)
+    has_marks: bool = False
     problems: list[Drift] = field(default_factory=list)
+
+    def counts(self, change: str) -> dict[str, int]:
+        """Return the number of values with one kind of change, by field."""
+        return {name: number for (kind, name), number in sorted(self.values.items()) if kind == change}
 
 
 class FieldChanges:
@@ -74,6 +106,8 @@ class FieldChanges:
     Attributes:
         key: the key of the field record.
         recorded: the definitions in the record by name; empty if there is none.
+        has_renames: whether objects may have a field under another name.
+        condition: that the record is as it was last read.
     """
 
     def __init__(self, storage: Storage) -> None:
@@ -88,6 +122,7 @@ class FieldChanges:
             )
             for name, plan in self._meta.plans.items()
         }
+        self._by_column = {each.column: name for name, each in self._present.items()}
         self._parse(None)
 
     # ------------------------------------------------------------------------------------------- the record
@@ -101,41 +136,81 @@ class FieldChanges:
         content = msgpack.unpackb(payload_of(record)) if record else {}
         if content.get("format") != FIELDS_FORMAT:
             content = {"version": self._meta.version, "fields": {}}
-        recorded = {name: Definition(*values) for name, values in content["fields"].items()}
-        by_column = {each.column: name for name, each in recorded.items() if name not in self._present}
-        self._former_names = {
-            name: old
-            for name, each in self._present.items()
-            if (old := by_column.get(each.column, each.column)) not in self._present
-            if old not in recorded or (name not in recorded and recorded[old].column == each.column)
+        recorded, former = (
+            {name: Definition(*values) for name, values in content.get(part, {}).items()}
+            for part in ("fields", "former")
+        )
+        known = former | recorded
+        columns = {column: column for column in self._by_column} | {name: each.column for name, each in known.items()}
+        new_names = {
+            old: self._by_column[column]
+            for old, column in columns.items()
+            if old not in self._present and column in self._by_column
         }
-        self.recorded, self._version, self._record = recorded, content["version"], record
+        self._new_names, self.has_renames = new_names, bool(new_names)
+        self._stored_names = {name: old for old, name in new_names.items() if old in recorded and name not in recorded}
+        self.recorded, self._known, self._version, self._record = recorded, known, content["version"], record
+        self.condition = unchanged(self.key, record)
 
     @property
     def is_current(self) -> bool:
         """Whether the record describes the model as it is."""
-        return self.recorded == self._present and self._version == self._meta.version
+        is_moving = not self._known.keys().isdisjoint(self._new_names)
+        return self.recorded == self._present and self._version == self._meta.version and not is_moving
 
-    @property
-    def has_renames(self) -> bool:
-        """Whether objects may have a field under another name."""
-        return bool(self._former_names)
+    def refuse_reused_name(self) -> Steps[None]:
+        """Raise ModelChanged if a field was renamed to a name under which objects have the values of another column."""
+        if self.recorded == self._present or self._version != self._meta.version:
+            return
+        for old, each in self.recorded.items():
+            name = self._by_column.get(each.column, old)
+            is_taken = name not in self.recorded and name in self._known and self._known[name].column != each.column
+            if name != old and (old in self._present or is_taken):
+                if (yield from self._storage.page(self._meta.record_prefix, None))[0]:
+                    reused = name if is_taken else old
+                    raise ModelChanged(
+                        f"{self._meta.label}.{reused} has another db_column than the values that are stored under that "
+                        f"name. First run manage.py keyspace_reindex --discard {reused} with a class that has no field "
+                        f"{reused}; a field that keeps the column by db_column keeps the values."
+                    )
 
     def column_of(self, name: str) -> str:
         """Return the column of a former field."""
-        return self.recorded[name].column if name in self.recorded else name
+        return self._known[name].column if name in self._known else name
 
-    def store(self) -> Steps[None]:
-        """Record the current fields."""
-        payload = msgpack.packb({"format": FIELDS_FORMAT, "version": self._meta.version, "fields": self._present})
-        yield from ops.set_many(self._storage.database, [(self.key, (RECORD_TAG, 0, payload))], None)
+    def _write(self, version: int, fields: Mapping[str, Definition], former: Iterable[str]) -> Steps[None]:
+        unknown = Definition("", "", True, None)
+        others = {name: self._known.get(name, unknown._replace(column=name)) for name in sorted(former)}
+        content = {
+            "format": FIELDS_FORMAT,
+            "version": version,
+            "fields": fields,
+            **({"former": others} if others else {}),
+        }
+        yield from ops.set_many(self._storage.database, [(self.key, (RECORD_TAG, 0, msgpack.packb(content)))], None)
         self.take((yield from ops.get(self._storage.database, self.key)))
+
+    def store(self, kept: Iterable[str]) -> Steps[None]:
+        """Record the current fields, and the former ones whose values were kept."""
+        yield from self._write(self._meta.version, self._present, kept)
+
+    def switch_names(self, findings: Findings) -> Steps[bool]:
+        """Make all processes write renamed fields under their new names. Returns False if they do so already."""
+        moved = self._stored_names.values() if self.recorded else findings.counts(MOVED)
+        if not moved:
+            return False
+        fields = {name: self._former(name) or each for name, each in self._present.items()}
+        yield from self._write(self._version, fields, {*self._known, *moved} - fields.keys())
+        return True
+
+    def _former(self, name: str) -> Definition | None:
+        return self._known.get(self._stored_names.get(name, name))
 
     def adopt(self) -> Steps[None]:
         """Record the current fields, unless objects are waiting for ``keyspace_reindex``."""
         if not self.is_current and not (yield from self.are_pending()):
             with contextlib.suppress(NoSpace):  # a full store must still accept deletes
-                yield from self.store()
+                yield from self.store(())
 
     def are_pending(self) -> Steps[bool]:
         """Return True if objects were stored with other fields. Without a record, the first page of objects decides."""
@@ -146,87 +221,130 @@ class FieldChanges:
             return bool(rows)
         findings = Findings()
         self.inspect(rows, findings)
+        self._stored_names = {self._new_names[old]: old for old in findings.counts(MOVED)}
         return bool(findings.outdated or findings.problems)
 
     # ------------------------------------------------------------------------------------------- one object
 
     def renamed(self, data: Data) -> Data:
-        """Return data in which the values of renamed fields have their new names."""
-        moved = {old: name for name, old in self._former_names.items() if old in data and name not in data}
-        return {moved.get(name, name): value for name, value in data.items()} if moved else data
+        """Return data in which the values of renamed fields have their new names; the same dict if they have them."""
+        for old, name in self._new_names.items():
+            if old in data:
+                plan = self._meta.plans[name]
+                # An object that was saved before the rename was declared has both names, and the default under the new.
+                if name in data and not plan.is_volatile and data[name] != self._storage.default(plan):
+                    data = {each: value for each, value in data.items() if each != old}
+                else:
+                    data = {name if each == old else each: value for each, value in data.items() if each != name}
+        return data
 
-    def _migrated(self, data: Data) -> Data:
-        """Return upgraded and renamed data with exactly the model's fields, each in its current form."""
+    def as_stored(self, data: Data) -> Data:
+        """Return data with the names that the field record has."""
+        names = self._stored_names
+        return {names.get(name, name): value for name, value in data.items()} if names else data
+
+    def _migrated(self, data: Data, findings: Findings) -> Data:
+        """Return upgraded and renamed data with all the model's fields, each in its current form."""
         new: Data = {} if self._meta.version == 1 else {VERSION_NAME: self._meta.version}
         for name, plan in self._meta.plans.items():
-            value = self._value(plan, data)
+            value = data.get(name)
+            if name not in data:
+                value = plan.stored(plan.stamp()) if plan.is_automatic else self._storage.default(plan)
+            elif type(value) is str and (cast := self._cast(plan, value)) is not value:
+                value = value if name in data.get(_PARSED, ()) else cast
+                if type(value) is str and self._cast(plan, value) is not value:
+                    new.setdefault(_PARSED, []).append(name)
             if value is None and not plan.field.null:
                 value = self._storage.default(plan) if plan.replaces_none else None
                 if value is None and name not in self._meta.key_names:
                     raise ModelChanged(f"{plan.label} does not allow None. Give it a default, or null=True.")
             elif value is not None and (type(value) is not plan.plain or plan.kind is int):
-                value = plan.restored(value)
+                value = self._restored(plan, value, findings) if name in data else plan.restored(value)
             new[name] = value
+        for name in data.keys() - self._present.keys() - {VERSION_NAME, _PARSED}:
+            findings.values[REMOVED, name] += 1
+            findings.added |= self._present.keys() - data.keys()
+            if name not in findings.consent.discard:
+                new[name] = data[name]
         return new
 
-    def _value(self, plan: FieldPlan, data: Data) -> Any:
-        old = plan.name if plan.name in self.recorded else self._former_names.get(plan.name, plan.name)
-        if plan.name not in data:
-            return plan.stored(plan.stamp()) if plan.is_automatic else self._storage.default(plan)
-        value = data[plan.name]
-        # An object that was saved before the rename was declared has both names, and the default under the new one.
-        if old != plan.name and old in data and (plan.is_volatile or value == self._storage.default(plan)):
-            value = data[old]
-        if type(value) is str and old in self.recorded:
+    def _cast(self, plan: FieldPlan, text: str) -> Any:
+        if (former := self._former(plan.name)) and former.kind:
             with contextlib.suppress(ValueError, RecursionError):  # written by the current class, or not JSON
-                return _cast_text(self.recorded[old].kind, plan.kind, value)
+                return _cast_text(former.kind, plan.kind, text)
+        return text
+
+    def _restored(self, plan: FieldPlan, value: Any, findings: Findings) -> Any:
+        restored = plan.restored(value)
+        if _is_same(restored, value) or not plan.narrows(value, restored):
+            return restored
+        findings.values[NARROWED, plan.name] += 1
+        if plan.name in findings.consent.narrow:
+            return restored
+        if plan.name in self._meta.key_names:
+            raise ModelChanged(f"Its key has to be rounded or cut. Pass --narrow {plan.name} to allow that.")
         return value
 
-    def _convert(self, record: bytes) -> tuple[Data, Data | None]:
-        """Return an object's upgraded and renamed data, and what to store instead; None if the record can stay."""
+    def _convert(self, record: bytes, findings: Findings) -> Data | None:
+        """Return what to store instead of a record, or None if it can stay. Counts the changes."""
         stored = self._storage.data_of(record)
         if stored.get(VERSION_NAME, 1) > self._meta.version:  # written by newer code, whose fields must stay
-            return {}, None
-        new = self._migrated(data := self.renamed(self._storage._upgraded(stored)))
-        is_same = new == stored and all(type(value) is type(stored[name]) for name, value in new.items())
-        return data, None if is_same else new
+            return None
+        upgraded = self._storage._upgraded(stored)
+        new = self._migrated(data := self.renamed(upgraded), findings)
+        findings.has_marks |= _PARSED in new
+        if new.keys() == stored.keys() and all(_is_same(value, stored[name]) for name, value in new.items()):
+            return None
+        findings.values.update((MOVED, old) for old in upgraded.keys() & self._new_names.keys())
+        for name in self._present:
+            if name not in data or (data[name] is None and new[name] is not None):
+                findings.values[FILLED, name] += 1
+            elif not _is_same(new[name], data[name]):
+                findings.values[CONVERTED, name] += 1
+        return new
 
     # ------------------------------------------------------------------------------------------- all objects
 
     def inspect(self, rows: Iterable[Found], findings: Findings) -> None:
         """Add what a page of records needs to the findings. Writes nothing."""
-        known = {VERSION_NAME, *self._present, *self._former_names.values()}
+        meta = self._meta
         for key, record in rows:
             try:
-                data, new = self._convert(record)
+                new = self._convert(record, findings)
+                findings.outdated += new is not None
+                if any(plan.is_custom or plan.kind is Decimal for plan in meta.key_plans):
+                    findings.misplaced += key != meta.record_prefix + meta.key_of(
+                        new or self._storage.current_data(record)
+                    )
             except UNUSABLE as error:
                 reraise_interrupt(error)
-                findings.problems.append(Drift(UNREADABLE, "", key[len(self._meta.record_prefix) :], b"", str(error)))
-                continue
-            findings.outdated += new is not None
-            if removed := data.keys() - known:
-                findings.removed |= removed
-                findings.added |= self._present.keys() - data.keys()
+                findings.problems.append(Drift(UNREADABLE, "", key[len(meta.record_prefix) :], b"", str(error)))
 
     def possible_renames(self, findings: Findings) -> dict[str, list[str]]:
         """Return the removed fields that a new field of the same type may have replaced, each with those new fields."""
         added = set(findings.added)
         if self.recorded and self._version == self._meta.version:  # all objects may have been saved since
-            added |= self._present.keys() - self.recorded.keys() - self._former_names.keys()
+            added |= self._present.keys() - self.recorded.keys() - self._stored_names.keys()
         found: dict[str, list[str]] = {}
-        for old, name in itertools.product(sorted(findings.removed), sorted(added)):
-            if old not in self.recorded or self.recorded[old].kind == self._present[name].kind:
+        for old, name in itertools.product(findings.counts(REMOVED), sorted(added)):
+            if old not in self._known or self._known[old].kind in ("", self._present[name].kind):
                 found.setdefault(old, []).append(name)
         return found
 
-    def rewrite(self, rows: Iterable[Found]) -> Steps[int]:
+    def rewrite(self, rows: Iterable[Found], consent: Consent) -> Steps[int]:
         """Convert a page of records. Returns how many were written."""
-        storage, skip = self._storage, len(self._meta.record_prefix)
+        storage, skip, findings = self._storage, len(self._meta.record_prefix), Findings(consent)
         state = yield from storage.schema.for_writing()
         # An incomplete unique index may have duplicates, which building it will list.
         is_building = any(index.unique and name not in state.ready for name, index in self._meta.indexes.items())
-        writer = Writer(storage, lambda key, old, data: self._convert(old)[1] if old else None, None, None, is_building)
+        writer = Writer(
+            storage, lambda key, old, data: self._convert(old, findings) if old else None, None, None, is_building
+        )
         return (yield from writer.run((key[skip:], record) for key, record in rows))
+
+
+def _is_same(one: object, other: object) -> bool:
+    return one is other or (type(one) is type(other) and one == other)
 
 
 def _cast_text(old_kind: str, kind: type, text: str) -> Any:

@@ -324,6 +324,18 @@ def survey(storage: Storage, indexes: frozenset[str], rows_max: int = SAMPLE_ROW
     return Sample(frozenset(), kinds, False) if UNREADABLE in kinds else Sample(indexes, kinds, is_whole)
 
 
+def has_misplaced(storage: Storage) -> Steps[bool]:
+    """Return True if a readable object on the first page is stored under another key than its own."""
+    rows, _ = yield from storage.page(storage.meta.record_prefix, None)
+    for key, record in rows:
+        try:
+            if key != storage.record_key(storage.meta.key_of(storage.current_data(record))):
+                return True
+        except UNUSABLE as error:
+            reraise_interrupt(error)
+    return False
+
+
 def is_empty(storage: Storage) -> Steps[bool]:
     """Return True if there are no objects, and no entries in the model's indexes."""
     for prefix in (storage.meta.record_prefix, *(index.prefix for index in storage.meta.indexes.values())):

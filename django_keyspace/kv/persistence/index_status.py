@@ -7,8 +7,8 @@ The *layout* has the definitions by which keys and entries were made, and says w
 Release 0.1.0 writes only the schema, and drops what it does not know from it; that is why the layout is a record of its own.
 Where the layout is missing, a sample of the objects decides what can be trusted.
 
-Every write is conditional on both records being as the process last read them. A process with a different definition
-must rewrite them first, so it cannot bypass an index unnoticed.
+Every write is conditional on both records, and on the field record, being as the process last read them. A process with
+a different definition must rewrite these two first, so it cannot bypass an index unnoticed.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 READY, BUILDING = "ready", "building"
 LAYOUT_FORMAT: Final = 1
-_TRUSTED_S: Final = 1.0
+TRUSTED_S: Final = 1.0
 """A reader rereads the records after this time."""
 
 Records = list[bytes | None]
@@ -100,7 +100,7 @@ class Schema:
             conditions = tuple(
                 (self._storage.database, ("value", key, None, payload_of(record)) if record else ("absent", key))
                 for key, record in zip(self._keys, records, strict=True)
-            )
+            ) + ((self._storage.database, self.fields.condition),)
             state = self._writable = state._replace(conditions=conditions)
         return state
 
@@ -117,10 +117,11 @@ class Schema:
         """Read both records, and return them with the state that they mean for this definition of the model."""
         *records, fields = yield from self._storage.read_keys([*self._keys, self.fields.key])
         self.fields.take(fields)
+        yield from self.fields.refuse_reused_name()
         seen = self._seen
         if seen is None or seen[0] != records or not any(records):
             seen = self._seen = records, (yield from self._assess(records))
-        self._trusted_until_s = time.monotonic() + _TRUSTED_S
+        self._trusted_until_s = time.monotonic() + TRUSTED_S
         self.known = seen[1]
         return seen
 
@@ -141,7 +142,10 @@ class Schema:
             ready -= custom - (yield from index_repair.survey(self._storage, custom, rows_max=1)).sound
         unfilled = frozenset(name for name in meta.volatile_names if not layout["filled"].get(name))
         if layout["key"] in (self._key, None):
-            return IndexState(ready, unfilled, layout["key"] is not None, layout["verified"])
+            has_key = layout["key"] is not None
+            if has_key and any(plan.is_custom for plan in meta.key_plans):  # earlier releases called other hooks
+                has_key = not (yield from index_repair.has_misplaced(self._storage))
+            return IndexState(ready, unfilled, has_key, layout["verified"])
         # A renamed field or a new version may give the same keys.
         sample = yield from index_repair.survey(self._storage, frozenset(), rows_max=1)
         return IndexState(

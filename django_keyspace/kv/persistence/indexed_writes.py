@@ -180,7 +180,7 @@ class Writer:
                 if owner is None or owner == write.key:
                     owners[entry] = write.key if entry in write.after else None
                 elif write.payload and entry in write.after and not self.tolerates_duplicates:
-                    raise self.storage.duplicate(self.storage.unpack(write.payload), index)
+                    raise self.storage.duplicate(self.storage.written(write.payload), index)
 
     def _refreshed(
         self, state: IndexState, writes: list[Write], only_new: bool = False, replan: bool = False

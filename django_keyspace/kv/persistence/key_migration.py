@@ -28,7 +28,7 @@ def move_objects(storage: Storage) -> None:
     Raises:
         ModelChanged: an object has no key, or two have the same. Nothing was moved.
     """
-    highest_id = _check_keys(storage)
+    highest_id = check_keys(storage)
     unindexed = IndexState(frozenset(), storage.meta.volatile_names, is_verified=False)
     storage._run(_store(storage, unindexed._replace(has_key=False)))
     if storage.meta.auto_field is not None:
@@ -53,11 +53,12 @@ def _store(storage: Storage, state: IndexState) -> Steps[None]:
             return
 
 
-def _check_keys(storage: Storage) -> int:
-    """Return the highest automatic id."""
+def check_keys(storage: Storage) -> int:
+    """Return the highest automatic id. Raises ModelChanged unless the converted objects have distinct keys."""
     meta, seen, highest_id = storage.meta, set(), 0
     for _, record in _all(storage):
         data = storage.current_data(record)
+        data |= {plan.name: plan.restored(data[plan.name]) for plan in meta.key_plans if data[plan.name] is not None}
         values = [plan.column(data[plan.name]) for plan in meta.key_plans]
         if meta.auto_field is not None:
             if values == [None]:
@@ -92,7 +93,7 @@ def _move(storage: Storage, place: bytes) -> Steps[None]:
         conditions = [(database, unchanged(place, record)), (database, unchanged(target, other))]
         calls = [put(target, storage.pack(data), record)]
         if target == place:
-            if data == storage.data_of(record):
+            if storage.pack(data) == payload_of(record):
                 return
         elif other is None:
             calls.append(("delete", database, place))

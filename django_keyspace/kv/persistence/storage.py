@@ -138,6 +138,10 @@ class Storage(EffectRunner):
         """Return the data of a record as the model reads it: see :meth:`completed`."""
         return self.completed(self.unpack(record[HEADER_BYTES:]))
 
+    def written(self, payload: bytes) -> Data:
+        """Return the data that :meth:`pack` has made a payload from."""
+        return self.schema.fields.renamed(self.unpack(payload))
+
     def completed(self, data: Data) -> Data:
         """Return data in the current version, with defaults for new fields.
 
@@ -145,9 +149,10 @@ class Storage(EffectRunner):
         """
         if self.meta.version != 1:
             data = self._upgraded(data)
+        if self.schema.fields.has_renames:
+            data = self.schema.fields.renamed(data)
         if data.keys() >= self._names:
             return data
-        data = self.schema.fields.renamed(data)
         return data | {name: self.default(plan) for name, plan in self.meta.plans.items() if name not in data}
 
     def _upgraded(self, data: Data) -> Data:
@@ -172,7 +177,7 @@ class Storage(EffectRunner):
 
     def unfilled(self, record: bytes) -> frozenset[str]:
         """Return the fields with a computed default for which a record has no value."""
-        return self.meta.volatile_names.difference(self._upgraded(self.data_of(record)))
+        return self.meta.volatile_names.difference(self.schema.fields.renamed(self._upgraded(self.data_of(record))))
 
     def row_reader(self, terms: Iterable[Term]) -> Callable[[Data], Row]:
         """Return a function from data to the row that some terms need."""
@@ -269,14 +274,14 @@ class Storage(EffectRunner):
         return new
 
     def pack(self, data: Data) -> bytes:
-        """The payload of a record.
+        """The payload of a record. A renamed field has the name that processes with the former class know.
 
         Raises:
             InvalidValue: a field's value has no stored form, such as text with a lone surrogate.
             ValueTooLarge: the object is larger than a value may be.
         """
         try:
-            payload: bytes = msgpack.packb(data, use_bin_type=True)
+            payload: bytes = msgpack.packb(self.schema.fields.as_stored(data), use_bin_type=True)
         except (TypeError, ValueError, OverflowError) as error:
             for name, value in data.items():
                 try:
@@ -473,7 +478,7 @@ class Storage(EffectRunner):
         def on_stored(write: Write, record: bytes | None) -> None:
             self.note_change(obj, changes, write, record)
             if untouched and write.payload:  # otherwise the next save would undo other processes' changes
-                data = self.unpack(write.payload)
+                data = self.written(write.payload)
                 self._assign(obj, data, [n for n in untouched if msgpack.packb(data[n]) != msgpack.packb(untouched[n])])
             self._note_record(obj, record)
 
@@ -544,7 +549,7 @@ class Storage(EffectRunner):
         If the object was current, it also gets the new revision.
         """
         if write.payload and (names := [name for name, value in changes.items() if reload or callable(value)]):
-            self._assign(obj, self.unpack(write.payload), names)
+            self._assign(obj, self.written(write.payload), names)
         state = obj._state
         if record and write.old and state.db == self.alias and payload_of(write.old) == payload_of(state.record):
             state.record = record

@@ -32,7 +32,8 @@ class Batch:
     def of(cls, storage: Storage, found: list[Found]) -> Batch:
         """Decode records."""
         datas = storage.data_of_many(list(map(itemgetter(1), found)))
-        return cls(storage, datas if storage.meta.version == 1 else list(map(storage.completed, datas)))
+        is_plain = storage.meta.version == 1 and not storage.schema.fields.has_renames
+        return cls(storage, datas if is_plain else list(map(storage.completed, datas)))
 
     def __len__(self) -> int:
         return len(self._datas)

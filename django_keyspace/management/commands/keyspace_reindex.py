@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from argparse import ArgumentParser
 from collections.abc import Iterator
 from typing import Any, Final
@@ -9,8 +10,8 @@ from typing import Any, Final
 from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.kv.persistence import index_repair, key_migration
-from django_keyspace.kv.persistence.field_changes import Findings
+from django_keyspace.kv.persistence import field_changes, index_repair, index_status, key_migration
+from django_keyspace.kv.persistence.field_changes import NARROWED, REMOVED, Consent, Findings
 from django_keyspace.kv.persistence.index_repair import DUPLICATE, Drift
 from django_keyspace.kv.persistence.storage import Storage
 from django_keyspace.kv.records import Found
@@ -30,8 +31,9 @@ class Command(KeyspaceCommand):
 
     help = (
         "Update stored objects after a change of a key-value model, as migrate does for tables: store new defaults, convert "
-        "values, delete those of removed fields, build indexes, and move objects to a new key. The site can keep running, "
-        "except that a model is unavailable until its objects have their new key."
+        "values, build indexes, and move objects to a new key. Values are deleted only with --discard, and rounded or cut "
+        "only with --narrow. The site can keep running, except that a model is unavailable until its objects have their "
+        "new key."
     )
     json_help = None
     requires_system_checks = "__all__"
@@ -46,40 +48,69 @@ class Command(KeyspaceCommand):
             action="append",
             default=[],
             metavar="FIELD",
-            help="Confirm that a field was removed, not renamed, so that its values are deleted. May be repeated.",
+            help="Delete the stored values of a removed field. May be repeated.",
         )
+        parser.add_argument(
+            "--narrow",
+            action="append",
+            default=[],
+            metavar="FIELD",
+            help="Round or cut the stored values of a field to fit its new type. May be repeated.",
+        )
+        parser.add_argument("--dry-run", action="store_true", help="Print what would be done, and change nothing.")
         parser.add_argument("--mark", metavar="FILE", help="Save the progress in this file, and resume from it.")
 
     def run(self, options: Options) -> None:
         """Reindex each model."""
-        failed = []
+        consent = Consent(*([names] if isinstance(names := options[flag], str) else names for flag in Consent._fields))
+        failed, losses = [], set[tuple[str, str]]()
         for storage in storages(options["models"], options["using"]):
-            label = storage.meta.label
+            findings = Findings(consent)
             try:
-                repairs = storage._run(storage.schema.pending_repairs())
-                findings = self._inspect(storage, options)
-                if not (repairs or findings.outdated or findings.problems or options["all"]):
-                    storage._run(storage.schema.agree())
-                    storage._run(storage.give_ids([], check_highest=True))
-                    self._drop_old_entries(storage)
-                    self.stdout.write(f"{label}: nothing to build.")
-                    continue
-                if not (problems := findings.problems):
-                    self._convert(storage, findings, options)
-                    problems = self._build(storage, options)
+                problems = self._reindex(storage, findings, options)
             except KeyspaceError as error:
-                raise CommandError(f"{label}: {error}") from error
+                raise CommandError(f"{storage.meta.label}: {error}") from error
+            losses.update(findings.values)
             if problems:
-                failed.append(label)
+                failed.append(storage.meta.label)
                 self._print_problems(storage, problems)
-            else:
-                self.stdout.write(
-                    self.style.SUCCESS(f"{label}: {', '.join(storage.meta.indexes) or 'no index'} ready.")
-                )
+        for name in sorted(name for name in consent.discard if (REMOVED, name) not in losses):
+            self.stdout.write(f"--discard {name}: no object has a removed field of this name.")
+        for name in sorted(name for name in consent.narrow if (NARROWED, name) not in losses):
+            self.stdout.write(f"--narrow {name}: no field of this name has values to round or cut.")
         if failed:
             raise CommandError(
                 f"Not ready: {', '.join(failed)}. Correct the listed objects, and run the command again."
             )
+
+    def _reindex(self, storage: Storage, findings: Findings, options: Options) -> list[Drift]:
+        """Inspect a model's objects, and then change them. Returns the objects that need the operator."""
+        label, schema = storage.meta.label, storage.schema
+        repairs = storage._run(schema.pending_repairs())
+        state = schema.known
+        for rows in self._pages(storage, "Checked", options):
+            schema.fields.inspect(rows, findings)
+        for line in _kept(storage, findings):
+            self.stdout.write(f"{label}: {line}")
+        if findings.problems:
+            return findings.problems
+        if is_moving := not state.has_key or bool(findings.misplaced):
+            key_migration.check_keys(storage)
+        if not (repairs or findings.outdated or is_moving or options["all"]):
+            if not options["dry_run"]:
+                storage._run(schema.agree())
+                storage._run(storage.give_ids([], check_highest=True))
+                self._drop_old_entries(storage)
+            self.stdout.write(f"{label}: nothing to build.")
+        elif options["dry_run"]:
+            for line in _plan(storage, findings, is_moving, state.ready):
+                self.stdout.write(f"{label}: would {line}.")
+        else:
+            self._convert(storage, findings, options)
+            if problems := self._build(storage, options):
+                return problems
+            self.stdout.write(self.style.SUCCESS(f"{label}: {', '.join(storage.meta.indexes) or 'no index'} ready."))
+        return []
 
     def _pages(self, storage: Storage, verb: str, options: Options) -> Iterator[list[Found]]:
         total = storage._run(storage.number_of_records())
@@ -88,31 +119,39 @@ class Command(KeyspaceCommand):
                 yield rows
                 bar.advance(len(rows))
 
-    def _inspect(self, storage: Storage, options: Options) -> Findings:
-        """Find out what the objects need, without writing. Raises CommandError if a field may have been renamed."""
-        fields, findings = storage.schema.fields, Findings()
-        for rows in self._pages(storage, "Checked", options):
-            fields.inspect(rows, findings)
-        for old, names in fields.possible_renames(findings).items():
-            if old not in options["discard"]:
-                raise CommandError(
-                    f"{storage.meta.label}: was {old} renamed to {' or '.join(names)}? If so, give the new field "
-                    f"db_column={fields.column_of(old)!r}. If not, pass --discard {old} to delete its values. "
-                    "The model's objects were not changed."
-                )
-        return findings
-
     def _convert(self, storage: Storage, findings: Findings, options: Options) -> None:
-        fields, label = storage.schema.fields, storage.meta.label
+        fields, consent = storage.schema.fields, findings.consent
+
+        def rewrite() -> int:
+            return sum(
+                storage._run(fields.rewrite(rows, consent)) for rows in self._pages(storage, "Converted", options)
+            )
+
         if not storage._run(storage.schema.read())[1].has_key:
             key_migration.move_objects(storage)
-        if findings.outdated:
-            written = sum(storage._run(fields.rewrite(rows)) for rows in self._pages(storage, "Converted", options))
-            removed = f", and deleted the values of {', '.join(sorted(findings.removed))}" if findings.removed else ""
-            self.stdout.write(f"{label}: converted {counted(written, 'object')}{removed}.")
-        if not fields.is_current:
-            storage._run(storage.schema.agree())  # first: a missing field record is a reason to verify indexes
-            storage._run(fields.store())
+        storage._run(storage.schema.agree())  # first: a missing field record is a reason to verify indexes
+        if is_renaming := storage._run(fields.switch_names(findings)):
+            storage.schema.forget()
+            time.sleep(2 * index_status.TRUSTED_S)  # until all readers know the new names
+        removed = findings.counts(REMOVED)
+        if findings.outdated or is_renaming:
+            losses = [
+                f"deleted the values of {name} ({number:,})"
+                for name, number in removed.items()
+                if name in consent.discard
+            ]
+            losses += [
+                f"rounded or cut {counted(number, 'value')} of {name}"
+                for name, number in findings.counts(NARROWED).items()
+                if name in consent.narrow
+            ]
+            done = ", and ".join([f"converted {counted(rewrite(), 'object')}", *losses])
+            self.stdout.write(f"{storage.meta.label}: {done}.")
+        if not fields.is_current or removed:
+            storage._run(fields.store(removed.keys() - set(consent.discard)))
+            storage.schema.forget()
+        if findings.has_marks:
+            rewrite()
 
     def _build(self, storage: Storage, options: Options) -> list[Drift]:
         mark = _Mark(options["mark"], storage)
@@ -181,6 +220,44 @@ class Command(KeyspaceCommand):
                 self.stderr.write(f"{storage.meta.label} {key}: it cannot be read or indexed. {drift.reason}")
         if len(problems) > _NAMED_MAX:
             self.stderr.write(f"and {len(problems) - _NAMED_MAX:,} more")
+
+
+def _kept(storage: Storage, findings: Findings) -> Iterator[str]:
+    """Describe the values that stay as they are for lack of a flag."""
+    fields, consent = storage.schema.fields, findings.consent
+    renames = fields.possible_renames(findings)
+    for name, number in findings.counts(REMOVED).items():
+        if name not in consent.discard:
+            yield f"keeping {counted(number, 'value')} of the removed field {name}. Pass --discard {name} to delete them."
+            if name in renames:
+                new_names = " or ".join(renames[name])
+                yield f"was {name} renamed to {new_names}? If so, give the new field db_column={fields.column_of(name)!r}."
+    for name, number in findings.counts(NARROWED).items():
+        if name not in consent.narrow:
+            yield (
+                f"keeping {counted(number, 'value')} of {name} that its type cannot hold in full. "
+                f"Pass --narrow {name} to round or cut them."
+            )
+
+
+def _plan(storage: Storage, findings: Findings, is_moving: bool, ready: frozenset[str]) -> Iterator[str]:
+    """Describe what a run would do."""
+    total = counted(storage._run(storage.number_of_records()), "object")
+    if is_moving:
+        yield f"move {total} to their new keys"
+    yield f"convert {findings.outdated:,} of {total}"
+    for change, sentence, allowed in (
+        (field_changes.FILLED, "store the default as {values} of {name}", None),
+        (field_changes.MOVED, "move {values} of {name} to its new name", None),
+        (field_changes.CONVERTED, "convert {values} of {name}", None),
+        (NARROWED, "round or cut {values} of {name}", findings.consent.narrow),
+        (REMOVED, "delete {values} of {name}", findings.consent.discard),
+    ):
+        for name, number in findings.counts(change).items():
+            if allowed is None or name in allowed:
+                yield sentence.format(values=counted(number, "value"), name=name)
+    for name in storage.meta.indexes:
+        yield f"{'verify' if name in ready and not is_moving else 'build'} the index on {name} for {total}"
 
 
 class _Mark:
