@@ -540,6 +540,9 @@ class CustomFieldPlan(FieldPlan):
         if found is None or self.kind is Json or (self.kind is object and not self._hooks.adapts):
             return found
         is_own_type = self._is_untyped and self.kind is not str
+        if is_own_type and self._declared is str and type(found) in (int, float):  # it is loaded from text
+            with contextlib.suppress(ModelChanged):
+                return self.column(found)
         return _typed(type(self._hooks.prepare(value)) if is_own_type else self.kind, _plain_form(found))
 
     def loaded(self, stored: Any) -> Any:
