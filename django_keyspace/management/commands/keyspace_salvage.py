@@ -31,13 +31,18 @@ class Command(KeyspaceCommand):
         parser.add_argument(
             "--to", metavar="NEW_FOLDER", required=True, help="Folder for the new store. It must be new or empty."
         )
+        parser.add_argument(
+            "--guess-databases",
+            action="store_true",
+            help="Also save records whose database is uncertain. Some may end up in another alias's database.",
+        )
 
     def run(self, options: Options) -> None:
         """Salvage, and print the report."""
         source, target = find_folder(options["folder"]), find_folder(options["to"])
         if os.path.isdir(os.path.join(source, STORE_FOLDER)):
             source = os.path.join(source, STORE_FOLDER)
-        report = salvage(source, target)
+        report = salvage(source, target, guesses_databases=options["guess_databases"])
         if options["json"]:
             self.write_json({"folder": target, **asdict(report)})
         elif options["verbosity"]:
@@ -48,6 +53,10 @@ def _sentences(report: Report, source: str, target: str) -> Iterator[str]:
     yield f"Saved {counted(report.records, 'record')} and {counted(report.model_records, 'record')} for models in {target}."
     if report.evictable:
         yield f"Left out {counted(report.evictable, 'record')} that may be evicted."
+    if report.unattributed:
+        yield f"Left out about {counted(report.unattributed, 'record')} that may belong to another key or database."
+    if report.database_unknown:
+        yield "Several databases share the damaged file. --guess-databases saves more, but may mix up their records."
     if report.unreadable:
         yield f"Could not read about {counted(report.unreadable, 'record')}, evictable ones included."
     if report.unlinked:
@@ -57,8 +66,8 @@ def _sentences(report: Report, source: str, target: str) -> Iterator[str]:
     if report.exact:
         yield "No damage was found: the copy is a consistent state of the store."
     else:
-        yield "Records may be missing, outdated or, rarely, under the wrong key, and atomic blocks may be incomplete."
-        yield "Check the data before you rely on it, and discard sessions."
+        yield "Records may be missing or outdated, and atomic blocks may be incomplete."
+        yield "Check the data before you rely on it, and discard sessions: ended ones may be back."
     yield f"To use it, move {source} aside and put {target} in its place."
     if report.model_records and not report.exact:
         yield "Then repair the indexes: python manage.py keyspace_check_models --fix"

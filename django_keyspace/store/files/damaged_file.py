@@ -1,16 +1,32 @@
-"""Reads what is left of a damaged LMDB file, without mapping it."""
+"""Reads what is left of a damaged LMDB file, without mapping it.
+
+A record's checksum does not cover its key, so an intact value may still be another key's. After a power cut, a stale leaf can
+point to an overflow page that was reused, and a torn leaf can join one version's key to another version's value.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import re
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 import lmdb
 
 from django_keyspace._platform import LMDB_PAGE_BYTES
-from django_keyspace.store.files.page_check import _DATABASE, _LEAF, _MAGIC, _META, _METAS, _NO_PAGE, LmdbFile
+from django_keyspace.operations import MODELS_BASE
+from django_keyspace.store.files.page_check import (
+    _DATABASE,
+    _IN_OVERFLOW,
+    _KINDS,
+    _LEAF,
+    _MAGIC,
+    _META,
+    _METAS,
+    _NO_PAGE,
+    LmdbFile,
+)
 from django_keyspace.store.record import META_KEY
 
 Row = tuple[bytes, bytes | None]
@@ -19,15 +35,28 @@ KeyRange = tuple[bytes, bytes]
 """The first key, and the key after the last."""
 ALL_KEYS: Final[KeyRange] = (b"", b"\xff" * 2048)
 _ENTRIES: Final = struct.Struct("=32xQ8x")
+_DATABASE_NAME: Final = re.compile(rb"(database|models)([0-9]{1,4})\0?").fullmatch
 _DEPTH_MAX: Final = 32
+_OVERFLOW_LINK: Final = struct.Struct("=QQ")
+"""Page number and transaction. In format 3, both a leaf's link and the header of its overflow page begin with them."""
+_SECTOR_BYTES: Final = 512
+_CHECKSUM_END: Final = 6
 
 
 class DamagedFile(LmdbFile):
-    """A data file whose readers skip damaged pages. Takes the arguments of :class:`LmdbFile`."""
+    """A data file whose readers skip damaged pages. Takes the arguments of :class:`LmdbFile`.
+
+    Attributes:
+        may_be_stale: pages may be of different commits. Format 1 then cannot tell whose an overflow value is.
+        may_be_torn: the sectors of one page may be of different commits.
+        unattributed: the keys whose values were withheld, because they may be those of other keys.
+    """
 
     def __init__(self, path: str, roots: bytes | None = None) -> None:
         super().__init__(path, roots)
         self._linked: set[int] = set()
+        self.may_be_stale = self.may_be_torn = False
+        self.unattributed: set[bytes] = set()
 
     def _latest_roots(self) -> bytes:
         try:
@@ -43,9 +72,17 @@ class DamagedFile(LmdbFile):
             records = dict(self.main_records())
             if META_KEY in records:
                 return records, True
-        pages = ({key: value or b"" for key, value in rows} for rows in self.scan(skips_free=False))
-        found = (records for records in pages if META_KEY in records)
-        return max(found, key=lambda records: records[META_KEY][11:3:-1], default={}), False  # by revision
+        self._ignore_meta_page()
+        return max(self.catalogues(), key=lambda records: records[META_KEY][11:3:-1], default={}), False  # by revision
+
+    def catalogues(self) -> Iterator[dict[bytes, bytes]]:
+        """Yield each version of the unnamed database that is still in the file."""
+        for page in self._all_leaves(set()):
+            with contextlib.suppress(lmdb.CorruptedError):
+                if META_KEY in page and META_KEY in (keys := self._keys(page)):
+                    yield {
+                        key: page[at : at + size] for key, (_, at, size) in zip(keys, self._values(page), strict=True)
+                    }
 
     def rows(self, database: bytes, gaps: list[KeyRange]) -> Iterator[Row]:
         """Yield the rows of a database that are still reachable from its root.
@@ -56,9 +93,9 @@ class DamagedFile(LmdbFile):
         """
         _, _, depth, root = _DATABASE.unpack(database)
         if root != _NO_PAGE:
-            yield from self._walk(root, min(depth, _DEPTH_MAX), ALL_KEYS, gaps)
+            yield from self._walk(root, min(depth, _DEPTH_MAX), ALL_KEYS, gaps, set())
 
-    def _walk(self, number: int, depth: int, keys: KeyRange, gaps: list[KeyRange]) -> Iterator[Row]:
+    def _walk(self, number: int, depth: int, keys: KeyRange, gaps: list[KeyRange], seen: set[int]) -> Iterator[Row]:
         try:
             kind, page = self._page(number)
             found = self._keys(page) if kind == _LEAF else [keys[0], *self._keys(page)[1:]]
@@ -66,15 +103,16 @@ class DamagedFile(LmdbFile):
             is_ours = (kind == _LEAF) == (depth == 1) and depth > 0 and bounds == sorted(bounds)
         except lmdb.CorruptedError:
             is_ours = False
-        if not is_ours or number in self._linked:
+        if not is_ours or number in seen:
             gaps.append(keys)
             return
+        seen.add(number)
         self._linked.add(number)
         if kind == _LEAF:
             yield from self._rows(page)
         else:
             for child, low, high in zip(self._children(page), found, bounds[2:], strict=False):
-                yield from self._walk(child, depth - 1, (low, high), gaps)
+                yield from self._walk(child, depth - 1, (low, high), gaps, seen)
 
     def scan(self, *, skips_free: bool) -> Iterator[list[Row]]:
         """Yield the rows of each leaf page in the file, reachable or not.
@@ -87,24 +125,113 @@ class DamagedFile(LmdbFile):
             skipped |= self._linked
             with contextlib.suppress(lmdb.CorruptedError, struct.error):
                 skipped.update(self._free_pages())
-        self.last_page, self.transaction = self._pages_there, _NO_PAGE  # the meta page may be older than other pages
+        self._ignore_meta_page()
+        for page in self._all_leaves(skipped):
+            with contextlib.suppress(lmdb.CorruptedError):
+                yield list(self._rows(page))
+
+    def _ignore_meta_page(self) -> None:
+        self.last_page, self.transaction = self._pages_there, _NO_PAGE  # it may be older than other pages
+
+    def _all_leaves(self, skipped: set[int]) -> Iterator[bytes]:
         for number in range(_METAS, self._pages_there):
             if number not in skipped:
                 with contextlib.suppress(lmdb.CorruptedError):
-                    yield list(self._rows(self._page(number, _LEAF)[1]))
+                    page = self._read(number * self.page_bytes, self.page_bytes)
+                    stored, *_, flags, _, _ = self._layout.header.unpack_from(page)
+                    if stored == number and flags & _KINDS == _LEAF:
+                        yield page
 
     def _rows(self, page: bytes) -> Iterator[Row]:
-        for key, place in zip(self._keys(page), self._values(page), strict=True):
+        keys = [ALL_KEYS[0], *self._keys(page), ALL_KEYS[1]]
+        for before, key, after, place in zip(keys, keys[1:], keys[2:], self._values(page), strict=False):
             try:
-                yield key, self._value(page, *place)
+                value: bytes | None = self._value(page, *place)
+                if not (before < key < after and self._belongs_to_key(page, key, *place[:2])):
+                    self.unattributed.add(key)
+                    value = None
             except lmdb.CorruptedError:
-                yield key, None
+                value = None
+            yield key, value
+
+    def _belongs_to_key(self, page: bytes, key: bytes, flags: int, position: int) -> bool:
+        # A sector must hold both the key and what identifies the value: its checksum, or its link.
+        first, last = (
+            position - len(key) - 1,
+            position + (_OVERFLOW_LINK.size if flags & _IN_OVERFLOW else _CHECKSUM_END) - 1,
+        )
+        if self.may_be_torn and first // _SECTOR_BYTES != last // _SECTOR_BYTES:
+            return False
+        if not flags & _IN_OVERFLOW:
+            return True
+        if not self._layout.has_transactions:
+            return not self.may_be_stale
+        link = self._part(page, position, _OVERFLOW_LINK.size)
+        return link == self._read(_OVERFLOW_LINK.unpack(link)[0] * self.page_bytes, len(link))
+
+    def is_of_one_commit(self, databases: Iterable[bytes]) -> bool:
+        """Return whether nothing suggests that a write was lost. Call this before :meth:`scan`.
+
+        The trees must be complete, and so must those of the commit before, whose pages LMDB has not reused yet.
+        """
+        try:
+            with DamagedFile(self._path, self.read_roots(self.transaction + 1)) as earlier:
+                if not earlier._is_complete(record_trees(dict(earlier.main_records())).values()):
+                    return False
+            return self._is_complete(databases)
+        except (lmdb.CorruptedError, struct.error, KeyError):
+            return False
+
+    def _is_complete(self, databases: Iterable[bytes]) -> bool:
+        self.check_all()
+        gaps: list[KeyRange] = []
+        used = set(self._free_pages())
+        for database in databases:
+            *_, depth, root = _DATABASE.unpack(database)
+            pages: set[int] = set()
+            rows = self._walk(root, min(depth, _DEPTH_MAX), ALL_KEYS, gaps, pages)
+            if sum(value is not None for _, value in rows) != entries_of(database) or not used.isdisjoint(pages):
+                return False
+            used |= pages
+        for root in (self._main_root, self._free_root):  # each commit writes both
+            if self._layout.has_transactions and root != _NO_PAGE:
+                if _OVERFLOW_LINK.unpack_from(self._page(root)[1])[1] != self.transaction:
+                    return False
+        return not gaps
+
+    def has_torn_leaf(self, is_intact: Callable[[bytes, bytes], bool]) -> bool:
+        """Return whether a leaf has keys out of order, or both intact and damaged records within the page."""
+        for page in self._all_leaves(set()):
+            with contextlib.suppress(lmdb.CorruptedError):
+                keys = self._keys(page)
+                states = {
+                    is_intact(key, page[at : at + size])
+                    for key, (flags, at, size) in zip(keys, self._values(page), strict=True)
+                    if not flags & _IN_OVERFLOW
+                }
+                if True in states and (False in states or keys != sorted(set(keys))):
+                    return True
+        return False
 
     def _read(self, position: int, size: int) -> bytes:
         try:
             return super()._read(position, size)
         except (OSError, OverflowError) as error:  # a bad sector, or a page number that is garbage
             raise lmdb.CorruptedError(f"byte {position:,} cannot be read") from error
+
+
+def record_trees(catalogue: dict[bytes, bytes]) -> dict[int, bytes]:
+    """Return the catalogue's entry for each database that has records, by its number."""
+    return {
+        int(match[2]) % MODELS_BASE + (MODELS_BASE if match[1] == b"models" else 0): record
+        for name, record in catalogue.items()
+        if (match := _DATABASE_NAME(name)) and entries_of(record)
+    }
+
+
+def pages_tree(catalogue: dict[bytes, bytes]) -> bytes:
+    """Return the catalogue's entry for the table that holds the pages of collections."""
+    return catalogue.get(b"deadlines\0") or catalogue.get(b"deadlines", b"")
 
 
 def entries_of(database: bytes) -> int:

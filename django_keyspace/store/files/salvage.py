@@ -19,9 +19,16 @@ from django_keyspace.exceptions import ConfigurationError, DamagedStore, Storage
 from django_keyspace.operations import DATABASES_DEFAULT, MODELS_BASE
 from django_keyspace.store import clock
 from django_keyspace.store.collections.salvage import SalvagedCollections
-from django_keyspace.store.environment import Environment
+from django_keyspace.store.environment import _KEPT_KEYS, Environment
 from django_keyspace.store.errors import advice, explain
-from django_keyspace.store.files.damaged_file import ALL_KEYS, DamagedFile, KeyRange, entries_of
+from django_keyspace.store.files.damaged_file import (
+    ALL_KEYS,
+    DamagedFile,
+    KeyRange,
+    entries_of,
+    pages_tree,
+    record_trees,
+)
 from django_keyspace.store.files.folder import DATA_FILE, Folder
 from django_keyspace.store.files.open_elsewhere import is_present
 from django_keyspace.store.files.startup import open_environment
@@ -31,7 +38,6 @@ from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, revision_of, u
 from django_keyspace.store.sequences import skip_blocks
 from django_keyspace.store.write_transaction import WriteContext
 
-_DATABASE_NAME: Final = re.compile(rb"(database|models)([0-9]{1,4})\0?").fullmatch
 _MODEL_KEY: Final = re.compile(rb"[a-z][^\0]+\0").match
 _TAGS: Final = frozenset(Tag)
 _COMMIT_BYTES: Final = 16 * 2**20
@@ -49,7 +55,9 @@ class Report:
         records, model_records: how many the new store has. Index entries count as records of models.
         unlinked: how many of them were unreachable from the trees. These may be outdated or deleted records.
         evictable: records that were left out, because they may have been invalidated.
-        unreadable: about how many records are lost, of any kind.
+        unattributed: about how many were left out because they may belong to another key or database.
+        unreadable: about how many other records are lost, of any kind.
+        database_unknown: some were left out only because several databases have non-evictable records.
         exact: the new store has all non-evictable records of a state that really existed.
         from_checkpoint: that state is the last checkpoint, so later writes are missing.
     """
@@ -58,17 +66,20 @@ class Report:
     model_records: int = 0
     unlinked: int = 0
     evictable: int = 0
+    unattributed: int = 0
     unreadable: int = 0
+    database_unknown: bool = False
     exact: bool = False
     from_checkpoint: bool = False
 
 
-def salvage(source: str, target: str) -> Report:
+def salvage(source: str, target: str, *, guesses_databases: bool = False) -> Report:
     """Create a new store from the readable records of another one, which is not changed.
 
     Arguments:
         source: the folder of a store that no process has open.
         target: a folder that is missing or empty.
+        guesses_databases: trust damaged trees, although they may lead to the records of another database.
     Raises:
         ConfigurationError, StorageError: no store was made.
     """
@@ -82,7 +93,7 @@ def salvage(source: str, target: str) -> Report:
             checkpoint = old.trusted_checkpoint(math.inf)
         with DamagedFile(old.file(DATA_FILE), checkpoint.roots if checkpoint else None) as file:
             map_bytes = 3 * os.path.getsize(old.file(DATA_FILE))
-            report = _Salvage(file, is_synced or checkpoint is not None).into(new, map_bytes)
+            report = _Salvage(file, is_synced or checkpoint is not None, guesses_databases).into(new, map_bytes)
         report.from_checkpoint = checkpoint is not None
         if os.path.isdir(target):
             os.rmdir(target)  # Windows does not replace an empty folder
@@ -111,20 +122,20 @@ def _check_folders(old: Folder, target: str) -> None:
 class _Salvage:
     """Walks the trees of a file, then scans all its pages for the keys that are no longer reachable."""
 
-    def __init__(self, file: DamagedFile, is_synced: bool) -> None:
-        self._file = file
+    def __init__(self, file: DamagedFile, is_synced: bool, guesses_databases: bool) -> None:
+        self._file, self._guesses_databases = file, guesses_databases
         catalogue, is_current = file.catalogue()
         self._is_synced = is_synced and is_current
-        self._trees = {
-            int(match[2]) % MODELS_BASE + (MODELS_BASE if match[1] == b"models" else 0): record
-            for name, record in catalogue.items()
-            if (match := _DATABASE_NAME(name)) and entries_of(record)
-        }
+        self._trees = record_trees(catalogue)
+        file.may_be_stale = not self._is_synced
+        file.may_be_torn = file.may_be_stale and file.has_torn_leaf(_is_intact)
         self._gaps: dict[int, list[KeyRange]] = {number: [] for number in self._trees}
         if not self._trees and not is_current:
             self._gaps = {0: [ALL_KEYS], MODELS_BASE: [ALL_KEYS]}
+        versions = [catalogue] if self._is_synced else [catalogue, *file.catalogues()]
+        self._keepers = {number for version in versions for number in _keepers(version)} or set(self._gaps)
         self._report = Report()
-        self._pages_tree = catalogue.get(b"deadlines\0") or catalogue.get(b"deadlines", b"")
+        self._pages_tree = pages_tree(catalogue)
         self._collections = SalvagedCollections()
 
     def into(self, folder: Folder, map_bytes: int) -> Report:
@@ -144,16 +155,25 @@ class _Salvage:
                 skip_blocks(WriteContext(txn, environment, 0, revision), _SKIPPED_BLOCKS)
                 environment.write_meta(txn, environment.read_meta(txn)._replace(revision=revision))
                 report.records = sum(environment.kept_records(txn, number) for number in range(databases))
+                report.unattributed = sum(
+                    all(txn.get(key, None, environment.databases[number]) is None for number in self._gaps)
+                    for key in self._file.unattributed
+                    if _is_key(key)
+                )
         saved = linked + report.unlinked - incomplete
         report.unlinked = min(report.unlinked, saved)
         if saved:
             folder.mark_keeps_records()
         report.model_records = saved - report.records
-        report.unreadable = max(sum(map(entries_of, self._trees.values())) - saved - report.evictable, 0)
+        lost = max(sum(map(entries_of, self._trees.values())) - saved - report.evictable, 0)
+        if self._trees:  # stale pages also hold keys that were deleted
+            report.unattributed = min(report.unattributed, lost)
+        report.unreadable = max(lost - report.unattributed, 0)
         report.exact = self._is_synced and not any(self._gaps.values()) and not incomplete
         return report
 
     def _linked(self) -> Iterator[Found]:
+        trusts_trees = self._is_synced or self._guesses_databases or self._file.is_of_one_commit(self._trees.values())
         for database, tree in self._trees.items():
             gaps, rows = self._gaps[database], 0
             for key, record in self._file.rows(tree, gaps):
@@ -161,22 +181,39 @@ class _Salvage:
                     gaps.append((key, key + b"\0"))
                 elif record[1] & Flag.EVICTABLE:
                     self._report.evictable += 1
-                elif self._is_synced or database < MODELS_BASE or _MODEL_KEY(key):
+                elif (
+                    self._is_synced
+                    or self._homes(key) == [database]
+                    or (trusts_trees and self._may_hold(database, key))
+                ):
                     yield database, key, record
+                else:  # the tree may have led to a stale page of another database
+                    self._file.unattributed.add(key)
+                    self._report.database_unknown |= len(self._homes(key)) > 1
                 rows += 1
             if (rows != entries_of(tree) and not gaps) or (gaps and not self._is_synced):
                 gaps[:] = [ALL_KEYS]  # the tree may point to stale pages
+
+    def _may_hold(self, database: int, key: bytes) -> bool:
+        return database in self._keepers and (database < MODELS_BASE or bool(_MODEL_KEY(key)))
+
+    def _homes(self, key: bytes) -> list[int]:
+        """Return the databases to which a non-evictable record may belong. A page does not name its database."""
+        return [number for number in self._keepers if (number >= MODELS_BASE) == bool(_MODEL_KEY(key))]
 
     def _unlinked(self) -> Iterator[Found]:
         for rows in self._file.scan(skips_free=self._is_synced):
             for key, record in rows:
                 if record is None or not _is_intact(key, record) or record[1] & Flag.EVICTABLE:
                     continue
-                # A page does not name its database. A record that could belong to several is left out.
-                kind = [number for number in self._gaps if (number >= MODELS_BASE) == bool(_MODEL_KEY(key))]
-                homes = [number for number in kind if any(low <= key < high for low, high in self._gaps[number])]
+                kind = self._homes(key)
+                homes = [
+                    number for number in kind if any(low <= key < high for low, high in self._gaps.get(number, ()))
+                ]
                 if len(homes) == 1 and (self._is_synced or len(kind) == 1):
                     yield homes[0], key, record
+                elif homes:
+                    self._file.unattributed.add(key)
 
     def _write(self, environment: Environment, found: Iterator[Found]) -> int:
         """Store records with their revisions, the latest one of each key. Return the number of new keys."""
@@ -214,8 +251,19 @@ class _Salvage:
         return incomplete
 
 
+def _keepers(catalogue: dict[bytes, bytes]) -> Iterator[int]:
+    """Yield the databases that have non-evictable records."""
+    for base, name in zip((0, MODELS_BASE), _KEPT_KEYS, strict=True):
+        counts = catalogue.get(name, b"")
+        yield from (base + index for index in range(len(counts) // 8) if any(counts[8 * index : 8 * index + 8]))
+
+
+def _is_key(key: bytes) -> bool:
+    return 0 < len(key) <= STORED_KEY_BYTES_MAX
+
+
 def _is_intact(key: bytes, record: bytes) -> bool:
-    if not 0 < len(key) <= STORED_KEY_BYTES_MAX or len(record) < HEADER_BYTES:
+    if not _is_key(key) or len(record) < HEADER_BYTES:
         return False
     tag, _, checksum, revision, _, _ = unpack_header(record)
     return tag in _TAGS and 0 < revision < 2**53 and checksum == crc32(record[HEADER_BYTES:])

@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import io
+import itertools
 import json
 import os
 import random
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
 
+from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.exceptions import DamagedStore, UncleanStore
+from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store
 from django_keyspace.store.files import folder, salvage
 from django_keyspace.store.files.folder import DATA_FILE, STATE_FILE, Folder
 from django_keyspace.store.files.page_check import LmdbFile
-from django_keyspace.store.record import deadline_of
+from django_keyspace.store.record import deadline_of, payload_of
 from tests.store.files.helpers import SEQUENCE, make, next_id
-from tests.store.files.power_cuts import PAGE, Disk, records
+from tests.store.files.power_cuts import PAGE, SECTOR, Disk, records
 from tests.store.helpers import put, val
 
 KEPT = {b"k%04d" % number: b"%d " % number * (2000 if number % 200 == 7 else 20) for number in range(1000)}
@@ -69,7 +73,7 @@ def test_refused_folder_is_salvaged_without_being_changed(store: Store, monkeypa
     assert str(Folder(store.path).refusal()) == str(raised.value)
     before = {file: file.read_bytes() for file in Path(store.path).iterdir()}
     said = run(store)
-    assert "under the wrong key" in said and "discard sessions" in said
+    assert "discard sessions" in said
     assert "Saved 1,000 records and 1 record for models" in said and "Left out 1 record" in said and "--fix" in said
     assert {file: file.read_bytes() for file in Path(store.path).iterdir()} == before
     new = make(Path(store.path + "-new"))
@@ -138,6 +142,62 @@ def test_a_torn_file_gives_most_records_and_invents_none(store: Store, seed: int
     found.pop(b"deleted", None)
     assert all(value in (KEPT[key], b"new " + key) for key, value in found.items())
     assert len(found) >= 850 and not report["exact"]
+
+
+def mixed_after_writes(path: Path, seed: int, sizes: tuple[int, int], databases: int, step: int) -> Store:
+    """Return a store whose pages or sectors are of two moments. Each value names its database and its key."""
+    draw, store = random.Random(seed), make(path, durability="none")
+    keys, size = [b"session:%03d" % number for number in range(sizes[0])], sizes[1]
+
+    def write(database: int, key: bytes) -> None:
+        value = val(b"%d %s " % (database, key) + draw.randbytes(size), kept=True)
+        store.write("atomic", [], [("set", database, key, value, None, "always")])
+
+    for database, key in itertools.product(range(databases), keys):
+        write(database, key)
+    data = Path(store.folder.file(DATA_FILE))
+    versions = [data.read_bytes()]
+    for _ in range(40):
+        database, key = draw.randrange(databases), draw.choice(keys)
+        write(database, key) if draw.random() < 0.8 else store.write("delete", database, key)
+    versions.append(data.read_bytes())
+    store._close()
+    if step:
+        parts = (draw.choice(versions)[at : at + step].ljust(step, b"\0") for at in range(0, len(versions[1]), step))
+        data.write_bytes(b"".join(parts))
+    return store
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("sizes", "databases", "step"),
+    [((60, 3000), 1, PAGE), ((60, 3000), 1, SECTOR), ((150, 60), 1, SECTOR), ((8, 60), 2, PAGE), ((100, 60), 2, PAGE)],
+)
+def test_no_value_is_saved_under_another_key(tmp_path: Path, sizes: tuple[int, int], databases: int, step: int) -> None:
+    unattributed = saved = 0
+    for seed in range(6):
+        report = json.loads(run(mixed_after_writes(tmp_path / str(seed), seed, sizes, databases, step), "--json"))
+        new = make(Path(report["folder"]))
+        for number in range(databases):
+            for key, record in Database(EmbeddedEngine(new).execute, number).rows():
+                assert payload_of(record).startswith(b"%d %s " % (number, key))
+        new.shutdown()
+        unattributed, saved = unattributed + report["unattributed"], saved + report["records"]
+    assert unattributed and (databases > 1 or saved > 2 * sizes[0])
+
+
+def test_several_databases_are_saved_from_an_intact_file_or_on_request(tmp_path: Path) -> None:
+    store = mixed_after_writes(tmp_path / "old", 1, (100, 3000), 2, 0)
+    whole = json.loads(run(store, "--json"))
+    assert whole["records"] > 180 and whole["unattributed"] == whole["unreadable"] == 0
+    with LmdbFile(store.folder.file(DATA_FILE)) as file:
+        root = int.from_bytes(dict(file.main_records())[b"database1\0"][-8:], "little")
+    spoil(store, root * PAGE)
+    shutil.rmtree(whole["folder"])
+    said = run(store)
+    assert "Saved 0 records" in said and "may belong to another key" in said and "--guess-databases" in said
+    shutil.rmtree(whole["folder"])
+    assert json.loads(run(store, "--json", "--guess-databases"))["records"] > 90
 
 
 def test_wrong_folders_are_refused(store: Store, tmp_path: Path) -> None:
