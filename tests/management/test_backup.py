@@ -11,17 +11,19 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from django.core.cache import cache
 
 from django_keyspace._platform import IS_WINDOWS, user_id
 from django_keyspace.exceptions import StorageError, UnknownOperation
 from django_keyspace.management.cluster import node_reports
 from django_keyspace.management.targets import target_from
 from django_keyspace.management.transfer import backup as backup_module
+from django_keyspace.management.transfer import backup_file
 from django_keyspace.management.transfer.backup import make_backup, source_of
 from django_keyspace.store import Store, forget_store, open_store
 from django_keyspace.testing import RunningNode, running_cluster, running_node
 from django_keyspace.testing.cluster import _free_ports, await_found
-from tests.management.conftest import CLUSTER, Place, run
+from tests.management.conftest import CLUSTER, Place, alias_at, run
 from tests.management.samples import MODELS, contents, fill
 
 pytestmark = pytest.mark.node
@@ -237,6 +239,39 @@ def test_a_damaged_store_does_not_replace_a_backup(filler: bytes, tmp_path: Path
         damaged.write(filler * 4096)
     error = run("keyspace_backup", "--location", store.path, "--to", file).error
     assert "keyspace_salvage" in str(error) and file.read_bytes() == earlier
+
+
+@pytest.mark.parametrize("key", ["small", "large", "hash"])
+def test_a_damaged_value_is_never_called_verified(
+    key: str, settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings.CACHES = {"default": alias_at(tmp_path / "store", compressor=None)}
+    cache.set_many({"sound": 1, "small": "<small>", "large": "x" * 600_000 + "<large>"})
+    cache.hset("hash", mapping={number: "<hash>" if number == 500 else "x" * 20 for number in range(1000)})
+    file, data = tmp_path / "backup", tmp_path / "store" / "data.mdb"
+    assert "verified" in run("keyspace_backup", "--to", file).out
+    cache.shutdown()
+    earlier = file.read_bytes()
+    data.write_bytes(data.read_bytes().replace(f"<{key}>".encode(), f"<{key}?".encode()))
+    error = str(run("keyspace_backup", "--to", file).error)
+    assert f"damage in 1 record: b':1:{key}' in database 0" in error and file.read_bytes() == earlier
+
+    with monkeypatch.context() as patch:  # as earlier releases wrote it
+        patch.setattr(backup_file, "verify", lambda path: None)
+        assert run("keyspace_backup", "--to", tmp_path / "damaged").error is None
+    assert f":1:{key}" in str(run("keyspace_restore", tmp_path / "damaged", "--check").error)
+    settings.CACHES = {"default": alias_at(tmp_path / "new")}
+    words = ("keyspace_restore", tmp_path / "damaged", "--alias", "default", "--yes")
+    assert "--force" in str(run(*words, "--replace").error)
+    for flags in ([], ["--replace", "--force"]):
+        assert f"b':1:{key}' is damaged" in run(*words, *flags).out
+        assert {*cache.keys()} == {"sound", "small", "large", "hash"} - {key}
+
+
+def test_a_file_beside_the_backup_stays(backup: Path, tmp_path: Path) -> None:
+    (tmp_path / "backup.new").write_text("mine")
+    assert run("keyspace_backup", "--location", tmp_path / "store", "--to", backup).error is None
+    assert (tmp_path / "backup.new").read_text() == "mine"
 
 
 def test_cancelled_copy_is_restarted(backup: Path, tmp_path: Path) -> None:

@@ -20,6 +20,7 @@ from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.exceptions import NoConnection, NoSpace
 from django_keyspace.management.transfer.record_pages import Database, fingerprint
 from django_keyspace.operations import MODELS_BASE, WRITES
+from django_keyspace.testing import running_node
 from tests.management.conftest import Place, alias_at, run
 from tests.management.samples import fill
 from tests.management.test_moves import forget_models, member_model, succeed, token
@@ -219,7 +220,10 @@ def test_nothing_changes_without_confirmation_or_an_intact_backup(backup: Path, 
     succeed("keyspace_backup", "--all", "--to", backup)
     cache.set("new", "day")
     before = state_of_cache()
-    question = run("keyspace_restore", backup / "sessions.keyspace", "--alias", "default", "--replace").error or ""
+    words = ("keyspace_restore", backup / "sessions.keyspace", "--alias", "default", "--replace")
+    refusal = run(*words, "--yes").error or ""
+    assert "a backup of sessions, and would replace database 0 (default)" in refusal and "--force" in refusal
+    question = run(*words, "--force").error or ""
     assert "Database 0 (default)" in question and "has 2 records. It gets the 1 of database 0 (sessions)" in question
     assert "Add --yes" in (run("keyspace_restore", backup, "--all", "--replace").error or "")
     for flags in (["--check"], ["--data", tmp_path / "new"], ["--all", "--keep-existing"]):
@@ -268,7 +272,7 @@ def test_stores_with_different_numbers_of_databases(backup: Path, settings: Any,
     assert "no database 19" in (
         run("keyspace_restore", backup / "many.keyspace", "--location", few, "--replace").error or ""
     )
-    replace(backup / "default.keyspace", "--location", many)
+    replace(backup / "default.keyspace", "--location", many, "--force")
     assert caches["many"].get("key") is None
 
 
@@ -303,5 +307,79 @@ def test_a_full_store_makes_room_first(backup: Path, settings: Any, tmp_path: Pa
     replace(backup)
     assert members.count() == 0 and saved.items() <= state_of_cache().items()
     caches["small"].set("key", 1)
-    error = run("keyspace_restore", backup, "--alias", "small", "--replace", "--yes").error or ""
+    error = run("keyspace_restore", backup, "--alias", "small", "--replace", "--yes", "--force").error or ""
     assert "Nothing was changed. Raise max_bytes" in error and caches["small"].get("key") == 1
+
+
+@pytest.mark.parametrize("change", ["KEY_PREFIX", "SECRET_KEY"])
+def test_a_backup_of_another_site_needs_force(change: str, backup: Path, settings: Any, tmp_path: Path) -> None:
+    settings.CACHES = {"default": alias_at(tmp_path / "staging")}
+    cache.set("order", ["of staging"])
+    succeed("keyspace_backup", "--to", backup)
+    settings.CACHES = {"default": alias_at(tmp_path / "live") | {"KEY_PREFIX": "live" * (change == "KEY_PREFIX")}}
+    if change == "SECRET_KEY":
+        settings.SECRET_KEY = "another key" * 5
+    cache.set("order", ["live"])
+    error = run("keyspace_restore", backup, "--alias", "default", "--replace", "--yes").error or ""
+    assert change in error and "--force" in error and cache.get("order") == ["live"]
+    replace(backup, "--alias", "default", "--force")
+    assert cache.get("order") is None
+
+
+def fill_with_a_hash(alias: str, share: float) -> int:
+    store = caches[alias]
+    while (figures := store.status())["used_bytes"] < share * figures["max_bytes"]:
+        length = store.hlen("carts")
+        store.hset("carts", mapping={f"{number:06}": "x" * 200 for number in range(length, length + 100)})
+    return int(store.hlen("carts"))
+
+
+@pytest.mark.slow
+def test_a_collection_needs_no_room_for_two(backup: Path, settings: Any, tmp_path: Path) -> None:
+    settings.CACHES = {"default": alias_at(tmp_path / "store", max_bytes=2**22)}
+    length = fill_with_a_hash("default", 0.6)
+    succeed("keyspace_backup", "--to", backup)
+    cache.hset("carts", "000007", "changed")
+    replace(backup)
+    assert cache.hget("carts", "000007") == "x" * 200 and cache.hlen("carts") == length
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["folder", "node"])
+def test_the_room_of_other_databases_counts(kind: str, backup: Path, settings: Any, tmp_path: Path) -> None:
+    with contextlib.ExitStack() as stack:
+        location, options = tmp_path / "store", {"max_bytes": 2**22}
+        if kind == "node":
+            location, options = stack.enter_context(running_node(max_bytes=2**22)).location.removesuffix("/0"), {}
+        settings.CACHES = {"default": alias_at(location, **options), "other": alias_at(location, database=1, **options)}
+        fill_with_a_hash("default", 0.6)
+        succeed("keyspace_backup", "--to", backup)
+        cache.delete("carts")
+        cache.set("later", 1)
+        fill_with_a_hash("other", 0.6)
+        error = run("keyspace_restore", backup, "--alias", "default", "--replace", "--yes").error or ""
+        assert "Nothing was changed. Raise max_bytes" in error and cache.keys() == ["later"]
+
+
+def test_a_value_beyond_the_limit_is_refused_first(backup: Path, settings: Any, tmp_path: Path) -> None:
+    settings.CACHES = {"default": alias_at(tmp_path / "before")}
+    cache.set("large", random.Random(1).randbytes(5000))
+    succeed("keyspace_backup", "--to", backup)
+    settings.CACHES = {"default": alias_at(tmp_path / "after", value_bytes_max=2000)}
+    cache.set("later", 1)
+    error = run("keyspace_restore", backup, "--alias", "default", "--replace", "--yes").error or ""
+    assert "value_bytes_max" in error and cache.keys() == ["later"]
+
+
+@pytest.mark.parametrize("command", ["keyspace_restore", "keyspace_copy"])
+def test_a_merge_into_one_alias_spares_the_others(command: str, backup: Path, settings: Any, tmp_path: Path) -> None:
+    settings.CACHES = {name: alias_at(tmp_path / "store", database=n) for n, name in enumerate(("default", "orders"))}
+    for name in settings.CACHES:
+        caches[name].set("key", "night")
+    succeed("keyspace_backup", "--to", backup)
+    succeed("keyspace_restore", backup, "--data", tmp_path / "old")
+    for name in settings.CACHES:
+        caches[name].set("key", "day")
+    words = (backup, "--alias") if command == "keyspace_restore" else (tmp_path / "old",)
+    assert "left out: 1" in succeed(command, *words, "default", "--yes")
+    assert (cache.get("key"), caches["orders"].get("key")) == ("night", "day")

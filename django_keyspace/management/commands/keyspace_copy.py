@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,13 @@ from django_keyspace.management.output.confirmation import add_yes_argument, con
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.targets import Target, target_from
-from django_keyspace.management.transfer.copy_plan import CopyPlan, choose_databases, plan_warnings, records_at_risk
+from django_keyspace.management.transfer.copy_plan import (
+    CopyPlan,
+    choose_databases,
+    plan_warnings,
+    records_at_risk,
+    without_bystanders,
+)
 from django_keyspace.management.transfer.record_copy import MarkFile, RecordCopy
 
 
@@ -99,4 +106,13 @@ def _plan(source: Target, target: Target, options: Options) -> CopyPlan:
     if source.is_same_as(target) and into in (None, *databases):
         raise ConfigurationError(f"{source.name} and {target.name} are the same store. Nothing was copied.")
     prefix = options["prefix"].encode("utf-8", "surrogateescape")
-    return CopyPlan(source.name, target.name, databases, into, prefix, options["keep_existing"])
+    plan = CopyPlan(source.name, target.name, databases, into, prefix, options["keep_existing"])
+    if options["database"] is not None:
+        return plan
+    # The databases that an interrupted copy has begun are in use by now.
+    begun = MarkFile(options["mark"], plan).databases()
+    return (
+        replace(plan, databases=begun)
+        if begun and {*begun} <= {*databases}
+        else without_bystanders(source, target, plan)
+    )

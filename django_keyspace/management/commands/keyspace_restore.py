@@ -22,9 +22,15 @@ from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import counted, plain
 from django_keyspace.management.targets import Target, add_target_arguments, folder_of, target_from
 from django_keyspace.management.transfer.backup_file import SUFFIX, Description, content_of, open_backup
-from django_keyspace.management.transfer.copy_plan import CopyPlan, choose_databases, plan_warnings, records_at_risk
+from django_keyspace.management.transfer.copy_plan import (
+    CopyPlan,
+    choose_databases,
+    plan_warnings,
+    records_at_risk,
+    without_bystanders,
+)
 from django_keyspace.management.transfer.record_copy import MarkFile, RecordCopy
-from django_keyspace.management.transfer.replacement import Replacement, plan_replacement
+from django_keyspace.management.transfer.replacement import Replacement, carry_out, plan_replacement, require_room
 from django_keyspace.management.transfer.restore import (
     SKIP_IDS_DEFAULT,
     Advance,
@@ -74,6 +80,11 @@ class Command(KeyspaceCommand):
             help="Also delete what the backup lacks: in the database that the alias or URL names, or else in all.",
         )
         flag(
+            "--force",
+            action="store_true",
+            help="With --replace: accept a backup of another alias or site, or of a damaged store.",
+        )
+        flag(
             "--skip-ids",
             type=int,
             default=SKIP_IDS_DEFAULT,
@@ -94,6 +105,8 @@ class Command(KeyspaceCommand):
             raise CommandError("--database and --to-database require --alias or --location.")
         if options["replace"] and (options["data"] or options["check"] or options["keep_existing"]):
             raise CommandError("--replace requires --alias, --location or --all, and excludes --keep-existing.")
+        if options["force"] and not options["replace"]:
+            raise CommandError("--force requires --replace.")
         if not 0 <= options["skip_ids"] <= 2**53:
             raise CommandError("--skip-ids must be between 0 and 2**53.")
         sentence, result = self._check(options) if options["check"] else self._restore(options)
@@ -219,6 +232,8 @@ class Command(KeyspaceCommand):
             )
             databases, into = choose_databases(source, target, options["database"], options["to_database"])
             plan = CopyPlan(file, target.name, databases, into, keeps_existing=options["keep_existing"])
+            if options["database"] is None:
+                plan = without_bystanders(source, target, plan)
             if there := records_at_risk(source, target, plan):
                 question = f"{target.name} has {counted(there, 'record')} in these databases. {_OVERWRITES}"
                 confirm(question, yes=options["yes"] or plan.keeps_existing)
@@ -238,7 +253,7 @@ class Command(KeyspaceCommand):
         return sentence, {"location": target.name, "records": number, "warnings": warnings}
 
     def _replace(self, jobs: list[tuple[Target, Options]], options: Options) -> Result:
-        """Verify every backup and confirm once. Then delete everywhere before writing, as targets may share a store."""
+        """Check every backup and confirm once, then replace."""
         with ExitStack() as stack:
             progress = self._progress("records", options, "Restored")
             replacements = self._prepare(jobs, stack, progress.advance)
@@ -248,10 +263,7 @@ class Command(KeyspaceCommand):
             confirm("\n".join([*map(plain, lines), _REPLACES]), yes=options["yes"])
             try:
                 with progress:
-                    deleted = sum(one.delete_extra() for one in replacements)
-                    written = sum(one.run() for one in replacements)
-                    for one in replacements:
-                        one.invalidate_tags()
+                    written, deleted = carry_out(replacements)
             except (KeyspaceError, KeyboardInterrupt) as error:
                 cause = str(error).replace(" Nothing was written.", "") or "Interrupted."
                 raise CommandError(f"{cause} The restore is incomplete. Run the command again to finish it.") from error
@@ -268,17 +280,40 @@ class Command(KeyspaceCommand):
         for target, job in jobs:
             file = job["file"]
             if file not in sources:
+                if not job["force"]:
+                    _require_undamaged(file)
                 with self._progress("bytes", job) as progress:
                     store = stack.enter_context(unpacked(file, progress.advance, databases_min=databases))
                 sources[file] = Target(file, EmbeddedEngine(store), store=store)
             source = sources[file]
             plan = plan_replacement(source, target, _description(file), job["database"], job["to_database"])
             one = Replacement(source, target, plan, advance, MarkFile(None, plan), skip_ids=job["skip_ids"])
+            one.is_explicit = job["to_database"] is not None
             if not any(map(one.repeats, replacements)):
-                one.require_room()
+                one.require_small_values()
                 one.warnings += plan_warnings(source, target, plan, is_explicit=job["database"] is not None)
                 replacements.append(one)
+        if not jobs[0][1]["force"]:
+            for one in replacements:
+                _require_own(one)
+        require_room(replacements)
         return replacements
+
+
+def _require_undamaged(file: str) -> None:
+    try:
+        describe(file, lambda size_bytes: None)
+    except DamagedStore as error:
+        raise CommandError(f"{error} Nothing was changed. To use it anyway, add --force.") from error
+
+
+def _require_own(replacement: Replacement) -> None:
+    file = replacement.source.name
+    if doubts := list(replacement.doubts(_description(file))):
+        raise CommandError(
+            f"{file} does not seem to belong to {replacement.target.name}. {plain(' '.join(doubts))} Nothing was changed. "
+            "To use it anyway, add --force."
+        )
 
 
 def _description(file: str) -> Description:

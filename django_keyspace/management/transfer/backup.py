@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from time import monotonic
@@ -37,7 +37,6 @@ from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import OK
 from django_keyspace.protocol.security import Security
 from django_keyspace.store import Store
-from django_keyspace.store.files.page_check import checked_copy
 
 ATTEMPTS_MAX: Final = 5
 """A store cancels a copy when it needs exclusive access, for example to grow its map."""
@@ -218,8 +217,11 @@ def make_backup(
         try:
             return _attempt(source, path, begun, site or Description())
         except DamagedStore as error:
-            remedy = "Back up another member with --node." if source.kind == "cluster" else "See keyspace_salvage."
-            raise DamagedStore(f"{error} No backup was written, so keep your earlier ones. {remedy}") from error
+            remedy = "Check the disk, then delete the damaged records, or see keyspace_salvage."
+            remedy = "Back up another member with --node." if source.kind == "cluster" else remedy
+            raise DamagedStore(
+                f"{error} No backup of {source.name} was written, so keep your earlier ones. {remedy}"
+            ) from error
         except (NoSpace, DiskFailed):
             raise
         except StorageError:
@@ -230,17 +232,16 @@ def make_backup(
 
 def _attempt(source: Source, path: str, begun: Callable[[int], Callable[[int], None]], site: Description) -> Backup:
     made_at = datetime.now(UTC).isoformat(timespec="seconds")
-    with source.copy() as (facts, pieces):
-        known = {name: facts[name] for name in Description.__dataclass_fields__ if name in facts}
-        description = replace(site, release=__version__, source=source.kind, made_at=made_at, **known)
-        advance = begun(description.used_bytes)
-        writer = BackupWriter(path, description)
-        try:
-            for piece in checked_copy(pieces, DamagedStore(f"The store of {source.name} has overwritten pages.")):
+    with ExitStack() as on_error:
+        with source.copy() as (facts, pieces):
+            known = {name: facts[name] for name in Description.__dataclass_fields__ if name in facts}
+            description = replace(site, release=__version__, source=source.kind, made_at=made_at, **known)
+            advance = begun(description.used_bytes)
+            writer = BackupWriter(path, description)
+            on_error.callback(writer.abort)
+            for piece in pieces:
                 writer.write(piece)
                 advance(len(piece))
-            size_bytes = writer.finish()
-        except BaseException:
-            writer.abort()
-            raise
+        size_bytes = writer.finish()  # after the copy has ended, so that the store can reuse its pages
+        on_error.pop_all()
     return Backup(path, size_bytes, description, source.name)

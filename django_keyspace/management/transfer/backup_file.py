@@ -9,17 +9,21 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator
+from bisect import bisect_right
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Final
 
 from django_keyspace._platform import open_file
-from django_keyspace.exceptions import ConfigurationError, DamagedSnapshot, DiskFailed, ForeignStore
+from django_keyspace.exceptions import ConfigurationError, DamagedSnapshot, DamagedStore, DiskFailed, ForeignStore
 from django_keyspace.management.output.tables import counted
 from django_keyspace.node.io.disk import DiskFile, HostDisk, HostFile
 from django_keyspace.node.raft import Membership
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotReader, SnapshotWriter
+from django_keyspace.operations import MODELS_BASE
+from django_keyspace.store.files.checksums import damaged_keys
+from django_keyspace.store.files.damaged_file import DamagedFile
 from django_keyspace.store.files.file_ownership import give_to_owner
 
 FORMAT: Final = 1
@@ -27,6 +31,7 @@ SUFFIX: Final = ".keyspace"
 """The suffix of the files that ``--all`` writes and reads."""
 _DESCRIPTION_BEGINS: Final = b"{"
 """No LMDB file begins with this byte."""
+_KEYS_NAMED: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +123,53 @@ class _ReadingDisk(HostDisk):
             raise DiskFailed(f"{path} cannot be read: {error.strerror or error}.") from error
 
 
+class _StoreInBackup(DamagedFile):
+    """Reads the store's pages where they are, among the chunks of a backup. Verifies the chunks first."""
+
+    def __init__(self, path: str, advance: Callable[[int], None]) -> None:
+        self._starts, self._positions = [0], []  # of each chunk: in the store, and in the file
+        folder, name = os.path.split(os.path.abspath(path))
+        with SnapshotReader(_ReadingDisk(folder), name) as reader:
+            for number, piece in enumerate(reader):
+                if number or not piece.startswith(_DESCRIPTION_BEGINS):
+                    self._positions.append(reader._at - len(piece))
+                    self._starts.append(self._starts[-1] + len(piece))
+                    advance(len(piece))
+        super().__init__(path)
+
+    def _length(self) -> int:
+        return self._starts[-1]
+
+    def _read(self, position: int, size: int) -> bytes:
+        if position + size > self._length():
+            return super()._read(os.fstat(self._file).st_size, size)  # fails as at the end of any file
+        parts = []
+        while size:
+            chunk = bisect_right(self._starts, position) - 1
+            length = min(size, self._starts[chunk + 1] - position)
+            parts.append(super()._read(self._positions[chunk] + position - self._starts[chunk], length))
+            position, size = position + length, size - length
+        return b"".join(parts)
+
+
+def verify(path: str, advance: Callable[[int], None] = lambda size_bytes: None) -> None:
+    """Check a backup's digests, and the checksums of all values and collections in it.
+
+    Raises:
+        DamagedSnapshot: the file was changed.
+        DamagedStore: the store was damaged before it was copied.
+    """
+    with _StoreInBackup(path, advance) as file:
+        damaged = damaged_keys(file)
+    if damaged:
+        names = [
+            f"{key!r:.100} in {'the models of ' if number >= MODELS_BASE else ''}database {number % MODELS_BASE}"
+            for number, key in damaged[:_KEYS_NAMED]
+        ]
+        more = ", ..." if len(damaged) > _KEYS_NAMED else ""
+        raise DamagedStore(f"The store has damage in {counted(len(damaged), 'record')}: {', '.join(names)}{more}.")
+
+
 class BackupWriter:
     """Writes one backup. An existing file is not replaced until :meth:`finish`.
 
@@ -133,7 +185,8 @@ class BackupWriter:
         folder, self._name = os.path.split(os.path.realpath(path))  # keep a symbolic link, and replace its target
         self._disk = HostDisk(folder)
         head = Snapshot(description.revision, 0, Membership(), description.log_ms)
-        self._writer = SnapshotWriter(self._disk, self._name, head)
+        # The writer first removes its temporary file, whose name must not be one that an operator would choose.
+        self._writer = SnapshotWriter(self._disk, f".{self._name}.partial", head)
         self._writer.write(description.to_bytes())
 
     def write(self, data: bytes) -> None:
@@ -141,8 +194,9 @@ class BackupWriter:
         self._writer.write(data)
 
     def finish(self) -> int:
-        """Sync the backup, read it back, and rename it into place. Returns the size of the file in bytes."""
+        """Sync the backup, :func:`verify` it, and rename it into place. Returns the size of the file in bytes."""
         temporary = self._writer.finish()
+        verify(self._disk.path(temporary))
         give_to_owner(self._disk.path(temporary))
         self._disk.rename(temporary, self._name)
         self._disk.sync_folder()

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final
 
-from django_keyspace.exceptions import KeyspaceError, error_from_code
-from django_keyspace.management.transfer.record_pages import BATCH_BYTES_MAX, Database
+from django_keyspace.exceptions import DamagedStore, KeyspaceError, WrongType, error_from_code
+from django_keyspace.management.transfer.record_pages import BATCH_BYTES_MAX, Database, damage_warning
 from django_keyspace.operations import Call, Expire
 from django_keyspace.operations.collections import ADD_COMMANDS, collection_call
 from django_keyspace.store.record import COLLECTION_TYPES, Flag, deadline_of
@@ -26,19 +26,31 @@ class CollectionChanged(Exception):
     """A collection was changed or deleted while it was being read."""
 
 
+class _DamagedCollection(Exception):
+    """The source of a copy is damaged, not its target."""
+
+
 def is_collection(record: bytes) -> bool:
     """Return whether a record is a hash, set, sorted set or list."""
     return record[0] in COLLECTION_TYPES
+
+
+def read_portion(database: Database, key: bytes, type_name: str, cursor: bytes) -> tuple[int, bytes, Words]:
+    """Return the revision, the next cursor and the words. Raises :class:`CollectionChanged` if the collection is gone."""
+    try:
+        found = database.execute(*collection_call(database.number, "portion", [key, cursor]))
+    except WrongType as error:
+        raise CollectionChanged from error
+    if found is None or found[0] != type_name:
+        raise CollectionChanged
+    return found[1], found[2], found[3]
 
 
 def portions(database: Database, key: bytes, type_name: str) -> Iterator[tuple[int, Words]]:
     """Yield the revision and the words of each portion. Raises :class:`CollectionChanged` if the collection is gone."""
     cursor = b"0"
     while True:
-        found = database.execute(*collection_call(database.number, "portion", [key, cursor]))
-        if found is None or found[0] != type_name:
-            raise CollectionChanged
-        _, revision, cursor, words = found
+        revision, cursor, words = read_portion(database, key, type_name, cursor)
         yield revision, words
         if cursor == b"0":
             return
@@ -135,18 +147,25 @@ def copy_collections(source: Database, writer: CollectionWriter, keys: Iterable[
                 break
             type_name, revisions = COLLECTION_TYPES[record[0]], set[int]()
             words = _words(portions(source, key, type_name), revisions, may_change=attempt == _ATTEMPTS)
-            with contextlib.suppress(CollectionChanged):
+            try:
                 writer.put(key, type_name, words, record[1] & int(Flag.EVICTABLE), deadline_of(record)[0])
-                if len(revisions) > 1:
-                    warnings.append(f"The {type_name} {key!r:.100} changed during the copy, which may be inexact.")
-                break
+            except CollectionChanged:
+                continue
+            except _DamagedCollection:
+                warnings.append(damage_warning(key))
+            if len(revisions) > 1:
+                warnings.append(f"The {type_name} {key!r:.100} changed during the copy, which may be inexact.")
+            break
     writer.flush()
     return len(writer.stored)
 
 
 def _words(read: Iterable[tuple[int, Words]], revisions: set[int], *, may_change: bool) -> Iterator[bytes]:
-    for revision, words in read:
-        revisions.add(revision)
-        if len(revisions) > 1 and not may_change:
-            raise CollectionChanged
-        yield from words
+    try:
+        for revision, words in read:
+            revisions.add(revision)
+            if len(revisions) > 1 and not may_change:
+                raise CollectionChanged
+            yield from words
+    except DamagedStore as error:
+        raise _DamagedCollection from error

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from django_keyspace.aliases import alias_config, keyspace_cache
+from django_keyspace.backend.values.codec import signing_key_index
 from django_keyspace.exceptions import ConfigurationError, NotSupported
 from django_keyspace.management.targets import Target
 from django_keyspace.management.transfer.object_copy import find_models
 from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.operations import MODELS_BASE
+from django_keyspace.store.record import is_signed
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +85,18 @@ def choose_databases(
     )
 
 
+def without_bystanders(source: Target, target: Target, plan: CopyPlan) -> CopyPlan:
+    """Return the plan without the databases in use that the target does not name, so that none is overwritten.
+
+    A folder and a URL without a number, or with 0, name all databases.
+    """
+    if plan.keeps_existing or plan.into is not None or not (target.alias or target.database):
+        return plan
+    theirs, ours = source.record_counts(), target.record_counts()
+    in_use = {number for number, counts in enumerate(zip(theirs, ours, strict=False)) if all(counts)}
+    return replace(plan, databases=tuple(n for n in plan.databases if n == target.database or n not in in_use))
+
+
 def require_database(name: str, number: int, databases: int) -> None:
     """Raise :class:`ConfigurationError` unless a store with ``databases`` databases has this one."""
     if not 0 <= number < databases:
@@ -105,10 +119,11 @@ def plan_warnings(source: Target, target: Target, plan: CopyPlan, *, is_explicit
         yield f"Databases of {source.name} that were left out: {', '.join(left_out)}. Choose one with --database."
     for number in plan.databases:
         if target.alias and plan.destination(number) == target.database:
-            yield from _prefix_warnings(source, number, target.alias)
+            yield from unreadable_reasons(source, number, target.alias)
 
 
-def _prefix_warnings(source: Target, number: int, alias: str) -> Iterator[str]:
+def unreadable_reasons(source: Target, number: int, alias: str) -> Iterator[str]:
+    """Yield the reasons why an alias could not read the records of a database."""
     models, _ = find_models(Database(source.engine.execute, MODELS_BASE + number))
     wanted = alias_config(alias).model_prefix
     if models and not any(name.startswith(f"{wanted}:".encode()) if wanted else b":" not in name for name in models):
@@ -123,3 +138,6 @@ def _prefix_warnings(source: Target, number: int, alias: str) -> Iterator[str]:
             f"The alias {alias!r} reads keys that begin with {prefix.decode()!r}, and none of these keys does. "
             "Give it the KEY_PREFIX and VERSION of the source."
         )
+    signed = [record for _, record in next(records.pages(prefix), []) if is_signed(record)]
+    if signed and all(signing_key_index(record) is None for record in signed):
+        yield f"The alias {alias!r} cannot verify these values. Add the source's SECRET_KEY to SECRET_KEY_FALLBACKS."

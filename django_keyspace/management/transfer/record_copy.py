@@ -14,7 +14,7 @@ from django_keyspace.management.targets import TIMEOUT_MS, Target
 from django_keyspace.management.transfer.collection_copy import CollectionWriter, copy_collections, is_collection
 from django_keyspace.management.transfer.copy_plan import CopyPlan
 from django_keyspace.management.transfer.object_copy import ModelCopy, find_models
-from django_keyspace.management.transfer.record_pages import Database, belongs_to_tags, is_lease, write_all
+from django_keyspace.management.transfer.record_pages import Database, belongs_to_tags, intact, is_lease, write_all
 from django_keyspace.management.transfer.resume_files import NoteFile
 from django_keyspace.operations import MODELS_BASE, Call
 from django_keyspace.store import Store
@@ -75,6 +75,13 @@ class MarkFile:
                 "Name another file, or delete it to start over."
             )
         return mark
+
+    def databases(self) -> tuple[int, ...]:
+        """Return the databases of the interrupted copy, if there is one."""
+        try:
+            return tuple(map(int, (self._file.read() or {})["plan"]["databases"]))
+        except (ValueError, LookupError, TypeError):
+            return ()
 
     def write(self, mark: Mark) -> None:
         """Save the progress. Raises :class:`CommandError` if that cannot be written."""
@@ -147,8 +154,9 @@ class RecordCopy:
 
     def _copy_records(self, source: Database, target: Database) -> None:
         for rows in source.pages(self.plan.prefix, self._mark.key):
-            locks = [row for row in rows if is_lease(row[1]) and not belongs_to_tags(*row)]
-            values = [row for row in rows if not is_lease(row[1]) and not belongs_to_tags(*row)]
+            wanted = [row for row in intact(rows, self.warnings) if not belongs_to_tags(*row)]
+            locks = [row for row in wanted if is_lease(row[1])]
+            values = [row for row in wanted if not is_lease(row[1])]
             self._count(
                 target.put(
                     [row for row in values if not is_collection(row[1])], keeps_existing=self.plan.keeps_existing

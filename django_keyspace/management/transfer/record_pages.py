@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any, Final
 
-from django_keyspace.exceptions import KeyspaceError, NoSpace, error_from_code
+from django_keyspace.exceptions import DamagedStore, KeyspaceError, NoSpace, error_from_code
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, Call, payload_bytes_of
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, payload_of, unchanged, unpack_header
@@ -78,17 +78,33 @@ def belongs_to_tags(key: bytes, record: bytes) -> bool:
 
 def fingerprint(record: bytes) -> bytes:
     """Return a hash of a record's type, flags, deadline and payload. A copy has the same one, unlike its revision."""
-    tag, flags, _, _, deadline_ms, _ = unpack_header(record)
+    tag, flags, checksum, _, deadline_ms, _ = unpack_header(record)
     return blake2b(
-        b"%d %d %d " % (tag, flags & ~_OVERLAID, deadline_ms) + record[HEADER_BYTES:], digest_size=16
+        b"%d %d %d %d " % (tag, flags & ~_OVERLAID, checksum, deadline_ms) + record[HEADER_BYTES:], digest_size=16
     ).digest()
 
 
+def damage_warning(key: bytes) -> str:
+    """Return the warning for a record that is not copied."""
+    return f"The key {key!r:.100} is damaged in the source, and was left out."
+
+
+def intact(rows: Iterable[tuple[bytes, bytes]], warnings: list[str]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the rows that match their checksums, and warn of the others."""
+    for key, record in rows:
+        try:
+            payload_of(record)
+        except DamagedStore:
+            warnings.append(damage_warning(key))
+        else:
+            yield key, record
+
+
 def call_for(database: int, key: bytes, record: bytes, presence: str = "always") -> Call:
-    """Return the write that recreates a record with its type, flags and deadline."""
+    """Return the write that recreates a record with its type, flags and deadline. Raises :class:`DamagedStore`."""
     tag, flags, _, _, deadline_ms, _ = unpack_header(record)
     expire = ("at", deadline_ms) if deadline_ms else None
-    return ("set", database, key, (tag, flags & ~_OVERLAID, record[HEADER_BYTES:]), expire, presence)
+    return ("set", database, key, (tag, flags & ~_OVERLAID, payload_of(record)), expire, presence)
 
 
 def write_all(write: Execute, calls: Iterable[Call]) -> list[Any]:

@@ -6,17 +6,23 @@ caches notice each change. Nothing is saved between runs: after an interruption,
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from heapq import merge
 from itertools import groupby, islice
 from operator import itemgetter
+from tempfile import TemporaryDirectory
+from typing import Final
 
-from django_keyspace.exceptions import ConfigurationError, NoSpace
+from django_keyspace._platform import free_disk_bytes
+from django_keyspace.client.embedded import EmbeddedEngine
+from django_keyspace.exceptions import ConfigurationError, NoSpace, ValueTooLarge
 from django_keyspace.management.output.tables import counted, size
 from django_keyspace.management.targets import Target
+from django_keyspace.management.transfer.backup import source_of
 from django_keyspace.management.transfer.backup_file import Description
 from django_keyspace.management.transfer.collection_copy import is_collection
-from django_keyspace.management.transfer.copy_plan import CopyPlan, require_database
+from django_keyspace.management.transfer.copy_plan import CopyPlan, require_database, unreadable_reasons
 from django_keyspace.management.transfer.object_copy import ModelCopy, find_models
 from django_keyspace.management.transfer.record_copy import RecordCopy
 from django_keyspace.management.transfer.record_pages import (
@@ -24,13 +30,21 @@ from django_keyspace.management.transfer.record_pages import (
     belongs_to_tags,
     call_for,
     fingerprint,
+    intact,
     is_lease,
     write_all,
 )
+from django_keyspace.management.transfer.restore import create_store
 from django_keyspace.operations import MODELS_BASE, PAGE_ROWS_MAX, Call
-from django_keyspace.store.collections import size_of
-from django_keyspace.store.record import Flag, flags_and_bucket
+from django_keyspace.store import StoreOptions, forget_store, open_store
+from django_keyspace.store.options import MAP_BYTES_LEAST
+from django_keyspace.store.record import HEADER_BYTES, Flag
 from django_keyspace.store.tag_records import RESERVED_PREFIX
+
+_GROWTH_MAX: Final = 4
+"""Written again, a backup's records take less than this many times their room, even with the least filled pages."""
+_SPARE_SHARE: Final = 64
+"""A store measures its fill after each 64th of its limit, so two runs may differ by as much."""
 
 
 def plan_replacement(
@@ -71,8 +85,15 @@ def plan_replacement(
     return plan
 
 
+@dataclass
 class Replacement(RecordCopy):
-    """A copy from an unpacked backup that also deletes. Call :meth:`delete_extra` before :meth:`run`, to make room."""
+    """A copy from an unpacked backup that also deletes. :func:`carry_out` runs it.
+
+    Attributes:
+        is_explicit: the operator has named both the backup's database and the target's.
+    """
+
+    is_explicit: bool = False
 
     def describe(self, about: Description) -> Iterator[str]:
         """Yield a line for each database that has records on either side, so that a wrong file or target stands out."""
@@ -97,22 +118,37 @@ class Replacement(RecordCopy):
             )
         return True
 
-    def require_room(self) -> None:
-        """Raise :class:`NoSpace` if the backup's non-evictable records alone exceed the target's limit."""
-        limit = self.target.status()["max_bytes"]
-        if self.source.status()["used_bytes"] <= limit:
+    def doubts(self, about: Description) -> Iterator[str]:
+        """Yield the reasons to think that the backup is not of the aliases whose records it would replace."""
+        counts, aliases = self.target.record_counts(), self.target.aliases()
+        for number in self.plan.databases:
+            into = self.plan.destination(number)
+            ours = [alias for alias, database in aliases.items() if database == into]
+            if not counts[into] or not ours:
+                continue
+            is_known = any(about.aliases.get(alias) == number for alias in ours)
+            if about.aliases and not is_known and not self.is_explicit:
+                yield f"It is a backup of {', '.join(about.aliases)}, and would replace database {_label(into, aliases)}."
+            for alias in ours:
+                if not any(unreadable_reasons(self.target, into, alias)):
+                    yield from unreadable_reasons(self.source, number, alias)
+
+    def require_small_values(self) -> None:
+        """Raise :class:`ValueTooLarge` if a folder would refuse one of the backup's values."""
+        if self.target.store is None:
             return
-        needed = sum(
-            len(key) + size_of(record)
-            for database, _ in self.plan.parts()
-            for key, record in Database(self.source.engine.execute, database).rows()
-            if not flags_and_bucket(record)[0] & Flag.EVICTABLE
-        )
-        if needed > limit:
-            raise NoSpace(
-                f"{self.source.name} has {size(needed)} of non-evictable records, and {self.target.name} is limited to "
-                f"{size(limit)}. Nothing was changed. Raise max_bytes."
-            )
+        limit = self.target.store.options.value_bytes_max
+        for database, _ in self.plan.parts():
+            for key, record in Database(self.source.engine.execute, database).rows():
+                if (
+                    len(record) - HEADER_BYTES > limit
+                    and not is_collection(record)
+                    and not belongs_to_tags(key, record)
+                ):
+                    raise ValueTooLarge(
+                        f"The value of {key!r:.100} in {self.source.name} is larger than {limit:,} bytes. Nothing was "
+                        "changed. Restore through an alias with a higher value_bytes_max."
+                    )
 
     def delete_extra(self) -> int:
         """Delete the records, objects and expiries that the backup lacks. Returns the number of records deleted."""
@@ -147,18 +183,79 @@ class Replacement(RecordCopy):
         collections: list[bytes] = []
 
         def calls() -> Iterator[Call]:
-            for key, record in _differences(source, target):
-                if record is not None and is_collection(record):
+            wanted = ((key, record) for key, record in _differences(source, target) if record is not None)
+            for key, record in intact(wanted, self.warnings):
+                if is_collection(record):
                     collections.append(key)
-                elif record is not None:
+                else:
                     self._count(1)
                     yield call_for(target.number, key, record)
 
         write_all(target.execute, calls())
-        self._copy_collections(source, target, collections)
+        try:
+            self._copy_collections(source, target, collections)
+        except NoSpace:  # an atomic replacement needs room for both versions
+            _delete(target, collections)
+            self._copy_collections(source, target, collections)
 
     def _copy_model(self, copy: ModelCopy) -> None:
         copy.run(keeps_existing=False, skip_ids=self.skip_ids, replaces=True)
+
+
+def carry_out(replacements: Sequence[Replacement]) -> tuple[int, int]:
+    """Return how many records were written and deleted. All deletes come first, as targets may share a store."""
+    deleted = sum(one.delete_extra() for one in replacements)
+    written = sum(one.run() for one in replacements)
+    for one in replacements:
+        one.invalidate_tags()
+    return written, deleted
+
+
+def require_room(replacements: Sequence[Replacement]) -> None:
+    """Raise :class:`NoSpace` unless the replacements fit into their stores. No target is changed."""
+    remaining = list(replacements)
+    while remaining:
+        target = remaining[0].target
+        together = [one for one in remaining if one.target is target or one.target.is_same_as(target)]
+        remaining = [one for one in remaining if not any(one is other for other in together)]
+        figures = target.status()
+        limit, remedy = figures["max_bytes"], "Raise max_bytes"
+        if target.store and (room := figures["file_bytes"] + free_disk_bytes(target.store.path)) < limit:
+            limit, remedy = room, "Make room on its disk"
+        backups = {one.source.name: one.source.status()["used_bytes"] for one in together}
+        if figures["used_bytes"] + _GROWTH_MAX * sum(backups.values()) <= limit:
+            continue
+        if not _fits(together, limit - limit // _SPARE_SHARE):
+            raise NoSpace(
+                f"{target.name} is limited to {size(limit)}, which is too little to restore {', '.join(backups)}. "
+                f"Nothing was changed. {remedy}."
+            )
+
+
+def _fits(replacements: list[Replacement], limit: int) -> bool:
+    """Rehearse on a temporary copy of the target. No estimate tells how full LMDB's pages will be."""
+    target = replacements[0].target
+    options = StoreOptions("none", len(target.record_counts()), max(limit, MAP_BYTES_LEAST // 2), value_bytes_max=2**31)
+    with TemporaryDirectory(prefix="keyspace-restore-") as folder:
+        with source_of(target).copy() as (facts, pieces):
+            create_store(folder, pieces, facts["log_ms"], _ignore)
+        store = open_store(folder, options)
+        trial = Target(folder, EmbeddedEngine(store), store=store)
+        try:
+            carry_out([replace(one, target=trial, advance=_ignore, warnings=[]) for one in replacements])
+        except NoSpace as error:
+            if "max_bytes" not in str(error):
+                raise NoSpace(
+                    f"{folder} has no room to try the restore in. Nothing was changed. Set TMPDIR."
+                ) from error
+            return False
+        finally:
+            forget_store(store)
+    return True
+
+
+def _ignore(count: int) -> None:
+    pass
 
 
 def _label(database: int, aliases: dict[str, int]) -> str:

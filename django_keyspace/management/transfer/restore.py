@@ -13,10 +13,10 @@ from typing import Any, Final
 from django_keyspace._platform.features import require_cluster_members
 from django_keyspace._platform.processes import shell_command
 from django_keyspace.client.embedded import EmbeddedEngine
-from django_keyspace.exceptions import ConfigurationError, KeyspaceError
+from django_keyspace.exceptions import ConfigurationError, DamagedStore, KeyspaceError
 from django_keyspace.management.targets import Target, open_folder
 from django_keyspace.management.transfer.backup import FolderSource
-from django_keyspace.management.transfer.backup_file import Description, open_backup
+from django_keyspace.management.transfer.backup_file import Description, open_backup, verify
 from django_keyspace.management.transfer.object_copy import SEQUENCE
 from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.node.identity import Identity, member_info, new_cluster_id, write_identity
@@ -50,9 +50,13 @@ def describe(path: str, advance: Advance) -> Description | None:
     Raises:
         KeyspaceError: the file is damaged or not a backup.
     """
-    with open_backup(path) as (description, pieces):
-        for piece in pieces:
-            advance(len(piece))
+    with open_backup(path) as (description, _):
+        try:
+            verify(path, advance)
+        except DamagedStore as error:
+            raise DamagedStore(
+                f"{path} is a copy of a damaged store. {error} Prefer another backup: this one restores only the rest."
+            ) from error
     return description
 
 
@@ -70,27 +74,36 @@ def restore_folder(path: str, data: str, advance: Advance, skip_ids: int = 0) ->
     """
     require_empty(data)
     with open_backup(path) as (description, pieces):
-        folder = Folder(os.path.abspath(data))
-        folder.create()
-        disk, staging = HostDisk(folder.path), Folder(folder.file(_PARTIAL))
-        try:
-            disk.remove(_PARTIAL)
-            staging.create()
-            # With a state file and no data, the folder refuses to open.
-            floor = revision_floor(description.log_ms if description else 0)
-            state = FolderState(
-                store_id=uuid.uuid4().hex, boot_id=_BOOT_OF_BACKUP, keeps_records=True, revision_floor=floor
-            )
-            for one in (folder, staging):
-                one.state = replace(state)
-                one.save()
-            _write_file(HostDisk(staging.path), DATA_FILE, pieces, advance)
-            figures = _prepare_for_use(staging, skip_ids)
-        except BaseException:
-            for name in _LEFTOVERS:
-                with contextlib.suppress(KeyspaceError):
-                    disk.remove(name)
-            raise
+        return create_store(data, pieces, description.log_ms if description else 0, advance, skip_ids)
+
+
+def create_store(
+    data: str, pieces: Iterable[bytes], log_ms: int, advance: Advance, skip_ids: int = 0
+) -> dict[str, Any]:
+    """Create a store in an empty folder from the bytes of a copy, and return its statistics."""
+    folder = Folder(os.path.abspath(data))
+    folder.create()
+    disk, staging = HostDisk(folder.path), Folder(folder.file(_PARTIAL))
+    try:
+        disk.remove(_PARTIAL)
+        staging.create()
+        # With a state file and no data, the folder refuses to open.
+        state = FolderState(
+            store_id=uuid.uuid4().hex,
+            boot_id=_BOOT_OF_BACKUP,
+            keeps_records=True,
+            revision_floor=revision_floor(log_ms),
+        )
+        for one in (folder, staging):
+            one.state = replace(state)
+            one.save()
+        _write_file(HostDisk(staging.path), DATA_FILE, pieces, advance)
+        figures = _prepare_for_use(staging, skip_ids)
+    except BaseException:
+        for name in _LEFTOVERS:
+            with contextlib.suppress(KeyspaceError):
+                disk.remove(name)
+        raise
     for name in (STATE_FILE, DATA_FILE):
         disk.rename(f"{_PARTIAL}/{name}", name)
         disk.sync_folder()

@@ -13,7 +13,7 @@ import math
 import mmap
 import os
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final, NamedTuple, Self
 
 import lmdb
@@ -89,29 +89,6 @@ def write_roots(path: str, roots: bytes) -> None:
         sync_file(file.fileno())
 
 
-def checked_copy(pieces: Iterable[bytes], damaged: Exception) -> Iterator[bytes]:
-    """Yield the bytes of a compact copy, or raise ``damaged``. LMDB copies overwritten pages without noticing."""
-    rest, start, number, page_bytes = b"", 0, _METAS, 0  # "rest" begins at byte "start" of the copy
-    layout = _LAYOUTS[1]
-    for piece in pieces:
-        rest += piece
-        if not page_bytes and len(rest) >= 256:
-            layout = next((one for one in _LAYOUTS.values() if _has_magic(rest, one)), layout)
-            page_bytes = _DATABASE.unpack(_META.unpack_from(rest, layout.header.size)[2])[0]
-        if page_bytes:
-            while (at := number * page_bytes - start) + layout.header.size <= len(rest):
-                *_, flags, lower, upper = layout.header.unpack_from(rest, at)
-                if flags & _KINDS == _OVERFLOW and lower | upper:
-                    number += lower | upper << 16
-                elif flags & _KINDS in (_BRANCH, _LEAF) and 0 < lower <= upper <= page_bytes:
-                    number += 1
-                else:
-                    raise damaged
-            passed = min(at, len(rest))
-            rest, start = rest[passed:], start + passed
-        yield piece
-
-
 def _has_magic(first_page: bytes, layout: _Layout) -> bool:
     return first_page.startswith(struct.pack("=I", _MAGIC), layout.header.size)
 
@@ -148,7 +125,7 @@ class LmdbFile:
         os.close(self._file)
 
     def _latest_roots(self) -> bytes:
-        start = pread(self._file, 64, 0)
+        start = self._read(0, 64)
         version = next((version for version, layout in _LAYOUTS.items() if _has_magic(start, layout)), None)
         if version is None:
             raise lmdb.CorruptedError("the first page is not LMDB's")
@@ -165,7 +142,7 @@ class LmdbFile:
         self._layout = _LAYOUTS[version]
         self.page_bytes, _, _, self._free_root = _DATABASE.unpack(free)
         self._main_root = _DATABASE.unpack(main)[3]
-        self._pages_there = os.fstat(self._file).st_size // self.page_bytes
+        self._pages_there = self._length() // self.page_bytes
 
     @property
     def engine(self) -> int:
@@ -246,6 +223,9 @@ class LmdbFile:
             yield from zip(self._keys(page), values, strict=True)
 
     # ------------------------------------------------------------------------------------------------ pages
+
+    def _length(self) -> int:
+        return os.fstat(self._file).st_size
 
     def _read(self, position: int, size: int) -> bytes:
         data = pread(self._file, size, position)

@@ -15,7 +15,7 @@ import pytest
 from django_keyspace.exceptions import DamagedStore
 from django_keyspace.store import Store
 from django_keyspace.store.files.folder import DATA_FILE
-from django_keyspace.store.files.page_check import LmdbFile, checked_copy
+from django_keyspace.store.files.page_check import LmdbFile
 from django_keyspace.store.read_only import ReadOnlyStore
 from django_keyspace.store.registry import forget_store, open_store
 from tests.store.helpers import got, put, small_options, val
@@ -152,20 +152,3 @@ def test_damage_of_any_page_is_either_noticed_or_harmless_at_the_first_start(tmp
             assert got(again, b"k%d" % number) == b"y" * 300
         again.shutdown()
         shutil.rmtree(tmp_path / "damaged")
-
-
-@pytest.mark.parametrize("version", [0, 1])
-@pytest.mark.parametrize("piece_bytes", [7, 4096, 10_000])
-def test_intact_copy_passes_in_chunks_of_any_size(tmp_path: Path, version: int, piece_bytes: int) -> None:
-    with lmdb.open(str(tmp_path / "store"), max_dbs=2, lib_version=version) as environment:
-        database = environment.open_db(b"records")
-        with environment.begin(write=True, db=database) as txn:
-            for number in range(200):
-                txn.put(b"%d" % number, bytes([20_000, 5000][number % 2] if number % 9 == 0 else 100))
-            txn.put(b"18", bytes(9000))  # keeps the pages of the longer value
-        environment.copy(str(tmp_path), compact=True)
-    data = (tmp_path / "data.mdb").read_bytes()
-    pieces = [data[at : at + piece_bytes] for at in range(0, len(data), piece_bytes)]
-    assert list(checked_copy(pieces, ValueError())) == pieces
-    with pytest.raises(ValueError):
-        list(checked_copy([*pieces, bytes(4096)], ValueError()))

@@ -1,0 +1,61 @@
+"""Verifies the checksums of all values, and of the pages of all collections, in a data file."""
+
+from __future__ import annotations
+
+import struct
+from collections import Counter
+from collections.abc import Iterator
+
+import lmdb
+
+from django_keyspace._utils.checksum import crc32
+from django_keyspace.exceptions import DamagedStore
+from django_keyspace.store.collections import pages
+from django_keyspace.store.collections.collection import checked_page, size_of
+from django_keyspace.store.files.damaged_file import DamagedFile, KeyRange, Row, entries_of, pages_tree, record_trees
+from django_keyspace.store.record import HEADER_BYTES, META_KEY, Flag, content_of
+
+_DAMAGED = "Pages of the store are missing or overwritten."
+
+
+def damaged_keys(file: DamagedFile) -> list[tuple[int, bytes]]:
+    """Return the database and key of each damaged value or collection. Raises :class:`DamagedStore` for a damaged tree."""
+    try:
+        catalogue = dict(file.main_records())
+        if META_KEY not in catalogue:
+            raise DamagedStore(_DAMAGED)
+        owners, sizes = _collection_pages(_all_rows(file, pages_tree(catalogue)))
+        damaged = []
+        for database, tree in record_trees(catalogue).items():
+            for key, record in _all_rows(file, tree):
+                if not record or len(record) < HEADER_BYTES or content_of(record)[2] != crc32(record[HEADER_BYTES:]):
+                    damaged.append((database, key))
+                elif record[1] & Flag.PAGED:
+                    address = pages.address_of(database, pages.id_of(record))
+                    if owners.get(address) == key and len(record) + sizes[address] != size_of(record):
+                        damaged.append((database, key))
+    except (lmdb.CorruptedError, struct.error) as error:
+        raise DamagedStore(_DAMAGED) from error
+    return damaged
+
+
+def _all_rows(file: DamagedFile, tree: bytes) -> Iterator[Row]:
+    gaps: list[KeyRange] = []
+    missing = entries_of(tree)
+    for row in file.rows(tree, gaps) if missing else ():
+        missing -= 1
+        yield row
+    if gaps or missing:
+        raise DamagedStore(_DAMAGED)
+
+
+def _collection_pages(rows: Iterator[Row]) -> tuple[dict[bytes, bytes | None], Counter[bytes]]:
+    """Return the key that owns each address, and the size of the intact pages there."""
+    owners, sizes = {}, Counter[bytes]()
+    for row, data in rows:
+        address = row[len(pages.PAGES) :][: pages.ADDRESS_BYTES]
+        if row.startswith(pages.OWNERS):
+            owners[address] = data
+        elif row.startswith(pages.PAGES):
+            sizes[address] += len(checked_page(data) or b"")
+    return owners, sizes
