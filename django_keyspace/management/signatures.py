@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from time import monotonic
 from typing import Final
 
@@ -13,17 +13,21 @@ from django.core.cache.backends.base import default_key_func
 from django_keyspace.aliases import keyspace_cache
 from django_keyspace.backend.collections.encoding import item_of, record_in
 from django_keyspace.backend.values.codec import resigned_payload, signing_key_index
-from django_keyspace.exceptions import ConditionFailed
+from django_keyspace.exceptions import ConditionFailed, DamagedStore, InvalidArgument, WrongType
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.targets import Target, UnusedStore, target_from
-from django_keyspace.management.transfer.collection_copy import CollectionChanged, Words, portions
+from django_keyspace.management.transfer.collection_copy import CollectionChanged, Words, portions, read_portion
 from django_keyspace.management.transfer.record_pages import Database, write_all
 from django_keyspace.operations import KEEP, Call
 from django_keyspace.operations.collections import collection_call
-from django_keyspace.store.record import COLLECTION_TYPES, Flag, is_signed, unchanged
+from django_keyspace.store.record import COLLECTION_TYPES, Flag, Tag, is_signed, unchanged
 
 UNKNOWN_KEY_REMEDY: Final = "Add the old key to SECRET_KEY_FALLBACKS, then run manage.py keyspace_resign."
-_PASSES_MAX: Final = 20
+_SWEEPS_MAX: Final = 10
+_ATTEMPTS_MAX: Final = 100
+_KEYS_NAMED: Final = 10
+_WITH_ITEMS: Final = (Tag.HASH, Tag.LIST)
+_BUSY: Final = "kept changing: pause its writers, and run the command again"
 
 
 @dataclass(slots=True)
@@ -34,11 +38,21 @@ class SignatureCounts:
         fallback: records signed with a key in ``SECRET_KEY_FALLBACKS``.
         unknown: non-evictable records signed with a key that the site does not have.
         is_complete: False if the scan ran out of time.
+        unknown_keys: the first keys that ``unknown`` counts.
+        unfinished: the keys that may still need a fallback key, each with the reason and the remedy.
     """
 
     fallback: int = 0
     unknown: int = 0
     is_complete: bool = True
+    unknown_keys: list[bytes] = field(default_factory=list)
+    unfinished: dict[bytes, str] = field(default_factory=dict)
+
+    def add_unknown(self, key: bytes) -> None:
+        """Count a record that no key verifies."""
+        self.unknown += 1
+        if len(self.unknown_keys) < _KEYS_NAMED:
+            self.unknown_keys.append(key)
 
     def unknown_sentence(self, alias: str | None) -> str:
         """Return a sentence about the unreadable records of an alias, or of a whole store."""
@@ -59,7 +73,8 @@ def count_signatures(alias: str, limit_s: float = math.inf) -> SignatureCounts:
         kept = [row for row in rows if not row[1][1] & Flag.EVICTABLE]
         counts.fallback += len(_outdated(kept, counts))
         for key, record in kept:
-            _resign_items(database, key, record, counts, dry_run=True, end_s=end_s)
+            if record[0] in _WITH_ITEMS and not _Items(database, key, record).count(counts, end_s):
+                counts.is_complete = False
     return counts
 
 
@@ -83,66 +98,122 @@ def _resign(database: Database, prefix: bytes, counts: SignatureCounts, dry_run:
     for page in database.pages(prefix):
         rows = _outdated(page, counts)
         counts.fallback += len(rows)
-        while rows and not dry_run:
-            results = write_all(database.execute, [_resign_call(database.number, *row) for row in rows])
-            # A concurrent touch changes the revision and keeps the old signature.
-            changed = [(key, now) for (key, _), (done, now) in zip(rows, results, strict=True) if not done and now]
-            rows = _outdated(changed, counts)
+        if not dry_run:
+            _resign_records(database, rows, counts)
         for key, record in page:
-            _resign_items(database, key, record, counts, dry_run=dry_run)
+            if record[0] not in _WITH_ITEMS:
+                continue
+            items = _Items(database, key, record)
+            try:
+                if dry_run:
+                    items.count(counts)
+                elif not items.resign(counts):
+                    counts.unfinished[key] = _BUSY
+            except DamagedStore:
+                counts.unfinished[key] = "is damaged: delete it, or restore a backup"
 
 
-def _resign_items(
-    database: Database, key: bytes, record: bytes, counts: SignatureCounts, *, dry_run: bool, end_s: float = math.inf
-) -> None:
-    """Re-sign the values of a hash or a list, which counts as one record. Raises ConditionFailed if it keeps changing."""
-    type_name, signers = COLLECTION_TYPES.get(record[0]), set[int | None]()
-    if type_name not in ("hash", "list"):
-        return
-    for _ in range(_PASSES_MAX):
-        revisions, is_done, position = set[int](), True, 0
-        with contextlib.suppress(CollectionChanged):  # it is gone
-            for revision, words in portions(database, key, type_name):
-                if monotonic() > end_s:
-                    counts.is_complete = False
-                    break
-                revisions.add(revision)
-                if type_name == "hash":
-                    writes = _item_writes(database.number, "hset", key, words[::2], words[1::2], signers)
-                else:
-                    places = [b"%d" % index for index in range(position, position + len(words))]
-                    writes = _item_writes(database.number, "lset", key, places, words, signers)
-                    position += len(words)
-                if writes and not dry_run:
-                    database.execute("atomic", [(database.number, ("revision", key, revision))], writes)
-                    is_done = False
-        # Only a pass without writes proves success. A change to a list may move items past the cursor.
-        if dry_run or (is_done and (type_name == "hash" or len(revisions) <= 1)):
-            counts.fallback += any(signers)
-            counts.unknown += None in signers and not record[1] & Flag.EVICTABLE
+def _resign_records(database: Database, rows: list[tuple[bytes, bytes]], counts: SignatureCounts) -> None:
+    for _ in range(_ATTEMPTS_MAX):
+        results = write_all(database.execute, [_resign_call(database.number, *row) for row in rows])
+        # A concurrent touch changes the revision and keeps the old signature.
+        changed = [(key, now) for (key, _), (done, now) in zip(rows, results, strict=True) if not done and now]
+        if not (rows := _outdated(changed, counts)):
             return
-    raise ConditionFailed(f"The {type_name} {key!r:.100} kept changing. Pause its writers, and run the command again.")
+    counts.fallback -= len(rows)
+    counts.unfinished |= {key: _BUSY for key, _ in rows}
 
 
-def _item_writes(
-    database: int, command: str, key: bytes, places: Words, items: Words, signers: set[int | None]
-) -> list[Call]:
-    """Return the writes for the items that a fallback key has signed. Adds the index of each item's key to ``signers``."""
-    writes = []
-    for place, item in zip(places, items, strict=True):
-        record = record_in(item)
-        if record is not None and is_signed(record):
-            signers.add(index := signing_key_index(record))
-            if index:
-                resigned = item_of((record[0], record[1], resigned_payload(record)))
-                writes.append(collection_call(database, command, [key, place, resigned]))
-    return writes
+class _Items:
+    """The signed values in one hash or list, which counts as one record."""
+
+    def __init__(self, database: Database, key: bytes, record: bytes) -> None:
+        self._database, self._key, self._record = database, key, record
+        self._type = COLLECTION_TYPES[record[0]]
+        self._signers: set[int | None] = set()
+
+    def count(self, counts: SignatureCounts, end_s: float = math.inf) -> bool:
+        """Add the collection to the counts. Returns False if the time ran out."""
+        in_time = True
+        with contextlib.suppress(CollectionChanged):  # it is gone
+            for _, words in portions(self._database, self._key, self._type):
+                if not (in_time := monotonic() <= end_s):
+                    break
+                self._replacements(words)
+        self._add_to(counts, is_done=True)
+        return in_time
+
+    def resign(self, counts: SignatureCounts) -> bool:
+        """Re-sign the values. Returns False if some may be left, because the collection kept changing."""
+        try:
+            is_done = any(self._sweep() for _ in range(_SWEEPS_MAX))
+        except (CollectionChanged, WrongType):  # it is gone
+            is_done = True
+        except ConditionFailed:
+            is_done = False
+        self._add_to(counts, is_done=is_done)
+        return is_done
+
+    def _add_to(self, counts: SignatureCounts, *, is_done: bool) -> None:
+        counts.fallback += is_done and any(self._signers)
+        if None in self._signers and not self._record[1] & Flag.EVICTABLE:
+            counts.add_unknown(self._key)
+
+    def _sweep(self) -> bool:
+        """Re-sign portion by portion. Returns True if that proves that nothing is left."""
+        cursor, revisions, is_clean = b"0", set[int](), True
+        while True:
+            revision, following, words = read_portion(self._database, self._key, self._type, cursor)
+            revisions.add(revision)
+            if replacements := self._replacements(words):
+                following, is_clean = self._replace(cursor, replacements), False
+            if (cursor := following) == b"0":
+                break
+        if self._type == "hash" or (is_clean and len(revisions) == 1):
+            return is_clean
+        try:  # a change to a list may move items past the cursor, so look at all of them at once
+            items = self._database.execute(*collection_call(self._database.number, "lrange", [self._key, b"0", b"-1"]))
+        except InvalidArgument:  # too long for one reply
+            return False
+        return not self._replacements(items)
+
+    def _replace(self, cursor: bytes, replacements: dict[bytes, bytes]) -> bytes:
+        """Replace items in the portion at a cursor, and return the next cursor. Raises :class:`ConditionFailed`.
+
+        The signatures are made beforehand, which leaves other writers little time between the read and the write.
+        """
+        number, key = self._database.number, self._key
+        for _ in range(_ATTEMPTS_MAX):
+            revision, following, words = read_portion(self._database, key, self._type, cursor)
+            if self._type == "hash":
+                pairs = zip(words[::2], words[1::2], strict=True)
+                fields = [word for name, item in pairs if item in replacements for word in (name, replacements[item])]
+                writes = [collection_call(number, "hset", [key, *fields])] if fields else []
+            else:
+                places = ((index, item) for index, item in enumerate(words, int(cursor)) if item in replacements)
+                writes = [collection_call(number, "lset", [key, b"%d" % at, replacements[item]]) for at, item in places]
+            if not writes or self._database.execute("atomic", [(number, ("revision", key, revision))], writes)[0]:
+                return following
+        raise ConditionFailed(f"The key {key!r:.100} {_BUSY}.")
+
+    def _replacements(self, words: Words) -> dict[bytes, bytes]:
+        """Return the re-signed form of each item that a fallback key has signed."""
+        found = {}
+        for item in words[1::2] if self._type == "hash" else words:
+            record = record_in(item)
+            if record is not None and is_signed(record):
+                self._signers.add(index := signing_key_index(record))
+                if index:
+                    found[item] = item_of((record[0], record[1], resigned_payload(record)))
+        return found
 
 
 def _outdated(rows: list[tuple[bytes, bytes]], counts: SignatureCounts) -> list[tuple[bytes, bytes]]:
     """Return the rows signed with a fallback key, and count those signed with an unknown one."""
     signed = [(key, record, signing_key_index(record)) for key, record in rows if is_signed(record)]
-    counts.unknown += sum(index is None and not record[1] & Flag.EVICTABLE for _, record, index in signed)
+    for key, record, index in signed:
+        if index is None and not record[1] & Flag.EVICTABLE:
+            counts.add_unknown(key)
     return [(key, record) for key, record, index in signed if index]
 
 

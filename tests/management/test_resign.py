@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from contextlib import closing
 from decimal import Decimal
@@ -95,6 +96,47 @@ def test_concurrent_writes_win(settings: Any, tmp_path: Path, monkeypatch: pytes
     assert run("keyspace_resign").error is None
     settings.SECRET_KEY_FALLBACKS = []
     assert cache.get_many(["set", "deleted", "touched"]) == {"set": [2], "touched": [1]}
+
+
+def write_after_reads(monkeypatch: pytest.MonkeyPatch, write: Any, every: int) -> None:
+    """Let the site write between the command's reads of a collection and its next step."""
+    read, turns = signatures.read_portion, itertools.count()
+
+    def read_then_write(*arguments: Any) -> Any:
+        found = read(*arguments)
+        if next(turns) % every:
+            write(arguments[1].removeprefix(b":1:").decode())
+        return found
+
+    monkeypatch.setattr(signatures, "read_portion", read_then_write)
+
+
+def test_busy_collections_are_finished(settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings.CACHES, settings.SECRET_KEY = {"default": alias_at(tmp_path)}, OLD
+    cache.rpush("events", *["text"] * 2500)
+    cache.rpush("jobs", *[[number] for number in range(2500)])
+    cache.hset("carts", mapping={number: [number] for number in range(1500)})
+    settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = NEW, [OLD]
+    write_after_reads(monkeypatch, lambda key: cache.hset(key, 0, ["new"]) if key == "carts" else cache.lpop(key), 3)
+    assert run("keyspace_resign").out == "default: 2 records re-signed.\n"
+    settings.SECRET_KEY_FALLBACKS = []
+    jobs = cache.lrange("jobs", 0, -1)
+    assert len(jobs) > 2400 and jobs == [[number] for number in range(2500 - len(jobs), 2500)]
+    assert cache.hgetall("carts") == {str(number): [number or "new"] for number in range(1500)}
+
+
+def test_a_key_that_cannot_be_finished_is_listed(
+    settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings.CACHES, settings.SECRET_KEY = {"default": alias_at(tmp_path)}, OLD
+    cache.rpush("jobs", [1])
+    cache.set_many({f"session:{number}": [number] for number in range(1500)})
+    settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = NEW, [OLD]
+    write_after_reads(monkeypatch, lambda key: cache.rpush(key, "text"), 10**9)
+    ran = run("keyspace_resign")
+    assert "1,500 records re-signed" in ran.out and "keep the old key.\n  b':1:jobs' kept changing" in str(ran.error)
+    settings.SECRET_KEY_FALLBACKS = []
+    assert cache.get("session:999") == [999] and "b':1:jobs'" in str(run("keyspace_resign").error)
 
 
 def test_a_full_store_says_to_keep_the_old_key(settings: Any, tmp_path: Path) -> None:

@@ -37,8 +37,9 @@ class Command(KeyspaceCommand):
         flag("--dry-run", action="store_true", help="Count the records without changing them.")
 
     def run(self, options: Options) -> None:
-        """Re-sign, and fail if an alias is unreachable or has records that no key verifies."""
-        results, problems = {}, []
+        """Re-sign, and fail if an alias is unreachable or has records that are left."""
+        results: dict[str, dict[str, object]] = {}
+        problems = []
         location = options["location"]
         named = location or options["using"]
         for name in [named] if named else keyspace_aliases() or ["default"]:
@@ -54,8 +55,13 @@ class Command(KeyspaceCommand):
             if options["verbosity"] and not options["json"]:
                 done = "would be re-signed" if options["dry_run"] else "re-signed"
                 self.stdout.write(f"{name}: {counted(counts.fallback, 'record')} {done}.")
+            if counts.unfinished:
+                results[name]["unfinished"] = [key.decode(errors="backslashreplace") for key in counts.unfinished]
+                problems.append(f"{name!r} has {counted(len(counts.unfinished), 'key')} left, so keep the old key.")
+                problems += [f"  {key!r:.200} {reason}." for key, reason in counts.unfinished.items()]
             if counts.unknown:
                 problems.append(f"{counts.unknown_sentence(None if location else name)} {UNKNOWN_KEY_REMEDY}")
+                problems += [f"  {key!r:.200}" for key in counts.unknown_keys]
         if options["json"]:
             self.write_json(results)
         if problems:
