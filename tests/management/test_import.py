@@ -260,7 +260,10 @@ def test_pickles_are_loaded_only_by_an_explicit_option(cache) -> None:
 def test_the_prefix_of_djangos_backends_is_found(cache, monkeypatch: pytest.MonkeyPatch) -> None:
     with serving(FakeRedis, DJANGOS) as server:
         source = f"redis://{server.address}/0"
-        assert "To remove it, use --strip ':1:'" in imported(source)
+        with pytest.raises(CommandError, match=r"Nothing was imported.*--key-prefix ''"):
+            imported(source)
+        assert cache.keys() == []
+        assert "If it should, use --key-prefix ''" in imported(source, strip="")
         assert cache.get(":1:number") == 7
         cache.clear()
         monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))

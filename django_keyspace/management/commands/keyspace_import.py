@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import itertools
 import sys
 from argparse import ArgumentParser
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Any, Final
 
 from django.core.management import call_command
@@ -14,20 +12,23 @@ from django.core.management.base import CommandError
 
 from django_keyspace._utils.quoting import printable, without_passwords
 from django_keyspace.aliases import keyspace_cache
+from django_keyspace.backend import DjangoRedisCache
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.locations import holds_store, parse_store_location
 from django_keyspace.management.base import KeyspaceCommand, Options
-from django_keyspace.management.importers.sources import Page, Source, open_source
+from django_keyspace.management.importers.site import SiteImporter, SiteKeys, is_read_by_site
+from django_keyspace.management.importers.sources import Page, RedisSource, Source, open_source
 from django_keyspace.management.importers.values import PICKLED, VALUES
-from django_keyspace.management.importers.writer import Importer, ImportOptions, common_head
+from django_keyspace.management.importers.writer import DJANGO_HEAD, WITHOUT_PREFIX, Importer, ImportOptions, Tally
 from django_keyspace.management.output.progress import Progress
-from django_keyspace.management.output.tables import counted
+from django_keyspace.management.output.tables import counted, plain
 from django_keyspace.management.transfer.resume_files import NoteFile
 from django_keyspace.protocol.addresses import is_remote
 
 _FLAGS: Final = {
     "strip": "--strip",
     "key_version": "--key-version",
+    "key_prefix": "--key-prefix",
     "raw": "--raw",
     "values": "--values",
     "alias": "--alias",
@@ -50,19 +51,23 @@ class Command(KeyspaceCommand):
         """Add the command's arguments."""
         flag = parser.add_argument
         flag("source", help="URL of the server to read.")
-        flag("--alias", "--using", default="default", help="Alias in CACHES to write to (default: default).")
+        flag(
+            "--alias",
+            "--using",
+            help="Alias in CACHES to write to (default: default, the sessions' alias, and each DjangoRedisCache).",
+        )
         flag(
             "--raw",
             action="store_true",
             help="Store keys without the alias's prefix and version, as non-evictable records for the Keyspace and Kyoto "
             "clients.",
         )
+        flag("--key-prefix", metavar="PREFIX", help="The old KEY_PREFIX of a Django site, if the alias has another.")
         flag("--key-version", type=int, metavar="N", help="Version of the alias's keys (default: the alias's).")
         flag(
             "--strip",
             metavar="PREFIX",
-            help="Import only keys with this prefix, and remove it. Without this flag, the command detects Django's "
-            "prefix and asks.",
+            help="Import only keys with this prefix, and remove it.",
         )
         flag(
             "--values",
@@ -83,10 +88,13 @@ class Command(KeyspaceCommand):
 
     def run(self, options: Options) -> None:
         """Import, and say what was imported and what was not."""
+        options |= {"alias": options["alias"] or "default", "names_alias": bool(options["alias"])}
         if _is_own_store(options["source"]):
             self._copy(options)
             return
-        cache = keyspace_cache(options["alias"])
+        if options["key_prefix"] is not None and (options["strip"] is not None or options["raw"]):
+            raise CommandError("--key-prefix cannot be combined with --strip or --raw.")
+        keyspace_cache(options["alias"])
         source = open_source(options["source"])
         importer = None
         try:
@@ -95,18 +103,19 @@ class Command(KeyspaceCommand):
             marks = _Mark(source, options)
             if marks.says:
                 self.stderr.write(marks.says, str)
-            pages, choices = self._choices(source.pages(marks.last), marks, options)
-            importer = Importer(cache, choices)
-            self._import(source, pages, importer, marks, options)
+            importer = self._importer(source, marks, options)
+            self._import(source, source.pages(marks.last), importer, marks, options)
             self._report(importer, options)
+            if not importer.tally.imported and marks.last is None:
+                self.write_warnings(_why_nothing(source, importer.tally, marks.strip))
         except KeyspaceError as error:
-            done = importer.imported if importer else 0
+            done = importer.tally.imported if importer else 0
             raise CommandError(f"{printable(error)}\nImported before that: {counted(done, 'record')}.") from error
         finally:
             source.close()
 
-    def _choices(self, pages: Iterator[Page], marks: _Mark, options: Options) -> tuple[Iterator[Page], ImportOptions]:
-        """Return the pages and the import options. Asks the user about a prefix that most keys have."""
+    def _importer(self, source: Source, marks: _Mark, options: Options) -> Importer | SiteImporter:
+        """Return the importer for a Django site's database if the source is one, and otherwise the one for plain keys."""
         choices = ImportOptions(
             strip=marks.strip,
             key_version=options["key_version"],
@@ -116,28 +125,36 @@ class Command(KeyspaceCommand):
             keeps_existing=options["keep_existing"],
             dry_run=options["dry_run"],
         )
-        if options["strip"] is not None or options["raw"] or marks.last is not None:
-            return pages, choices
-        first = next(pages, None)
-        if first is None:
-            return pages, choices
-        head = common_head(row.key for row in first.rows)
-        if head and self._takes_off(head, options["interactive"]):
-            choices = replace(choices, strip=head)
-            marks.strip = head
-        return itertools.chain([first], pages), choices
+        alias = options["alias"] if options["names_alias"] or options["raw"] else None
+        if options["raw"]:
+            marks.is_site = not marks.strip and is_read_by_site(options["alias"])
+        elif options["strip"] is None and not marks.strip and marks.last is None:
+            marks.is_site, other = SiteKeys(alias, marks.key_prefix).survey(source.names())
+            if not marks.is_site and marks.key_prefix is not None:
+                raise CommandError(f"No key of the source has the KEY_PREFIX {marks.key_prefix!r}. Check --key-prefix.")
+            if other is not None and self._moves_keys(other, options):
+                marks.is_site, marks.key_prefix = True, other
+        is_redis, cache = isinstance(source, RedisSource), keyspace_cache(options["alias"])
+        if marks.is_site:
+            return SiteImporter(SiteKeys(alias, marks.key_prefix), choices, is_redis=is_redis)
+        if is_redis and isinstance(cache, DjangoRedisCache) and options["strip"] is None and not options["raw"]:
+            self.stderr.write("The keys become cache keys. If the site reads them with a Redis client, use --raw.", str)
+        return Importer(cache, choices, Tally())
 
-    def _takes_off(self, head: str, interactive: bool) -> bool:
-        what = f"The keys begin with {head!r}, as Django's cache backends write them."
-        if not interactive or sys.stdin is None or not sys.stdin.isatty():
-            self.stderr.write(f"{what} The prefix is kept. To remove it, use --strip {head!r}.", str)
-            return False
+    def _moves_keys(self, prefix: str, options: Options) -> bool:
+        """Ask whether the keys with another ``KEY_PREFIX`` are this site's. Raises if nobody can answer."""
+        what = f"The source has cache keys with the KEY_PREFIX {prefix!r}, which the alias {options['alias']!r} does not read."
+        if not options["interactive"] or sys.stdin is None or not sys.stdin.isatty():
+            raise CommandError(
+                f"{what} Nothing was imported. Give the alias that KEY_PREFIX, or move the keys with --key-prefix {prefix!r}. "
+                "With --strip '', they become cache keys as they are."
+            )
         self.stderr.write(f"{what} Remove the prefix, so that this site finds them? [Y/n] ", str, ending="")
         self.stderr.flush()
         return input().strip().lower() in ("", "y", "yes")
 
     def _import(
-        self, source: Source, pages: Iterator[Page], importer: Importer, marks: _Mark, options: Options
+        self, source: Source, pages: Iterator[Page], importer: Importer | SiteImporter, marks: _Mark, options: Options
     ) -> None:
         total = source.total()
         quiet = options["verbosity"] < 1
@@ -148,26 +165,28 @@ class Command(KeyspaceCommand):
                 if not options["dry_run"]:
                     marks.note(page.mark, progress.done)
 
-    def _report(self, importer: Importer, options: Options) -> None:
+    def _report(self, importer: Importer | SiteImporter, options: Options) -> None:
         gone, is_exact = (0, True) if options["dry_run"] else importer.gone()
+        tally = importer.tally
         verb = "Would import" if options["dry_run"] else "Imported"
         about = "" if is_exact else "about "
-        self.stdout.write(self.style.SUCCESS(f"{verb} {about}{counted(importer.imported - gone, 'record')}."))
+        self.stdout.write(self.style.SUCCESS(f"{verb} {about}{counted(tally.imported - gone, 'record')}."))
         if gone:
             self.stdout.write(
                 f"Left out {about}{gone:,}: evicted, because the store is full. Raise max_bytes, and import again."
             )
-        for reason, number in sorted((+importer.left_out).items()):
-            self.stdout.write(f"Left out {number:,}: {reason}.")
-        for line in importer.named:
+        for reason, number in sorted((+tally.left_out).items()):
+            self.stdout.write(plain(f"Left out {number:,}: {reason}."))
+        for line in tally.named:
             self.stdout.write(f"  {printable(line, 400)}")
-        unnamed = importer.left_out["refused"] + importer.left_out[PICKLED] - len(importer.named)
+        unnamed = tally.left_out["refused"] + tally.left_out[PICKLED] - len(tally.named)
         if unnamed > 0:
             self.stdout.write(f"  and {unnamed:,} more")
+        self.write_lines(map(plain, importer.notes()))
 
     def _copy(self, options: Options) -> None:
         """Delegate to the command that copies between stores of this package."""
-        for name in ("strip", "key_version", "raw", "trust_pickles", "dry_run"):
+        for name in ("strip", "key_prefix", "key_version", "raw", "trust_pickles", "dry_run"):
             if options[name]:
                 raise CommandError(
                     f"--{name.replace('_', '-')} does not apply to a django-keyspace source, whose records are copied "
@@ -190,6 +209,19 @@ class Command(KeyspaceCommand):
         )
 
 
+def _why_nothing(source: Source, tally: Tally, strip: str) -> Iterator[str]:
+    """Yield advice for an import that has found no key."""
+    reasons = {*(+tally.left_out)}
+    if not reasons:
+        used = source.used_databases() if isinstance(source, RedisSource) else []
+        others = f" These databases have keys: {', '.join(used)}. Name one at the end of the URL." if used else ""
+        yield f"The source has no keys.{others or ' Check the URL.'}"
+    elif WITHOUT_PREFIX in reasons and not any(key.startswith(strip.encode()) for key in source.names()):
+        head = next(filter(None, map(DJANGO_HEAD.match, source.names())), None)
+        other = f", or use --strip {head[0].decode(errors='replace')!r}" if head else ""
+        yield f"No key begins with {strip!r}. Leave out --strip{other}."
+
+
 def _is_own_store(source: str) -> bool:
     """Return whether the source is a django-keyspace node, or a folder that holds a store."""
     try:
@@ -205,6 +237,7 @@ class _Mark:
         last: where the source resumes; None at the beginning.
         done: how many keys were read before.
         strip: the prefix to remove from keys.
+        is_site, key_prefix: whether the source is a Django site's database, and its ``KEY_PREFIX`` if that differs.
         says: a message about the mark for the user.
     """
 
@@ -215,12 +248,13 @@ class _Mark:
         self._options = options
         self.last: str | None = None
         self.done, self.strip, self.says = 0, options["strip"] or "", ""
+        self.is_site, self.key_prefix = False, options["key_prefix"]
         noted = self._notes.read()
         if noted is not None:
             self._resume_from(noted)
 
     def _choices(self) -> dict[str, Any]:
-        return {name: self._options[name] for name in _FLAGS} | {"strip": self.strip}
+        return {name: self._options[name] for name in _FLAGS} | {"strip": self.strip, "key_prefix": self.key_prefix}
 
     def _resume_from(self, noted: dict[str, Any]) -> None:
         try:
@@ -232,6 +266,8 @@ class _Mark:
             raise CommandError(f"{self._notes.path} belongs to an import from {from_source}. {remedy}")
         if self._options["strip"] is None:
             self.strip = noted.get("strip", "")
+        if self.key_prefix is None:
+            self.key_prefix = noted.get("key_prefix")
         for name, value in self._choices().items():
             if noted.get(name, value) != value:
                 raise CommandError(
@@ -240,7 +276,7 @@ class _Mark:
         if self._server is None or noted.get("server", "keys") != self._server:
             self.says = "The server has restarted and lists its keys in a different order, so the import starts over."
             return
-        self.last, self.done = last, done
+        self.last, self.done, self.is_site = last, done, bool(noted.get("is_site"))
         self.says = f"Resuming after the first {done:,} keys, from {self._notes.path}."
 
     def note(self, mark: str | None, done: int) -> None:
@@ -248,6 +284,5 @@ class _Mark:
         if mark is None:
             self._notes.remove()
         elif self._notes:
-            self._notes.write(
-                {"source": self._source, "server": self._server, "mark": mark, "done": done, **self._choices()}
-            )
+            progress = {"source": self._source, "server": self._server, "mark": mark, "done": done}
+            self._notes.write({**progress, "is_site": self.is_site, **self._choices()})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 from urllib.parse import SplitResult
@@ -29,13 +29,15 @@ class Row:
         form: ``text``, ``bytes`` or ``bool`` if the source reports the value's type; otherwise empty. For a collection,
             its type.
         words: reads a collection, and returns the arguments of the command that adds its members.
+        is_plain: a Redis client has written it, so its bytes are stored as they are.
     """
 
     key: bytes
     value: bytes
     deadline_ms: int | None = None
     form: str = ""
-    words: Callable[[], Iterator[bytes]] | None = None
+    words: Callable[[], Generator[bytes]] | None = None
+    is_plain: bool = False
 
 
 @dataclass(slots=True)
@@ -70,6 +72,9 @@ class Source(Protocol):
 
     def total(self) -> int | None:
         """Return the approximate number of keys, or None."""
+
+    def names(self) -> Iterable[bytes]:
+        """Return all keys, without reading their values."""
 
     def pages(self, mark: str | None) -> Iterator[Page]:
         """Yield every record, in pages; after ``mark`` if there is one."""
@@ -170,7 +175,8 @@ class KeyListingSource:
         """Return nothing."""
         return []
 
-    def _keys(self) -> list[bytes]:
+    def names(self) -> list[bytes]:
+        """Return all keys, sorted."""
         if self._sorted is None:
             with as_transport_errors(self._parts):
                 self._sorted = sorted(self._all_keys())
@@ -178,11 +184,11 @@ class KeyListingSource:
 
     def total(self) -> int | None:
         """Return the number of keys."""
-        return len(self._keys())
+        return len(self.names())
 
     def pages(self, mark: str | None) -> Iterator[Page]:
         """Yield the records in the order of their keys."""
-        keys = self._keys()
+        keys = self.names()
         if mark is not None:
             last = bytes.fromhex(mark)
             keys = [key for key in keys if key > last]

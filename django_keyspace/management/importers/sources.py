@@ -6,7 +6,8 @@ converted to milliseconds since the epoch.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+import contextlib
+from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 from importlib import import_module
 from itertools import chain, count
@@ -31,7 +32,7 @@ from django_keyspace.management.importers.memcached import MemcachedSource
 from django_keyspace.operations.collections import ADD_COMMANDS
 from django_keyspace.store.clock import wall_ms
 
-__all__ = ["PAGE_KEYS", "SOURCES", "Page", "Row", "Source", "open_source"]
+__all__ = ["PAGE_KEYS", "SOURCES", "Page", "RedisSource", "Row", "Source", "open_source"]
 
 _REDIS_PORT: Final = 6379
 
@@ -114,6 +115,17 @@ class RedisSource:
         with as_transport_errors(self._parts):
             return int(self._client.dbsize())
 
+    def names(self) -> Iterator[bytes]:
+        """Yield the keys."""
+        with as_transport_errors(self._parts):
+            yield from self._client.scan_iter(count=10 * PAGE_KEYS)
+
+    def used_databases(self) -> list[str]:
+        """Return the numbers of the server's databases that have keys."""
+        with as_transport_errors(self._parts), contextlib.suppress(self._refusal):
+            return [name.removeprefix("db") for name in self._client.info("keyspace")]
+        return []
+
     def pages(self, mark: str | None) -> Iterator[Page]:
         """Yield a page for each step of SCAN, or several if its values are large. The mark is the cursor."""
         cursor = int(mark or 0)
@@ -172,7 +184,7 @@ class RedisSource:
                 page.skip("streams and other unsupported types")
         return page
 
-    def _words(self, key: bytes, form: str) -> Iterator[bytes]:
+    def _words(self, key: bytes, form: str) -> Generator[bytes]:
         client = self._client
         with as_transport_errors(self._parts):
             if form == "hash":

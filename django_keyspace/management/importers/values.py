@@ -26,6 +26,7 @@ from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.management.importers.base import Row
 from django_keyspace.operations import INT64_MAX, INT64_MIN
 from django_keyspace.store import StoreOptions
+from django_keyspace.store.plain_values import is_integer
 from django_keyspace.store.record import Tag, pack_header
 
 logger = logging.getLogger("django_keyspace.import")
@@ -33,8 +34,10 @@ logger = logging.getLogger("django_keyspace.import")
 PICKLED: Final = "pickles, which --trust-pickles loads"
 UNREADABLE: Final = "pickles that cannot be loaded here"
 SESSION: Final = "sessions in a form that cannot be read here"
-_SESSION_KEY: Final = b"django.contrib.sessions."
+SESSION_KEY: Final = b"django.contrib.sessions."
 _INTEGER_DIGITS_MAX: Final = 20
+_LZ4: Final = b"\x04\x22\x4d\x18"
+_ZSTD: Final = b"\x28\xb5\x2f\xfd"
 _PROTOCOLS: Final = range(2, 6)
 _TRUSTING: Final = Codec(Config("", is_remote=False, store=StoreOptions(value_bytes_max=2**31), signed=False))
 """Loads pickles that this site did not sign."""
@@ -101,6 +104,8 @@ def value_of(row: Row, values: str, *, trusts_pickles: bool, is_djangos: bool = 
     payload = _unpacked(row.value)
     if is_pickle(payload):
         value = _unpickled(payload, trusts_pickles)
+    elif is_djangos and values == "msgpack" and is_integer(payload):  # integers bypass the serializer
+        value = int(payload)
     elif values != "auto":
         value = VALUES[values](payload)
     elif row.form == "text":
@@ -111,7 +116,7 @@ def value_of(row: Row, values: str, *, trusts_pickles: bool, is_djangos: bool = 
         value = row.value
     else:
         value = _serialized(payload) if is_djangos else as_auto(row.value)
-    if _SESSION_KEY in row.key and not isinstance(value, dict):
+    if SESSION_KEY in row.key and not isinstance(value, dict):
         return _session(payload)
     return value
 
@@ -119,6 +124,11 @@ def value_of(row: Row, values: str, *, trusts_pickles: bool, is_djangos: bool = 
 def is_packed_pickle(data: bytes) -> bool:
     """Return whether the bytes are a pickle, compressed or not."""
     return is_pickle(_unpacked(data))
+
+
+def lacks_decompressor(data: bytes) -> bool:
+    """Return whether the bytes are compressed in a format whose library is not installed."""
+    return data.startswith((_LZ4, _ZSTD)) and _unpacked(data) is data
 
 
 def _serialized(payload: bytes) -> Any:
@@ -175,11 +185,11 @@ _COMPRESSORS: Final[tuple[tuple[bytes, Callable[[bytes], bytes]], ...]] = (
     (b"\x1f\x8b", gzip.decompress),
     (b"BZh", bz2.decompress),
     (b"\xfd7zXZ\0", lzma.decompress),
-    (b"\x04\x22\x4d\x18", partial(_with_library, "lz4.frame")),
-    (b"\x28\xb5\x2f\xfd", partial(_with_library, "compression.zstd")),
-    (b"\x28\xb5\x2f\xfd", partial(_with_library, "backports.zstd")),
-    (b"\x28\xb5\x2f\xfd", partial(_with_library, "zstandard")),
-    (b"\x28\xb5\x2f\xfd", partial(_with_library, "pyzstd")),
+    (_LZ4, partial(_with_library, "lz4.frame")),
+    (_ZSTD, partial(_with_library, "compression.zstd")),
+    (_ZSTD, partial(_with_library, "backports.zstd")),
+    (_ZSTD, partial(_with_library, "zstandard")),
+    (_ZSTD, partial(_with_library, "pyzstd")),
 )
 """The magic bytes of each compression format, with its decompressor."""
 

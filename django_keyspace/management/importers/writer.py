@@ -7,7 +7,7 @@ import random
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from django_keyspace._utils.quoting import shown
@@ -16,36 +16,30 @@ from django_keyspace.backend.collections.encoding import encode_item, encode_mem
 from django_keyspace.exceptions import LocalError, NoSpace, ValueTooLarge
 from django_keyspace.management.importers.base import Page, Row
 from django_keyspace.management.importers.values import SkippedRecord, is_packed_pickle, value_of
+from django_keyspace.management.output.tables import counted
 from django_keyspace.management.transfer.collection_copy import CollectionWriter
 from django_keyspace.management.transfer.record_pages import Database
-from django_keyspace.operations import Call, Value, check_key
+from django_keyspace.operations import Call, Value, check_key, value_too_large
 from django_keyspace.operations.collections import MEMBER_BYTES_MAX
-from django_keyspace.store.record import Flag
+from django_keyspace.store.plain_values import tag_of
+from django_keyspace.store.record import Flag, Tag
 from django_keyspace.store.tag_records import RESERVED_PREFIX
 
+WITHOUT_PREFIX: Final = "without the prefix"
 _BATCH_BYTES_MAX: Final = 1024 * 1024
 _NAMED_MAX: Final = 10
 _SAMPLE_KEYS: Final = 100_000
-_DJANGO_HEAD: Final = re.compile(rb"[^:\x00-\x20]*:\d+:")
-_SHARE_OF_KEYS: Final = 0.9
-
-
-def common_head(keys: Iterable[bytes]) -> str:
-    """Return the prefix that Django's backends add to keys, such as ``:1:``, if most of the keys begin with it."""
-    heads: Counter[bytes] = Counter()
-    number = 0
-    for key in keys:
-        number += 1
-        found = _DJANGO_HEAD.match(key)
-        if found:
-            heads[found[0]] += 1
-    head, count = max(heads.items(), key=lambda item: item[1], default=(b"", 0))
-    return head.decode(errors="replace") if number and count >= number * _SHARE_OF_KEYS else ""
+DJANGO_HEAD: Final = re.compile(rb"[^:\x00-\x20]*:\d+:")
+_HEADS_NAMED_MAX: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
 class ImportOptions:
-    """The way in which records are written. See the flags of the command."""
+    """The way in which records are written. See the flags of the command.
+
+    Attributes:
+        keeps_names: the keys are stored ones already.
+    """
 
     strip: str = ""
     key_version: int | None = None
@@ -54,6 +48,22 @@ class ImportOptions:
     trusts_pickles: bool = False
     keeps_existing: bool = False
     dry_run: bool = False
+    keeps_names: bool = False
+
+
+@dataclass(slots=True)
+class Tally:
+    """The result of an import.
+
+    Attributes:
+        imported: how many records were written, or would be.
+        left_out: how many were not, by reason.
+        named: some of those that were refused or left out, for display.
+    """
+
+    imported: int = 0
+    left_out: Counter[str] = field(default_factory=Counter)
+    named: list[str] = field(default_factory=list)
 
 
 class Importer:
@@ -62,29 +72,46 @@ class Importer:
     Arguments:
         cache: the alias to write to.
         options: how keys and values are converted.
+        tally: counts the records, perhaps for several importers.
 
     Attributes:
-        imported: how many records were written, or would be.
-        left_out: how many were not, by reason.
-        named: some of those that were refused or left out, for display.
+        imported: this importer's share of the tally.
     """
 
-    def __init__(self, cache: KeyspaceCache, options: ImportOptions) -> None:
-        self._cache, self._options = cache, options
+    def __init__(self, cache: KeyspaceCache, options: ImportOptions, tally: Tally) -> None:
+        self._cache, self._options, self.tally = cache, options, tally
         self._prefix = options.strip.encode()
-        self._is_djangos = bool(_DJANGO_HEAD.fullmatch(self._prefix))
+        self._is_djangos = options.keeps_names or bool(DJANGO_HEAD.fullmatch(self._prefix))
         self._sample: list[bytes] = []
-        self._lasting = 0
-        self.imported = 0
-        self.left_out: Counter[str] = Counter()
-        self.named: list[str] = []
+        self._lasting = self.imported = 0
+        self._heads: Counter[bytes] = Counter()
+
+    def _count(self, records: int) -> None:
+        self.imported += records
+        self.tally.imported += records
+
+    def notes(self) -> Iterator[str]:
+        """Yield a sentence for each group of keys that look like Django's, and that the alias will not read."""
+        for head, number in self._heads.most_common(_HEADS_NAMED_MAX):
+            text = head.decode(errors="replace")
+            if self._prefix:
+                remedy = f"--strip {text!r}"
+            else:
+                remedy = f"--key-prefix {text.rsplit(':', 2)[0]!r}" + (" instead of --raw" if self._options.raw else "")
+            yield f"The cache will not find the values of {counted(number, 'key')} with {text!r}. If it should, use {remedy}."
+
+    def _note_head(self, row: Row) -> None:
+        head = DJANGO_HEAD.match(row.key)
+        if head and head.end() > len(self._prefix) and (row.is_plain or not self._options.keeps_names):
+            if (head[0] in self._heads or len(self._heads) < _SAMPLE_KEYS) and is_packed_pickle(row.value):
+                self._heads[head[0]] += 1
 
     def add(self, page: Page) -> None:
         """Write a page. Raises :class:`KeyspaceError` if the store is full or unreachable."""
-        self.left_out.update(page.skipped)
+        self.tally.left_out.update(page.skipped)
         for calls, rows in self._batches(page):
             if self._options.dry_run:
-                self.imported += len(calls)
+                self._count(len(calls))
             else:
                 self._write(calls, rows)
         self._add_collections([row for row in page.rows if row.words and row.key.startswith(self._prefix)])
@@ -97,14 +124,16 @@ class Importer:
             with self._leaving_out(row):
                 key, words = self._key(row.key[len(self._prefix) :]), self._words(row)
                 if options.dry_run:
-                    self.imported += sum(1 for _ in words) > 0
+                    self._count(sum(1 for _ in words) > 0)
                     continue
                 writer.put(key, row.form, words, 0 if options.raw else cache._alias_state.codec.flags, row.deadline_ms)
                 if row.deadline_ms is None:
                     lasting.add(key)
         writer.flush()
-        self.imported += len(writer.stored)
-        self.left_out.update({"there already": writer.existing, "evicted, because the store is full": writer.evicted})
+        self._count(len(writer.stored))
+        self.tally.left_out.update(
+            {"there already": writer.existing, "evicted, because the store is full": writer.evicted}
+        )
         for key in lasting.intersection(writer.stored):
             self._note(key)
 
@@ -114,9 +143,14 @@ class Importer:
         has_items = row.form in ("hash", "list")
         for index, word in enumerate(row.words() if row.words else ()):
             is_name_or_score = row.form in ("hash", "zset") and not index % 2
-            if not is_name_or_score and not options.raw and options.values != "bytes":
+            if not (is_name_or_score or options.raw or row.is_plain) and options.values != "bytes":
                 if options.values != "auto" or is_packed_pickle(word):
-                    value = value_of(Row(b"", word), options.values, trusts_pickles=options.trusts_pickles)
+                    value = value_of(
+                        Row(b"", word),
+                        options.values,
+                        trusts_pickles=options.trusts_pickles,
+                        is_djangos=self._is_djangos,
+                    )
                     word = encode_item(codec, value) if has_items else encode_member(value)
             if len(word) > (codec.limit_bytes if has_items and not is_name_or_score else MEMBER_BYTES_MAX):
                 raise ValueTooLarge(f"One of its members has {len(word):,} bytes, which is too many.")
@@ -143,8 +177,9 @@ class Importer:
         size = 0
         presence = "absent" if self._options.keeps_existing else "always"
         for row in page.rows:
+            self._note_head(row)
             if not row.key.startswith(self._prefix):
-                self.left_out["without the prefix"] += 1
+                self.tally.left_out[WITHOUT_PREFIX] += 1
                 continue
             if row.words or row.key.startswith(RESERVED_PREFIX):  # a node's Redis port lists the latter
                 continue
@@ -182,14 +217,20 @@ class Importer:
             self._leave_out(row, "refused", f"{what} not UTF-8: use --values bytes, or --raw for keys.")
 
     def _key(self, key: bytes) -> bytes:
-        if not self._options.raw:
+        if not (self._options.raw or self._options.keeps_names):
             return self._cache._key(key.decode(), self._options.key_version)
         check_key("key", key)
         return key
 
     def _value(self, row: Row) -> Value:
+        if row.is_plain:
+            if len(row.value) > (limit := self._cache._alias_state.codec.limit_bytes):
+                raise value_too_large(len(row.value), limit)
+            return tag_of(row.value), self._cache._alias_state.codec.flags, row.value
         # Clients that read the raw records unpickle them themselves.
         values = "bytes" if self._options.raw and self._options.values == "auto" and row.value[:1] == b"\x80" else None
+        if self._options.raw and self._would_hide_value(row):
+            raise SkippedRecord("pickles whose keys the cache uses, which an import without --raw replaces")
         value = value_of(
             row,
             values or self._options.values,
@@ -199,6 +240,14 @@ class Importer:
         tag, flags, encoded = self._cache._encode(value)
         return (tag, flags & ~Flag.EVICTABLE if self._options.raw else flags, encoded)
 
+    def _would_hide_value(self, row: Row) -> bool:
+        """Return whether a raw pickle would replace a value that the cache can read."""
+        key = row.key[len(self._prefix) :]
+        if not (DJANGO_HEAD.match(key) and is_packed_pickle(row.value)):
+            return False
+        record = self._cache._alias_state.safe_engine.execute("get", self._cache._database, key)
+        return record is not None and record[0] != Tag.BYTES
+
     def _write(self, calls: list[Call], rows: Iterable[Row]) -> None:
         answers = self._cache._execute(("batch", calls))
         for call, row, (word, answer) in zip(calls, rows, answers, strict=True):
@@ -207,9 +256,9 @@ class Importer:
             if word != "ok":
                 self._leave_out(row, "refused", answer)
             elif not answer:
-                self.left_out["there already"] += 1
+                self.tally.left_out["there already"] += 1
             else:
-                self.imported += 1
+                self._count(1)
                 if row.deadline_ms is None:
                     self._note(call[2])
 
@@ -222,6 +271,6 @@ class Importer:
             self._sample[place] = key
 
     def _leave_out(self, row: Row, reason: str, why: str) -> None:
-        self.left_out[reason] += 1
-        if len(self.named) < _NAMED_MAX:
-            self.named.append(f"{shown(row.key, 60)}: {why or reason}")
+        self.tally.left_out[reason] += 1
+        if len(self.tally.named) < _NAMED_MAX:
+            self.tally.named.append(f"{shown(row.key, 60)}: {why or reason}")

@@ -1,0 +1,230 @@
+"""Imports the database of a Django site, which holds its caches' keys, those of its Redis client, and Celery's."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import closing
+from dataclasses import replace
+from typing import Final
+
+from django.conf import settings
+from django.core.cache.backends.base import default_key_func
+
+from django_keyspace.aliases import keyspace_cache, valid_configs
+from django_keyspace.backend import DjangoRedisCache
+from django_keyspace.management.importers.base import Page, Row
+from django_keyspace.management.importers.values import SESSION_KEY, is_packed_pickle, lacks_decompressor
+from django_keyspace.management.importers.writer import Importer, ImportOptions, Tally
+from django_keyspace.management.output.tables import counted
+
+CELERY: Final = "Celery's queues and results, which still need Redis"
+_CELERY_KEY: Final = re.compile(
+    rb"celery-task(set)?-meta-|chord-unlock-|_kombu\.|\A(unacked|unacked_index|unacked_mutex)\Z|\Aredbeat:"
+)
+_SURELY_DJANGOS: Final = re.compile(
+    rb"(|.*?(?=:\d+:(?:django\.contrib\.sessions\.|views\.decorators\.cache\.|template\.cache\.))):\d+:"
+)
+"""Matches a key with an empty ``KEY_PREFIX``, or one that Django itself has named. Captures the prefix."""
+_SERIALIZERS: Final = {"json": "json", "django-json": "json", "msgpack": "msgpack"}
+
+
+def _session_alias() -> str | None:
+    """Return the alias that holds the site's sessions, if any does."""
+    return settings.SESSION_CACHE_ALIAS if ".cache" in settings.SESSION_ENGINE else None
+
+
+def is_read_by_site(alias: str) -> bool:
+    """Return whether the site surely reads an alias through Django's cache API, and not only through a node's other ports."""
+    return isinstance(keyspace_cache(alias), DjangoRedisCache) or alias == _session_alias()
+
+
+def _first_word(row: Row, form: str) -> bytes:
+    if row.form != form or row.words is None:
+        return b""
+    with closing(row.words()) as words:
+        return next(words, b"")
+
+
+def _is_celerys(row: Row) -> bool:
+    if _CELERY_KEY.search(row.key):
+        return True
+    first = _first_word(row, "list")  # a queue may have any name
+    return first.startswith(b"{") and b'"delivery_tag"' in first and b'"delivery_info"' in first
+
+
+class _Alias:
+    """Recognizes the keys that the predecessor of an alias has written.
+
+    Arguments:
+        old_prefix: its ``KEY_PREFIX``; None if that is the same.
+    """
+
+    def __init__(self, name: str, old_prefix: str | None = None) -> None:
+        self.name, self.cache = name, keyspace_cache(name)
+        self.version = str(self.cache.version).encode()
+        self.has_key_function = self.cache.key_func is not default_key_func or self.cache._makes_keys
+        self._old_prefix = (self.cache.key_prefix if old_prefix is None else old_prefix).encode()
+        self._key = re.compile(rb"%s:(\d+|%s):(.*)" % (re.escape(self._old_prefix), re.escape(self.version)), re.DOTALL)
+
+    def version_of(self, key: bytes) -> bytes | None:
+        """Return the version in one of its keys; None for other keys."""
+        match = self._key.match(key)
+        return match[1] if match else None
+
+    def converted_hash(self, row: Row, version: bytes) -> Row:
+        """Return a hash of django-redis 6 or earlier, which put the prefix before each field instead of the name."""
+        head = b"%s:%s:" % (self._old_prefix, version)
+
+        def words() -> Generator[bytes]:
+            for index, word in enumerate(row.words() if row.words else ()):
+                yield word if index % 2 else word.removeprefix(head)
+
+        return replace(row, key=head + row.key, words=words)
+
+    def stored_key(self, key: bytes, version: int | None) -> bytes:
+        """Return the new name of one of its keys. ``version`` replaces the alias's."""
+        match = self._key.match(key)
+        if match is None or self.has_key_function:
+            return key
+        number = b"%d" % version if version is not None and match[1] == self.version else match[1]
+        return b"%s:%s:%s" % (self.cache.key_prefix.encode(), number, match[2])
+
+
+class SiteKeys:
+    """The aliases that an import may write to.
+
+    Arguments:
+        alias: the one that was named; None for ``default``, the sessions' alias, and each ``DjangoRedisCache``.
+        old_prefix: the flag ``--key-prefix``.
+    """
+
+    def __init__(self, alias: str | None, old_prefix: str | None) -> None:
+        self.main = _Alias(alias or "default", old_prefix)
+        self.renamed = _Alias(self.main.name)
+        self._is_limited = alias is not None
+        self._aliases = [self.main, *(_Alias(name) for name in valid_configs() if name != self.main.name)]
+        self._sessions = _session_alias()
+
+    def reader_of(self, key: bytes) -> _Alias | None:
+        """Return the alias whose ``KEY_PREFIX`` a key has."""
+        found = [alias for alias in self._aliases if alias.version_of(key) is not None]
+        if SESSION_KEY in key and not self._is_limited:
+            found.sort(key=lambda alias: alias.name != self._sessions)
+        return found[0] if found else None
+
+    def may_write(self, alias: _Alias, key: bytes) -> bool:
+        """Return whether a key may go to an alias. One that was not named must surely be the old reader's successor."""
+        is_successor = isinstance(alias.cache, DjangoRedisCache) or (
+            alias.name == self._sessions and SESSION_KEY in key
+        )
+        return alias is self.main or (is_successor and not self._is_limited)
+
+    def survey(self, keys: Iterable[bytes]) -> tuple[bool, str | None]:
+        """Return whether some keys are this site's, and otherwise the ``KEY_PREFIX`` of another site's, if there are any."""
+        has_client, has_celery = isinstance(self.main.cache, DjangoRedisCache), False
+        if self.main.has_key_function and has_client:
+            return True, None
+        others: Counter[bytes] = Counter()
+        for key in keys:
+            reader = self.reader_of(key)
+            if reader and self.may_write(reader, key):
+                return True, None
+            if self.main.has_key_function and SESSION_KEY in key:
+                return True, None
+            if match := _SURELY_DJANGOS.match(key):
+                others[match[1]] += 1
+            has_celery = has_celery or bool(_CELERY_KEY.search(key))
+        if not others:
+            return has_client and has_celery, None
+        return False, others.most_common(1)[0][0].decode(errors="replace")
+
+
+class SiteImporter:
+    """Writes each key as its reader expects it: cache values for their alias, other keys of Redis byte for byte."""
+
+    def __init__(self, keys: SiteKeys, options: ImportOptions, *, is_redis: bool) -> None:
+        self._keys, self._options, self._is_redis = keys, options, is_redis
+        self.tally = Tally()
+        as_they_are = is_redis and not options.raw
+        self._others = Importer(keys.main.cache, replace(options, keeps_names=as_they_are), self.tally)
+        self._caches: dict[str, Importer] = {}
+        self._versions: defaultdict[_Alias, set[bytes]] = defaultdict(set)
+        self._has_sessions = False
+
+    def add(self, page: Page) -> None:
+        """Write a page. Raises :class:`KeyspaceError` if a store is full or unreachable."""
+        self.tally.left_out.update(page.skipped)
+        routed: defaultdict[Importer, list[Row]] = defaultdict(list)
+        for row in page.rows:
+            if route := self._route(row):
+                routed[route[0]].append(route[1])
+        for importer, rows in routed.items():
+            importer.add(Page(rows, None, 0))
+
+    def _route(self, row: Row) -> tuple[Importer, Row] | None:
+        main, is_raw = self._keys.main, self._options.raw
+        alias = self._keys.reader_of(row.key)
+        if alias is None and (alias := self._keys.reader_of(field := _first_word(row, "hash"))):
+            row = alias.converted_hash(row, alias.version_of(field) or b"")
+        if alias is None and self._is_redis and _is_celerys(row):
+            reason = CELERY
+        elif alias is None and main.has_key_function and (SESSION_KEY in row.key or is_packed_pickle(row.value)):
+            return self._importer(main), row
+        elif alias is None and self._keys.renamed.version_of(row.key) is not None:
+            reason = "keys that have the alias's KEY_PREFIX already, which an import without --key-prefix brings"
+        elif alias is None:
+            if is_raw or not (match := _SURELY_DJANGOS.match(row.key)):
+                return self._others, replace(row, is_plain=self._is_redis and not is_raw)
+            reason = f"keys with a KEY_PREFIX that no alias has, which --key-prefix {match[1].decode(errors='replace')!r} imports"
+        elif not self._keys.may_write(alias, row.key):
+            reason = f"keys of another alias, which --alias {alias.name} imports"
+        elif lacks_decompressor(row.value):
+            reason = "compressed values, which need the extra lz4 or zstd"
+        else:
+            self._versions[alias].add(alias.version if alias.version_of(row.key) == alias.version else b"")
+            self._has_sessions |= SESSION_KEY in row.key and alias.name != _session_alias()
+            key = alias.stored_key(row.key, self._options.key_version)
+            return self._importer(alias), replace(row, key=key, is_plain=self._is_from_client(alias, row))
+        self.tally.left_out[reason] += 1
+        return None
+
+    def _is_from_client(self, alias: _Alias, row: Row) -> bool:
+        """Return whether a value under a cache key is the Redis client's. django-redis pickles all but integers."""
+        is_pickling = isinstance(alias.cache, DjangoRedisCache) and self._values(alias) == "auto"
+        return (
+            self._is_redis and is_pickling and not (row.words or SESSION_KEY in row.key or is_packed_pickle(row.value))
+        )
+
+    def _values(self, alias: _Alias) -> str:
+        if self._options.values != "auto" or not isinstance(alias.cache, DjangoRedisCache):
+            return self._options.values
+        return _SERIALIZERS.get(alias.cache._alias_state.config.serializer, "auto")
+
+    def _importer(self, alias: _Alias) -> Importer:
+        if alias.name not in self._caches:
+            options = replace(self._options, raw=False, keeps_names=True, values=self._values(alias))
+            self._caches[alias.name] = Importer(alias.cache, options, self.tally)
+        return self._caches[alias.name]
+
+    def gone(self) -> tuple[int, bool]:
+        """See :meth:`Importer.gone`."""
+        results = [importer.gone() for importer in (self._others, *self._caches.values())]
+        return sum(number for number, _ in results), all(is_exact for _, is_exact in results)
+
+    def notes(self) -> Iterator[str]:
+        """Yield sentences that say where the records went, and which of them the site will not find."""
+        for name, importer in self._caches.items():
+            yield f"Cache keys of the alias {name!r}: {importer.imported:,}."
+        if self._others.imported and self._is_redis:
+            yield f"Kept {counted(self._others.imported, 'key')} unchanged, for Redis clients."
+        yield from self._others.notes()
+        for alias, versions in self._versions.items():
+            if alias.version not in versions and not alias.has_key_function:
+                yield (
+                    f"The alias {alias.name!r} reads VERSION {alias.cache.version}, which none of its keys has. To move "
+                    "one version's keys there, use --strip 'KEY_PREFIX:VERSION:'."
+                )
+        if self._has_sessions and (wanted := _session_alias()):
+            yield f"The site reads its sessions from the alias {wanted!r}. Import them with --alias {wanted}."

@@ -1,0 +1,170 @@
+"""One ``keyspace_import`` moves a site from a real Redis, which django-redis, its client and Celery share."""
+
+from __future__ import annotations
+
+import json
+import pickle
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.contrib.sessions.backends.cache import SessionStore
+from django.core.cache import cache, caches
+
+from tests.management.conftest import alias_at, run
+from tests.management.test_import_servers import servers
+
+__all__ = ["servers"]
+VALUES = {"text": "h\xe4llo", "digits": "12", "number": 7, "off": False, "list": [1, "a" * 200]}
+CLIENTS = {b"user:7:name": b'"ann"', b"hits": b"41", b"blob": pickle.dumps([1]), b"\xff": b"\xfe"}
+MESSAGE = json.dumps({"body": "W10=", "properties": {"delivery_info": {}, "delivery_tag": "7"}})
+
+
+class Site:
+    """A site whose aliases are on django-redis until :meth:`switch`."""
+
+    def __init__(self, settings: Any, folder: Path, client: Any, url: str) -> None:
+        self.settings, self.folder, self.client, self.url = settings, folder, client, url
+        settings.SESSION_ENGINE = "django.contrib.sessions.backends.cache"
+
+    def start(self, **aliases: dict[str, Any]) -> None:
+        self.aliases = aliases
+        old = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": self.url}
+        self.settings.CACHES = {name: old | entry for name, entry in aliases.items()}
+        self.session = SessionStore()
+        self.session["user"] = 7
+        self.session.save()
+        cache.set_many(VALUES, 600)
+        cache.set("text", "second", None, version=2)
+        self.client.mset(CLIENTS)
+        self.client.hset("cart:7", "pear", 2)
+        self.client.set(cache.make_key("token"), "abc")
+        self.client.set("celery-task-meta-7", "{}")
+        self.client.sadd("_kombu.binding.mail", "mail")
+        self.client.lpush("mail", MESSAGE)
+
+    def switch(self, **changes: Any) -> None:
+        for name in self.aliases:
+            caches[name].client.do_close_clients()
+        new = {"BACKEND": "django_keyspace.backend.DjangoRedisCache", **changes}
+        self.settings.CACHES = {
+            name: entry | new | {"LOCATION": self.folder / name} for name, entry in self.aliases.items()
+        }
+
+    def run(self, *flags: str) -> str:
+        ran = run("keyspace_import", self.url, "--trust-pickles", *flags)
+        return ran.error or ran.out
+
+    def assert_moved(self) -> None:
+        assert SessionStore(self.session.session_key).get("user") == 7
+        assert cache.get_many(VALUES) == VALUES and 500 < cache.ttl("text") <= 600
+        assert cache.get("text", version=2) == "second"
+        client = cache.client.get_client()
+        assert client.mget(CLIENTS) == [*CLIENTS.values()] and client.hgetall("cart:7") == {b"pear": b"2"}
+        assert client.exists("mail", "celery-task-meta-7", "_kombu.binding.mail") == 0
+
+
+@pytest.fixture
+def site(servers: dict[str, int], settings: Any, tmp_path: Path) -> Iterator[Site]:
+    if "redis-server" not in servers:
+        pytest.skip("redis-server is not installed")
+    pytest.importorskip("django_redis")
+    url = f"redis://127.0.0.1:{servers['redis-server']}/3"
+    with pytest.importorskip("redis").Redis.from_url(url) as client:
+        client.flushall()
+        yield Site(settings, tmp_path, client, url)
+
+
+def reversed_key(key: str, prefix: str, version: int) -> str:
+    return f"{key[::-1]}/{version}"
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [
+        {},
+        {"KEY_PREFIX": "shop:live"},
+        {"KEY_FUNCTION": reversed_key},
+        {"OPTIONS": {"COMPRESSOR": "django_redis.compressors.zlib.ZlibCompressor"}},
+        {"OPTIONS": {"SERIALIZER": "django_redis.serializers.json.JSONSerializer"}},
+        {"OPTIONS": {"SERIALIZER": "django_redis.serializers.msgpack.MSGPackSerializer"}},
+    ],
+    ids=["plain", "prefix", "function", "zlib", "json", "msgpack"],
+)
+def test_one_run_moves_everything(site: Site, entry: dict[str, Any]) -> None:
+    site.start(default=entry)
+    if "KEY_FUNCTION" in entry:
+        site.client.delete("blob")  # such an alias takes every pickle for its own
+    else:
+        cache.sadd("tags", "a", 1)
+    site.switch()
+    assert "Left out 3: Celery's" in site.run()
+    if "KEY_FUNCTION" in entry:
+        cache.client.get_client().set("blob", CLIENTS[b"blob"])
+    else:
+        assert cache.smembers("tags") == {"a", 1}
+    site.assert_moved()
+    if "SERIALIZER" not in entry.get("OPTIONS", {}):
+        assert cache.client.get_client().get(cache.make_key("token")) == b"abc"
+
+
+@pytest.mark.parametrize("prefix", ["", "sessions"])
+def test_sessions_go_to_their_alias(site: Site, prefix: str) -> None:
+    site.settings.SESSION_CACHE_ALIAS = "sessions"
+    site.start(default={}, sessions={"KEY_PREFIX": prefix})
+    site.switch()
+    assert "--alias sessions" in site.run("--alias", "default") and caches["sessions"].keys("*") == []
+    assert "Cache keys of the alias 'sessions': 1." in site.run()
+    site.assert_moved()
+
+
+def test_an_alias_of_another_kind_is_written_only_if_named(site: Site) -> None:
+    site.start(default={"KEY_PREFIX": "shop"})
+    site.client.set(":1:invoice", pickle.dumps("stray"))
+    site.switch()
+    site.settings.CACHES = site.settings.CACHES | {"records": alias_at(site.folder / "records")}
+    caches["records"].set("invoice", "mine")
+    assert "--alias records" in site.run() and caches["records"].get("invoice") == "mine"
+    site.assert_moved()
+
+
+def test_another_key_prefix_is_refused_or_moved(site: Site) -> None:
+    site.start(default={"KEY_PREFIX": "old"})
+    site.switch(KEY_PREFIX="new")
+    assert "--key-prefix 'old'" in site.run() and cache.client.get_client().dbsize() == 0
+    assert "No key of the source has the KEY_PREFIX 'typo'" in site.run("--key-prefix", "typo")
+    site.client.set("new:1:text", pickle.dumps("of another site"))
+    site.run("--key-prefix", "old")
+    site.assert_moved()
+
+
+@pytest.mark.parametrize("backend", ["DjangoRedisCache", "KeyspaceCache"])
+def test_raw_keeps_the_cache_readable(site: Site, backend: str) -> None:
+    site.start(default={})
+    site.switch(BACKEND=f"django_keyspace.backend.{backend}")
+    site.run("--raw")
+    assert SessionStore(site.session.session_key).get("user") == 7
+    site.settings.SESSION_ENGINE = "django.contrib.sessions.backends.db"
+    said = site.run("--raw")
+    assert cache.get_many(VALUES) == VALUES and ("instead of --raw" in said) == (backend == "KeyspaceCache")
+
+
+def test_a_hash_of_django_redis_6_is_converted(site: Site) -> None:
+    site.start(default={"KEY_PREFIX": "shop"})
+    site.client.hset("basket", mapping={"shop:1:pear": pickle.dumps([2]), "shop:1:fig": 3})
+    site.switch()
+    site.run()
+    assert cache.hgetall("basket") == {"pear": [2], "fig": 3}
+
+
+def test_what_the_site_will_not_find_is_explained(site: Site) -> None:
+    site.start(default={"KEY_PREFIX": "shop"})
+    site.client.set("blog:1:post", pickle.dumps([1]))
+    site.switch(VERSION=5)
+    said = site.run("--dry-run")
+    assert "reads VERSION 5" in said and "--key-prefix 'blog'" in said
+    assert "No key begins with ':1:'. Leave out --strip" in site.run("--strip", ":1:")
+    assert "use --strip 'shop:1:'" in site.run("--strip", "shop:")
+    site.url = site.url.replace("/3", "/0")
+    assert "These databases have keys: 3." in site.run()
