@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from django.core.management import load_command_class
+from django.core.management import get_commands, load_command_class
 
 from django_keyspace.management.__main__ import COMMANDS
 from django_keyspace.management.commands.keyspace_members import ACTIONS
@@ -94,10 +94,13 @@ def test_columns_of_the_status() -> None:
     assert sorted(named) == sorted([*HEADS])
 
 
+ALL_COMMANDS = {*COMMANDS, *(name for name in get_commands() if name.startswith("keyspace_"))}
+
+
 def test_commands() -> None:
     pages = read("docs/cluster.md") + read("docs/operating.md")
     named = [code.split() for cells in table_rows(pages, "Command") for code in codes(cells[0])]
-    assert {words[0] for words in named} == {*COMMANDS, "keyspace_node", "keyspace_resign"}
+    assert {words[0] for words in named} == ALL_COMMANDS
     assert {words[1] for words in named if words[0] == "keyspace_members"} == set(ACTIONS)
 
 
@@ -112,7 +115,7 @@ def flags_of(name: str) -> set[str]:
 
 
 def test_flags() -> None:
-    known = set().union(*map(flags_of, (*COMMANDS, "keyspace_node", "keyspace_resign")), {"--deploy"})
+    known = set().union(*map(flags_of, ALL_COMMANDS), {"--deploy"})
     text = read("docs/cluster.md") + read("docs/failures.md") + read("docs/operating.md")
     text = re.sub(r"(?:scripts/\w+|useradd|systemctl) [^`\n]*", "", text)  # those have flags of their own
     named = set(re.findall(r"(?<![\w-])(--[a-z][a-z-]+)", text))

@@ -32,11 +32,14 @@ class Command(KeyspaceCommand):
         figures = do("status")
         kept = 0 if options["everything"] else figures["kept_records_by_database"][database]
         number = figures["records_by_database"][database] - kept
+        deleted = 0
         if number > 0:
+            aliases = [alias for alias, used in keys.target.aliases().items() if used == database]
+            users = f" These aliases use it: {', '.join(aliases)}." if aliases else ""
             stay = f" {counted(kept, 'record')} that cannot be evicted will stay." if kept else ""
-            what = f"{counted(number, 'record')} of database {database} of {keys.target.name} will be deleted.{stay}"
+            what = f"{counted(number, 'record')} of database {database} of {keys.target.name} will be deleted.{users}{stay}"
             confirm(what, yes=options["yes"])
-        deleted = do("clear", database, options["everything"])
+            deleted = do("clear", database, options["everything"])
         self.stdout.write(
             json.dumps({"deleted": deleted}) if options["json"] else f"{counted(deleted, 'record')} deleted."
         )
