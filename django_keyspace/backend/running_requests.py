@@ -21,6 +21,8 @@ from django_keyspace.store.clock import boot_ns
 
 _SESSION_PREFIX: Final = "django.contrib.sessions.cache"
 """The start of the keys of Django's session engines ``cache`` and ``cached_db``."""
+_site_prefix = _SESSION_PREFIX
+"""The start of the keys of the site's own session engine."""
 
 
 class Request:
@@ -28,17 +30,13 @@ class Request:
 
     Attributes:
         fresh_from: its reads must see every write that had finished at this moment.
-        session_prefix: the start of the keys of the site's session engine.
     """
 
-    __slots__ = ("fresh_from", "is_running", "session_prefix")
+    __slots__ = ("fresh_from", "is_running")
 
     def __init__(self) -> None:
         self.is_running = True
         self.fresh_from: Latest = [boot_ns()]
-        store = getattr(sys.modules.get(settings.SESSION_ENGINE), "SessionStore", None)
-        prefix = getattr(store, "cache_key_prefix", None)
-        self.session_prefix = prefix if isinstance(prefix, str) else _SESSION_PREFIX
 
 
 _own_request: Final[ContextVar[Request | None]] = ContextVar("django_keyspace_request", default=None)
@@ -71,12 +69,15 @@ def require_fresh_reads() -> None:
 
 def note_key(key: object) -> None:
     """Make the read of a session safe: Django reads it again before saving, so that a parallel logout is not undone."""
-    request = current()
-    if request is not None and isinstance(key, str) and (_SESSION_PREFIX in key or request.session_prefix in key):
+    if isinstance(key, str) and (_SESSION_PREFIX in key or _site_prefix in key) and (request := current()):
         note_now(request.fresh_from)
 
 
 def _start(scope: object = None, **details: object) -> None:
+    global _site_prefix
+    store = getattr(sys.modules.get(settings.SESSION_ENGINE), "SessionStore", None)
+    prefix = getattr(store, "cache_key_prefix", None)
+    _site_prefix = prefix if isinstance(prefix, str) else _SESSION_PREFIX
     _finish()  # a server may have failed to close the previous response
     request = Request()
     _own_request.set(request)
