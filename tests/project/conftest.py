@@ -1,1 +1,2 @@
-collect_ignore = ["cache_only", "with_model"]  # files of the app in a generated project
+# The files of the app in a generated project, and a program that runs when it is imported.
+collect_ignore = ["cache_only", "with_model", "host_changes.py"]
