@@ -21,6 +21,7 @@ from django.db import models, transaction
 from django.dispatch import Signal
 
 BACKEND = "django_keyspace.backend.KeyspaceCache"
+SHORT_LIVED = "keyspace-opening"  # may not have ended yet when its call returns
 registered = set()
 
 
@@ -76,7 +77,7 @@ def snapshot():
             "apps.all_models": [label for label, found in apps.all_models.items() if is_ours(found)],
             "connection.run_on_commit": bool(django.db.connection.run_on_commit),
         }
-        | {thread.name: True for thread in threading.enumerate()}
+        | {thread.name: True for thread in threading.enumerate() if thread.name != SHORT_LIVED}
     )
 
 
