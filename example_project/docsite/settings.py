@@ -66,7 +66,8 @@ CACHES = {
     "default": {
         "BACKEND": "django_keyspace.backend.KeyspaceCache",
         "LOCATION": NODE_URL or str(CACHE_DIR),
-        "OPTIONS": {"timeout_ms": TIMEOUT_MS},
+        # On a node, each alias needs its own database. Here the cache leaves database 0 to the records.
+        "OPTIONS": {"timeout_ms": TIMEOUT_MS} | ({"database": 1} if NODE_URL and NODE_URL.endswith("/0") else {}),
     },
     "records": {
         "BACKEND": "django_keyspace.backend.KeyspaceCache",
