@@ -537,12 +537,12 @@ class CustomFieldPlan(FieldPlan):
 
     def _for_lookup(self, value: Any) -> Any:
         found = self._for_column(value, self._hooks.for_lookup)
-        if found is None or self.kind is Json or (self.kind is object and not self._hooks.adapts):
-            return found
         is_own_type = self._is_untyped and self.kind is not str
         if is_own_type and self._declared is str and type(found) in (int, float):  # it is loaded from text
             with contextlib.suppress(ModelChanged):
                 return self.column(found)
+        if found is None or self.kind is Json or (self.kind is object and not self._hooks.adapts):
+            return found
         return _typed(type(self._hooks.prepare(value)) if is_own_type else self.kind, _plain_form(found))
 
     def loaded(self, stored: Any) -> Any:

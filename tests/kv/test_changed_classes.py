@@ -309,6 +309,16 @@ def test_old_and_new_classes_share_a_renamed_field(column: str | None, default: 
         reindex(new)
 
 
+def test_old_and_new_classes_share_a_renamed_key() -> None:
+    old = store(f.IntegerField(primary_key=True), [1])
+    new = define(y=f.IntegerField(primary_key=True, db_column="x"))
+    for number in (2, 4):
+        new.objects.create(y=number), old.objects.create(x=number + 1)
+        assert old.objects.get(x=number).x + 1 == new.objects.get(y=number + 1).y
+        reindex(new, needed=number == 2)
+    assert records(new) == [{"y": number} for number in range(1, 6)]
+
+
 def test_a_write_learns_that_the_values_have_moved() -> None:
     store(f.IntegerField(db_column="c"), [5])
     worker = define(y=f.IntegerField(db_column="c"))

@@ -180,10 +180,11 @@ def test_keys_have_the_type_that_get_prep_value_returns(field: Any, value: Any, 
     assert model.objects.get(x=value).x == value
 
 
-def test_a_number_finds_its_key_in_a_column_of_text() -> None:
-    items = define(x=custom(f.Field, get_internal_type=lambda self: "TextField")(primary_key=True)).objects
+@pytest.mark.parametrize("hooks", [(), (lambda value: value,) * 2], ids=["inherited", "own"])
+def test_a_number_finds_its_key_in_a_column_of_text(hooks: tuple[Any, ...]) -> None:
+    items = define(x=custom(f.Field, *hooks, get_internal_type=lambda self: "TextField")(primary_key=True)).objects
     items.create(x=10)
-    assert items.get(x=10).x == items.get(x="10").x == "10"
+    assert [each.x for value in (10, "10") for each in items.filter(x=value)] == ["10", "10"]
 
 
 def seconds(value: Any) -> datetime.timedelta:
