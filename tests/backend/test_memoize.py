@@ -131,7 +131,7 @@ class Landing(date, Choices):
         (frozenset({1}), {1}),
         (datetime(2030, 1, 1, tzinfo=ZoneInfo("UTC")), datetime(2030, 1, 1, tzinfo=UTC)),
     ],
-    ids=repr,
+    ids=lambda value: "lazy" if type(value) is SimpleLazyObject else repr(value),
 )
 def test_equal_arguments_share_a_key(given: object, loaded: object) -> None:
     function = counter()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 import subprocess
 import sys
@@ -24,6 +25,7 @@ from tests.contract.engines import Place
 from tests.kv.samples import Note, Person, Visit
 
 OURS = "django_keyspace.backend.KeyspaceCache"
+NUMBERS = itertools.count()
 
 
 @pytest.fixture(autouse=True)
@@ -38,7 +40,7 @@ def forget() -> Iterator[None]:
 
 def define(name: str = "Thing", bases: tuple[Any, ...] = (kv.Model,), meta: Any = None, **attributes: Any) -> Any:
     """A model of an app "classes"."""
-    body = {"__module__": __name__, "__qualname__": f"{name}{id(attributes)}", **attributes}
+    body = {"__module__": __name__, "__qualname__": f"{name}{next(NUMBERS)}", **attributes}
     if meta is not False:
         body["Meta"] = type("Meta", (), {"app_label": "classes", **(meta or {})})
     return type(kv.Model)(name, bases, body)
