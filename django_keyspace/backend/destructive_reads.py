@@ -4,7 +4,7 @@ Only the client can tell whether a value loads. So it reads the value first, and
 then gets that value as its answer, and reports the failure when it decodes it.
 
 The removal is not conditional on that read, since a busy list would never stay unchanged. If it yields another value that does
-not load, the value is put back. An item that ``lmove`` has moved stays in its new list.
+not load, the value is put back.
 """
 
 from __future__ import annotations
@@ -39,12 +39,17 @@ _Source = tuple[bytes, bytes]
 
 
 class _Pop(NamedTuple):
-    """What a call removes. ``number`` is None if the answer is one value, and not a list of them."""
+    """What a call removes.
+
+    Attributes:
+        number: None if the answer is one value, and not a list of them.
+        target: where ``lmove`` puts the item.
+    """
 
     key: bytes
     end: bytes
     number: int | None = None
-    is_move: bool = False
+    target: _Source | None = None
 
 
 def _pop_of(call: Call) -> _Pop | None:
@@ -58,9 +63,9 @@ def _pop_of(call: Call) -> _Pop | None:
                 return _Pop(key, end)
             if count[0].isdigit() and int(count[0][:_DIGITS_MAX]):
                 return _Pop(key, end, int(count[0][:_DIGITS_MAX]))
-        case "collection_write", _, "lmove", [key, _, source, target], *_:
-            if {source.lower(), target.lower()} <= {_LEFT, _RIGHT}:
-                return _Pop(key, source.lower(), is_move=True)
+        case "collection_write", _, "lmove", [key, target, end, target_end], *_:
+            if {end.lower(), target_end.lower()} <= {_LEFT, _RIGHT}:
+                return _Pop(key, end.lower(), target=(target, target_end.lower()))
     return None
 
 
@@ -81,7 +86,7 @@ def is_durable_value(record: bytes) -> bool:
 
 def cannot_load(key: object, *, is_item: bool) -> WrongType:
     """Return the error for a value, or an item of a list, that was kept."""
-    what, discard = ("An item of the list", "ltrim()") if is_item else ("The value of", "delete()")
+    what, discard = ("An item of the list", "one call of ltrim()") if is_item else ("The value of", "delete()")
     return WrongType(
         f"{what} {shown(key, 80)} cannot be loaded, so it was kept. It was written under another SECRET_KEY or serializer, "
         f"or its class is missing. Retry with the writer's settings and code, or discard it with {discard}."
@@ -175,31 +180,44 @@ class DestructiveReads:
     def _put_back(self, pop: _Pop, answer: Any) -> Steps[None]:
         """Undo a removal if its answer cannot be loaded."""
         rows = [] if answer is None else list(answer) if pop.number else [answer]
-        if pop.is_move or self._can_load(pop, rows):
+        if self._can_load(pop, rows):
             return
         try:
             if not pop.end:
                 (deadline_ms,) = deadline_of(answer)
                 value = (answer[0], answer[1] & ~int(Flag.OVERLAID), answer[HEADER_BYTES:])
                 yield "set", self._database, pop.key, value, ("at", deadline_ms) if deadline_ms else None, "absent"
-                return
-            rows.reverse()
-            for start in range(0, len(rows), MEMBERS_PER_CALL_MAX):
-                name, words = "lpush" if pop.end == _LEFT else "rpush", rows[start : start + MEMBERS_PER_CALL_MAX]
-                yield collection_call(self._database, name, [pop.key, *words], self._codec.flags)
+            elif pop.target:
+                calls = [self._drop(*pop.target, answer), self._push(pop, rows)]
+                _, (was_there, _) = yield "atomic", [], calls
+                if not was_there:  # another client has taken it from the second list
+                    yield self._drop(pop.key, pop.end, answer)
+            else:
+                rows.reverse()
+                for start in range(0, len(rows), MEMBERS_PER_CALL_MAX):
+                    yield self._push(pop, rows[start : start + MEMBERS_PER_CALL_MAX])
         except KeyspaceError as error:  # the block's other calls still need their answers
             logger.error(
                 "Data of %s cannot be loaded, and may be lost: putting it back failed. %s", shown(pop.key), error
             )
+
+    def _push(self, pop: _Pop, items: Sequence[bytes]) -> Call:
+        name = "lpush" if pop.end == _LEFT else "rpush"
+        return collection_call(self._database, name, [pop.key, *items], self._codec.flags)
+
+    def _drop(self, key: bytes, end: bytes, item: bytes) -> Call:
+        return collection_call(self._database, "lrem", [key, b"1" if end == _LEFT else b"-1", item])
 
 
 def _foreseeable(calls: Sequence[Call], pops: dict[int, _Pop]) -> Iterator[tuple[int, _Pop]]:
     """Yield the calls whose result shows before the block runs, because no earlier call has replaced it."""
     changed: set[bytes] = set()
     for index, call in enumerate(calls):
-        if index in pops:
-            if pops[index].key not in changed:
-                yield index, pops[index]
+        if pop := pops.get(index):
+            if pop.key not in changed:
+                yield index, pop
+            if pop.target:
+                changed.add(pop.target[0])
         elif changes_data(call):
             if (keys := named_keys(call)) is None:
                 return

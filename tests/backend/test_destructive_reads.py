@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable
 from typing import Any
 
@@ -80,10 +81,49 @@ def test_a_value_that_arrives_after_the_check_is_put_back(
 ) -> None:
     monkeypatch.setattr(DestructiveReads, "_unloadable", lambda *arguments: ())
     for name, arguments in POPS.items():
-        if name != "lmove":
-            with pytest.raises(WrongType):
-                WAYS[way](durable, name.split()[0], arguments)
-            assert_kept(durable)
+        with pytest.raises(WrongType):
+            WAYS[way](durable, name.split()[0], arguments)
+        assert_kept(durable)
+
+
+@pytest.mark.parametrize("target", ["running", "jobs"])
+@pytest.mark.parametrize("ends", list(itertools.product(["LEFT", "right"], repeat=2)), ids=str)
+def test_an_item_that_lmove_cannot_load_returns_to_its_place(
+    durable: KeyspaceCache, target: str, ends: tuple[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(DestructiveReads, "_unloadable", lambda *arguments: ())
+    running = [JOBS[0], JOBS[2], "middle", JOBS[2], JOBS[0]]
+    with newer_process():
+        durable.rpush("running", *running)
+    with pytest.raises(WrongType):
+        durable.lmove("jobs", target, *ends)
+    with newer_process():
+        assert (durable.lrange("jobs", 0, -1), durable.lrange("running", 0, -1)) == (JOBS, running)
+
+
+def test_a_moved_item_that_another_worker_has_taken_is_not_repeated(
+    durable: KeyspaceCache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put_back = DestructiveReads._put_back
+
+    def after_the_other_worker(*arguments: Any) -> Any:
+        assert durable.delete("running")
+        return put_back(*arguments)
+
+    monkeypatch.setattr(DestructiveReads, "_unloadable", lambda *arguments: ())
+    monkeypatch.setattr(DestructiveReads, "_put_back", after_the_other_worker)
+    with pytest.raises(WrongType):
+        durable.lmove("jobs", "running")
+    with newer_process():
+        assert durable.lrange("jobs", 0, -1) == JOBS[1:]
+
+
+def test_a_block_pops_what_it_has_moved(durable: KeyspaceCache) -> None:
+    durable.rpush("urgent", ["ours"])
+    with durable.atomic() as block:
+        replies = [block.lmove("urgent", "jobs", "LEFT", "LEFT"), block.lpop("jobs")]
+    assert [reply.result for reply in replies] == [["ours"], ["ours"]]
+    assert_kept(durable)
 
 
 @pytest.mark.parametrize("way", WAYS)
