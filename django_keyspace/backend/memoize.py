@@ -15,7 +15,7 @@ import inspect
 from collections import OrderedDict
 from collections.abc import Callable
 from datetime import UTC, date, datetime, time, timedelta, timezone
-from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
+from decimal import Decimal
 from enum import Enum
 from hashlib import blake2b
 from pathlib import PurePath
@@ -48,7 +48,6 @@ _PLAIN: Final = frozenset(
 )
 _ZONED: Final = frozenset({datetime, time})
 _ZONES: Final = frozenset({type(None), timezone, ZoneInfo})
-_EXACT: Final = Context(MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)
 _MISSING: Final = object()
 
 
@@ -198,7 +197,8 @@ class Memoize:
             bound.apply_defaults()
             texts = [f"{word}={argument_text(value, stem)}" for word, value in bound.arguments.items()]
             receiver = bound.arguments.get(first)
-            subclass = _subclass_text(receiver, owner) if _is_proxy_instance(receiver) else ""
+            hides_class = isinstance(receiver, Enum) or _is_proxy_instance(receiver)
+            subclass = _subclass_text(receiver, owner) if hides_class else ""
             return legible_key(stem, f"({','.join(texts)}){subclass}")
 
         return cache_key
@@ -289,8 +289,6 @@ def _canonical(value: Any) -> Any:
     kind = type(value)
     if issubclass(kind, Enum) and type(value.value) in _PLAIN | _ZONED and value == value.value:
         return _canonical(value.value)
-    if kind is Decimal and value.is_finite():
-        return value.normalize(_EXACT)
     if kind in _ZONED and type(value.tzinfo) is ZoneInfo and value.tzinfo.key == "UTC":
         return value.replace(tzinfo=UTC)
     return value

@@ -126,8 +126,6 @@ class Landing(date, Choices):
         (IntFlag("Right", "READ WRITE")(3), 3),
         ({Size.S: [Rank.LOW]}, {"S": [1]}),
         (SimpleLazyObject(lambda: Size.S), "S"),
-        (Decimal("1.5"), Decimal("1.50")),
-        (Decimal(100), Decimal("100.00")),
         (frozenset({1}), {1}),
         (datetime(2030, 1, 1, tzinfo=ZoneInfo("UTC")), datetime(2030, 1, 1, tzinfo=UTC)),
     ],
@@ -141,10 +139,26 @@ def test_equal_arguments_share_a_key(given: object, loaded: object) -> None:
 def test_arguments_that_a_function_can_tell_apart_keep_their_own_keys() -> None:
     noon = datetime(2030, 1, 1, 12, tzinfo=UTC)
     arguments = [
-        1, 1.0, True, Decimal(1), Decimal(f"1.{'0' * 40}1"), Decimal("sNaN"), Enum("Plain", "ONE").ONE,
+        1, 1.0, True, Decimal(1), Decimal("1.00"), Decimal("sNaN"), Enum("Plain", "ONE").ONE,
         noon, noon.astimezone(ZoneInfo("Asia/Tokyo")), noon.astimezone(ZoneInfo("Europe/London")),
     ]  # fmt: skip
     assert len(set(map(counter().cache_key, arguments))) == len(arguments)
+
+
+def test_a_method_that_choices_inherit_has_results_for_each_class() -> None:
+    class Labelled(IntegerChoices):
+        @cache.memoize(prefix="badge")
+        def badge(self) -> str:
+            return self.label
+
+    class Priority(Labelled):
+        HIGH = 1
+
+    class Portion(Labelled):
+        SMALL = 1
+
+    assert (Priority.HIGH.badge(), Portion.SMALL.badge()) == ("High", "Small")
+    assert Labelled.badge.invalidate(Portion.SMALL)
 
 
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="Earlier versions evaluate annotations at once")

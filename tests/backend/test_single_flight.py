@@ -353,7 +353,7 @@ def test_argument_keys_are_stable() -> None:
         ({"b": 1, "a": [2]}, "{'a':[2],'b':1}"),
         ({3, 1, 2}, "set(1,2,3)"),
         (frozenset("a"), "set('a')"),
-        (Decimal("1.50"), "Decimal('1.5')"),
+        (Decimal("1.50"), "Decimal('1.50')"),
         (uuid.UUID(int=1), "UUID('00000000-0000-0000-0000-000000000001')"),
         (datetime.date(2024, 5, 1), "datetime.date(2024, 5, 1)"),
         (aware, "datetime.datetime(2024, 5, 1, 0, 0, tzinfo=zoneinfo.ZoneInfo(key='Europe/Berlin'))"),
