@@ -82,7 +82,8 @@ def _start(scope: object = None, **details: object) -> None:
     request = Request()
     _own_request.set(request)
     if scope is not None and (context := _asgi_context.get(None)) is not None:
-        _asgi_requests[context] = request
+        # A server may leak a context into the connection's next request. The first one's tasks must not join that request.
+        _asgi_requests.setdefault(context, request)
 
 
 def _finish(**details: object) -> None:

@@ -66,7 +66,7 @@ class Client(Steppable):
         options = {name: value for name, value in options.items() if name != "connection_pool"}
         self._target = resolve_target(host, port, timeout, options)
         self._engine = self._target.engine
-        self._read, self._write = self._engine.read, self._engine.write
+        self._read, self._write = self._engine.read, self._engine.execute
         self._databases = self._target.databases
         self._serializer = make_serializer(serializer, self._target.value_bytes_max, pickle_secret)
         self._encode, self._decode = self._serializer.encode, self._serializer.decode

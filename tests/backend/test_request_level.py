@@ -20,6 +20,7 @@ from typing import Any
 
 import django
 import pytest
+from asgiref.sync import ThreadSensitiveContext
 from django.contrib.sessions.backends import cache as cache_sessions
 from django.contrib.sessions.backends.base import UpdateError
 from django.core.handlers.asgi import ASGIHandler
@@ -33,6 +34,8 @@ from django_keyspace.backend.alias import forget_runtimes
 from django_keyspace.backend.tagging import computations
 from django_keyspace.client import own_writes
 from django_keyspace.exceptions import KeyspaceError, UnknownOperation
+from django_keyspace.keyspace import Client
+from django_keyspace.kyoto import KyotoTycoon
 from django_keyspace.store import forget_store, open_store, recent_changes
 from django_keyspace.testing import running_cluster, running_node
 from tests.backend.lines import Interrupted, at_line, interrupt
@@ -197,6 +200,12 @@ def test_reads_after_a_claim_see_all_earlier_writes(address: str, store_folder: 
     assert_refreshed_by(lambda: CLAIMS[claim](locks), cache, OtherProcess(address))
 
 
+def test_reads_after_a_claim_through_another_api_see_all_earlier_writes(address: str, store_folder: Path) -> None:
+    tycoon, client = KyotoTycoon(str(store_folder)), Client(str(store_folder))
+    for claim in (lambda: tycoon.add("claim", "1"), lambda: client.test_and_set("claim", "1", "2")):
+        assert_refreshed_by(claim, connect(address)[0], OtherProcess(address))
+
+
 @pytest.mark.parametrize("read", READS)
 def test_reads_never_show_an_earlier_state_than_a_safe_read_did(address: str, read: str) -> None:
     cache = DjangoRedisCache(address, {"OPTIONS": LONG})
@@ -284,6 +293,23 @@ def test_djangos_handlers_begin_and_end_a_request(address: str, settings: Any, s
             asyncio.run(serve())
     assert seen == [0, 0, 1, 1]
     assert [context.run(cache.get, "k") for context in contexts] == [2, 2], "a task that outlives its request"
+
+
+def test_a_task_does_not_join_a_later_request_of_its_connection(address: str) -> None:
+    (cache, _), other = connect(address), OtherProcess(address)
+
+    async def serve() -> None:
+        async with ThreadSensitiveContext():  # uvicorn can pass a request's context on to the connection's next request
+            contextvars.copy_context().run(running_requests._start, scope={})
+            task = contextvars.copy_context()
+            running_requests._finish()
+            contextvars.copy_context().run(running_requests._start, scope={})
+            for value in range(3):
+                other.set("k", value)
+                assert task.run(cache.get, "k") == value
+
+    running_requests._finish()
+    asyncio.run(serve())
 
 
 def test_records_expire_and_staleness_is_bounded_within_a_request(address: str) -> None:
