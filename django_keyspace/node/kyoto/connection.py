@@ -7,11 +7,12 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
+from time import perf_counter
 from typing import Any, Protocol, cast
 
 from django_keyspace.exceptions import KeyspaceError, Overloaded
 from django_keyspace.node.kyoto.feeding import Request
-from django_keyspace.node.server.base_connection import OUTPUT_FLUSH_BYTES, BaseConnection
+from django_keyspace.node.server.base_connection import BaseConnection
 from django_keyspace.node.server.foreign_calls import StepRunner
 from django_keyspace.node.server.interfaces import Service
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
@@ -100,15 +101,14 @@ class DialectConnection(BaseConnection):
 
     def _serve_backlog(self) -> None:
         while self._backlog and not self._in_flight and self._may_start(self._backlog[0]):
-            request = self._backlog.popleft()
+            request, began_s = self._backlog.popleft(), perf_counter()
             if self._announced:
                 self._announced -= 1
             elif request.is_silent:
                 self._silent.begun += 1
             self._in_flight, self._owes_reply, self._waits_for = 1, not request.is_silent, None
             self._runner.run(request.steps, request.size_bytes, self._reply)
-            if self._output_bytes >= OUTPUT_FLUSH_BYTES:
-                self.flush()
+            self._served(began_s)
 
     def _may_start(self, request: Request) -> bool:
         if request.is_silent:  # it adds no output, and other connections may be waiting for it

@@ -6,14 +6,11 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from time import perf_counter
 from typing import Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, Overloaded, ProtocolError
-from django_keyspace.node.server.base_connection import (
-    HANDSHAKE_TIMEOUT_S,
-    OUTPUT_FLUSH_BYTES,
-    BaseConnection,
-)
+from django_keyspace.node.server.base_connection import HANDSHAKE_TIMEOUT_S, BaseConnection
 from django_keyspace.node.server.foreign_calls import StepRunner
 from django_keyspace.node.server.interfaces import Service
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
@@ -75,14 +72,13 @@ class RedisConnection(BaseConnection):
                 return
             if not self._admit_if_authenticated():
                 return
-            self._kind_in_flight = kind
+            self._kind_in_flight, began_s = kind, perf_counter()
             self._start(backlog.popleft())
             if session.is_leaving:
                 self.close()
             elif self._reader.is_restricted and self._admit_if_authenticated():
                 self._parse(b"")
-            if self._output_bytes >= OUTPUT_FLUSH_BYTES:
-                self.flush()
+            self._served(began_s)
         if self._reader.error is not None and not backlog:
             self.leave(self._reader.error)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from time import perf_counter
 from typing import Any, Final, cast
 
 from django_keyspace.exceptions import KeyspaceError, NoConnection
@@ -17,6 +18,8 @@ IN_FLIGHT_MAX: Final = 1_024
 """Requests of one connection that may wait for the log at the same time."""
 BYTES_IN_FLIGHT_MAX: Final = 16 * 1024 * 1024
 OUTPUT_FLUSH_BYTES: Final = 128 * 1024
+TURN_S: Final = 0.02
+"""After serving one client for this long, the loop attends to heartbeats and other clients before it continues."""
 HANDSHAKE_TIMEOUT_S: Final = 10.0
 IN_FLIGHT_TIMEOUT_S: Final = 10.0
 """How long a connection that has to close waits for its requests in flight."""
@@ -45,6 +48,7 @@ class BaseConnection(asyncio.Protocol):
         self._in_flight = 0
         self._in_flight_bytes = 0
         self._ready_reads: deque[Callable[[], None]] = deque()
+        self._turn_left_s = TURN_S
         self._is_admitted = False
         self._writing_paused = False
         self._reading_paused = False
@@ -152,7 +156,7 @@ class BaseConnection(asyncio.Protocol):
 
     def group_done(self) -> None:
         """Start waiting requests, send the replies that are ready, and close if nothing is left to do."""
-        while self._ready_reads and not self._writing_paused:
+        while self._ready_reads and not self._writing_paused and self._turn_left_s > 0:
             self._answer_read_now(self._ready_reads.popleft())
         if not self._leaving:
             self._serve_backlog()
@@ -169,21 +173,37 @@ class BaseConnection(asyncio.Protocol):
     def answer_when_writable(self, answer: Callable[[], None]) -> None:
         """Run a read that had to wait for the cluster, but not while the client has too much unread output.
 
-        Many reads become ready at the same time, and their replies may not fit into memory together.
+        Many reads become ready at the same time. Their replies may not fit into memory together, nor their time into a turn.
         """
-        if self._writing_paused or self._ready_reads:
+        if self._writing_paused or self._ready_reads or self._turn_left_s <= 0:
             self._ready_reads.append(answer)
         else:
             self._answer_read_now(answer)
 
     def _answer_read_now(self, answer: Callable[[], None]) -> None:
+        began_s = perf_counter()
         answer()
+        self._served(began_s)
+
+    def _served(self, began_s: float) -> None:
+        """Count a request against this client's turn, and send the output if there is much of it."""
         if self._output_bytes >= OUTPUT_FLUSH_BYTES:
             self.flush()
+        if self._turn_left_s > 0:
+            self._turn_left_s -= perf_counter() - began_s
+            if self._turn_left_s <= 0:
+                self._loop.call_soon(self._next_turn)
+
+    def _next_turn(self) -> None:
+        self._turn_left_s = TURN_S
+        self.group_done()
 
     def _may_serve(self) -> bool:
         return (
-            not self._writing_paused and self._in_flight < IN_FLIGHT_MAX and self._in_flight_bytes < BYTES_IN_FLIGHT_MAX
+            not self._writing_paused
+            and self._turn_left_s > 0
+            and self._in_flight < IN_FLIGHT_MAX
+            and self._in_flight_bytes < BYTES_IN_FLIGHT_MAX
         )
 
     def _throttle(self) -> None:

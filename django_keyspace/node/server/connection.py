@@ -25,7 +25,6 @@ from django_keyspace.node.cluster.handshake import is_peer_hello
 from django_keyspace.node.commit_log import View
 from django_keyspace.node.server.base_connection import (
     HANDSHAKE_TIMEOUT_S,
-    OUTPUT_FLUSH_BYTES,
     BaseConnection,
 )
 from django_keyspace.node.server.client_handshake import ClientHandshake
@@ -117,11 +116,11 @@ class ClientConnection(BaseConnection):
         backlog = self._backlog
         try:
             while backlog and self._may_serve():
+                began_s = perf_counter()
                 frame = self._serve(backlog.popleft())
                 if frame is not None:
                     self._put(frame)
-                    if self._output_bytes >= OUTPUT_FLUSH_BYTES:
-                        self.flush()
+                self._served(began_s)
         except KeyspaceError as error:
             self.leave(error)
 
