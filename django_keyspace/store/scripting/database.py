@@ -258,8 +258,11 @@ class ScriptDatabase(Steppable):
         return bool(self._write("delete", self._key(key)))
 
     def seize(self, key: Any) -> Any:
-        """Delete and return the value, or nil."""
-        return self._lua(self._write("remove", self._key(key)))
+        """Delete and return the value. A record that reads as nil, such as a collection, is kept."""
+        value = self.get(key)
+        if value is not None:
+            self.remove(key)
+        return value
 
     def exists(self, key: Any) -> bool:
         """Return whether the key exists."""

@@ -121,9 +121,13 @@ class OriginalsDatabase(ScriptDatabase):
         return None if record is None else self._plain(record)
 
     def take(self, key: Any) -> list[Any] | None:
-        """Like :meth:`record`, and delete the key."""
-        record = self._write("remove", self._key(key))
-        return None if record is None else self._plain(record)
+        """Like :meth:`record`, and delete the key. A collection or a value with tags is kept."""
+        record = self._read("get", self._key(key))
+        if record is None or record[0] == Tag.PLACEHOLDER:
+            return None
+        row = self._plain(record)
+        self.remove(key)
+        return row
 
     def put(self, key: Any, data: bytes, expires_s: Any, presence: bytes) -> bool:
         """Store bytes always, or only if the key is absent or present. Returns whether they were stored."""

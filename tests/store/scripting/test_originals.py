@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import ScriptFailed, ScriptLimit, UnknownScript
+from django_keyspace.operations.collections import collection_call
 from django_keyspace.store import Store
 from django_keyspace.store.record import Tag, unpack_header
 from django_keyspace.store.scripting import ScriptRunner, script_call, script_result
@@ -323,6 +324,15 @@ def test_stored_forms(kyoto: Run, store: Store) -> None:
     store.write("set", 0, b"b", (int(Tag.BOOLEAN), 0, b"1"), None, "always")
     store.write("set", 0, b"c", (int(Tag.TEXT), 1, zlib.compress(b"long" * 9)), None, "always")
     assert kyoto("db.b .. db.c") == b"1" + b"long" * 9
+
+
+def test_seize_keeps_what_it_cannot_return(run: Run, kyoto: Run, store: Store) -> None:
+    store.write(*collection_call(0, "rpush", [b"jobs", b"job"]))
+    store.write("set", 0, b"tagged", (int(Tag.PLACEHOLDER), 0, b"tags and value"), None, "always")
+    for key in ("jobs", "tagged"):
+        assert run(f"function f() return db:seize('{key}') end") is None
+        assert kyoto(f"tostring((db:seize('{key}')))") == b"nil"
+        assert store.read("get", 0, key.encode()) is not None
 
 
 def test_expiries_travel_with_values(kyoto: Run, store: Store) -> None:
