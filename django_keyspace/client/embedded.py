@@ -15,6 +15,7 @@ from django_keyspace.client import own_writes
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.operations import CHANGES, RUNS, Call, may_take_long, unwrap
 from django_keyspace.store import Store, StoreOptions, open_store
+from django_keyspace.store.costs import is_short_read
 from django_keyspace.store.retention.clearing import clear_evictable
 from django_keyspace.store.scripting import ScriptRunner
 from django_keyspace.store.scripting.threads import threads
@@ -125,7 +126,7 @@ class EmbeddedEngine:
                 return await self._write(name, arguments)
             finally:
                 own_writes.note()
-        if takes_long(name, arguments):
+        if takes_long(name, arguments, self.store):
             return await asyncio.to_thread(self.store.read, name, *arguments)
         return self.store.read(name, *arguments)
 
@@ -161,13 +162,16 @@ class EmbeddedEngine:
             _resolve(group, [error] * len(group))
 
 
-def takes_long(name: str, arguments: Sequence[Any]) -> bool:
-    """Return True if a read may block an event loop for too long."""
+def takes_long(name: str, arguments: Sequence[Any], store: Store | None) -> bool:
+    """Return True if a read may block an event loop for too long. With a store, the sizes of its collections count."""
     if name == "get":
         return False  # Fast path
     match call := unwrap((name, *arguments)):
         case ("get_many", _, items) | ("collection_read", _, _, items, _) if len(items) > _SHORT_READ_ITEMS:
             return True
+        case ("collection_read", *_) if store is not None and may_take_long(call):
+            with contextlib.suppress(KeyspaceError):  # the read itself will report it
+                return not store.read_transaction("estimate", functools.partial(is_short_read, call))
     return call[0] == "batch" or may_take_long(call)
 
 

@@ -59,7 +59,7 @@ class LocalReplicaEngine:
     async def aexecute(self, name: str, *arguments: Any) -> Any:
         """Async version of :meth:`execute`. Long reads run in a thread."""
         if name == "at" or self._is_read(name, arguments):
-            if takes_long(name, arguments) and self.replica.copy is not None:
+            if (copy := self.replica.copy) is not None and takes_long(name, arguments, copy.store):
                 answer = await asyncio.to_thread(self._answer_locally, name, arguments)
             else:
                 answer = self._answer_locally(name, arguments)
@@ -129,13 +129,15 @@ class LocalReplicaLeveledEngine(LeveledEngine):
         self, engine: LocalReplicaEngine, level: str, max_staleness_ms: int | None, note: Callable[[ReadNote], Any]
     ) -> None:
         super().__init__(engine, level, max_staleness_ms, note)
+        self._replica = engine.replica
         self._network = LeveledEngine(engine.engine, level, max_staleness_ms, note)
         self.read = _leveled_reader(engine, level, max_staleness_ms, note, self._network.execute)
         self._read_here = _leveled_reader(engine, level, max_staleness_ms, note, _leave)
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
         """See :meth:`LeveledEngine.aexecute`. A short read is answered in the loop."""
-        if name not in READABLE_HERE or takes_long(name, arguments):
+        copy = self._replica.copy
+        if name not in READABLE_HERE or takes_long(name, arguments, copy.store if copy else None):
             return await super().aexecute(name, *arguments)
         result = self._read_here(name, *arguments)
         return await self._network.aexecute(name, *arguments) if result is _ELSEWHERE else result

@@ -631,7 +631,10 @@ def may_take_long(call: Call) -> bool:
     if name in BLOCKS:
         has_ranges = name == "atomic" and any(condition[0] == "range" for _, condition in call[1])
         return has_ranges or len(call[-1]) > _SHORT_BLOCK or any(map(may_take_long, call[-1]))
-    return collections.command_of(call).reads == "range" if name in collections.OPERATIONS else name in _SCANS
+    if name in collections.OPERATIONS:
+        command = collections.command_of(call)
+        return command.reads == "range" and (command.span != "count" or len(call[3]) > 1)
+    return name in _SCANS
 
 
 def expands(call: Call) -> bool:

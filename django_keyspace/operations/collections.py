@@ -35,6 +35,7 @@ Reply = Literal["plain", "ok", "map", "set", "pairs"]
 Reads = Literal["members", "range"]
 Stores = Literal["nothing", "words", "union", "intersection", "difference"]
 Returns = Literal["summary", "members"]
+Span = Literal["all", "ranks", "values", "count"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +52,7 @@ class Command:
         returns: a ``summary`` of small size, or stored ``members``.
         keys: the positions of the first and last key (-1: the last word), and the step between keys.
         words_per_member: how many words name one member.
+        span: what limits its range: two ``ranks``, two ``values`` and perhaps a ``LIMIT``, a ``count``, or nothing.
     """
 
     name: str
@@ -63,6 +65,7 @@ class Command:
     reply: Reply = "plain"
     keys: tuple[int, int, int] = (1, 1, 1)
     words_per_member: int = 1
+    span: Span = "all"
 
     @property
     def grows(self) -> bool:
@@ -105,13 +108,14 @@ COMMANDS: Final[dict[str, Command]] = {
     **_rows("hash", _LOOK_UP, {"hget": 3, "hmget": -3}),
     **_rows("hash", _LIST, {"hkeys": 2, "hvals": 2, "hscan": -3}),
     **_rows("hash", _LIST, {"hgetall": 2}, reply="map"),
-    **_rows("hash", _LIST, {"hrandfield": -2}, reply="pairs"),
+    **_rows("hash", _LIST, {"hrandfield": -2}, reply="pairs", span="count"),
     **_rows("hash", _ADD, {"hset": -4}, words_per_member=2),
     **_rows("hash", _ADD, {"hmset": -4}, words_per_member=2, reply="ok"),
     **_rows("hash", _ADD, {"hsetnx": 4, "hincrby": 4, "hincrbyfloat": 4}),
     **_rows("hash", _REMOVE, {"hdel": -3}),
     **_rows("set", _INSPECT, {"scard": 2, "sismember": 3, "smismember": -3}),
-    **_rows("set", _LIST, {"srandmember": -2, "sscan": -3}),
+    **_rows("set", _LIST, {"srandmember": -2}, span="count"),
+    **_rows("set", _LIST, {"sscan": -3}),
     **_rows("set", _LIST, {"smembers": 2}, reply="set"),
     **_rows("set", _LIST, {"sinter": -2, "sunion": -2, "sdiff": -2}, reply="set", keys=_ALL),
     **_rows("set", _ADD, {"sadd": -3}),
@@ -120,27 +124,31 @@ COMMANDS: Final[dict[str, Command]] = {
     **_rows("set", _INTERSECTION, {"sinterstore": -3}, keys=_ALL),
     **_rows("set", _DIFFERENCE, {"sdiffstore": -3}, keys=_ALL),
     **_rows("set", _REMOVE, {"srem": -3}),
-    **_rows("set", _POP, {"spop": -2}, reply="set"),
+    **_rows("set", _POP, {"spop": -2}, reply="set", span="count"),
     **_rows("zset", _INSPECT, {"zcard": 2, "zscore": 3, "zmscore": -3, "zrank": 3, "zrevrank": 3}),
     **_rows("zset", _INSPECT, {"zcount": 4, "zlexcount": 4}),
-    **_rows("zset", _LIST, {"zrangebylex": -4, "zrevrangebylex": -4, "zscan": -3}),
-    **_rows("zset", _LIST, {"zrange": -4, "zrevrange": -4, "zrandmember": -2}, reply="pairs"),
-    **_rows("zset", _LIST, {"zrangebyscore": -4, "zrevrangebyscore": -4}, reply="pairs"),
+    **_rows("zset", _LIST, {"zrangebylex": -4, "zrevrangebylex": -4}, span="values"),
+    **_rows("zset", _LIST, {"zscan": -3}),
+    **_rows("zset", _LIST, {"zrange": -4, "zrevrange": -4}, reply="pairs", span="ranks"),
+    **_rows("zset", _LIST, {"zrandmember": -2}, reply="pairs", span="count"),
+    **_rows("zset", _LIST, {"zrangebyscore": -4, "zrevrangebyscore": -4}, reply="pairs", span="values"),
     **_rows("zset", _ADD, {"zadd": -4}, words_per_member=2),
     **_rows("zset", _ADD, {"zincrby": 4}),
     **_rows("zset", _UNION, {"zunionstore": -4}),
     **_rows("zset", _INTERSECTION, {"zinterstore": -4}),
     **_rows("zset", _REMOVE, {"zrem": -3}),
-    **_rows("zset", _REMOVE_RANGE, {"zremrangebyrank": 4, "zremrangebyscore": 4, "zremrangebylex": 4}),
-    **_rows("zset", _POP, {"zpopmin": -2, "zpopmax": -2}, reply="pairs"),
+    **_rows("zset", _REMOVE_RANGE, {"zremrangebyrank": 4}, span="ranks"),
+    **_rows("zset", _REMOVE_RANGE, {"zremrangebyscore": 4, "zremrangebylex": 4}, span="values"),
+    **_rows("zset", _POP, {"zpopmin": -2, "zpopmax": -2}, reply="pairs", span="count"),
     **_rows("list", _INSPECT, {"llen": 2}),
     **_rows("list", _LOOK_UP, {"lindex": 3}),
-    **_rows("list", _LIST, {"lrange": 4, "lpos": -3}),
+    **_rows("list", _LIST, {"lrange": 4}, span="ranks"),
+    **_rows("list", _LIST, {"lpos": -3}),
     **_rows("list", _ADD, {"lpush": -3, "rpush": -3, "lpushx": -3, "rpushx": -3}),
     **_rows("list", _ADD, {"lset": 4}, reply="ok"),
     **_rows("list", _INSERT, {"linsert": 5}),
     **_rows("list", _MOVE, {"lmove": 5, "rpoplpush": 3}, keys=_TWO),
-    **_rows("list", _POP, {"lpop": -2, "rpop": -2}),
+    **_rows("list", _POP, {"lpop": -2, "rpop": -2}, span="count"),
     **_rows("list", _REMOVE_RANGE, {"lrem": 4}),
     **_rows("list", _REMOVE, {"ltrim": 4}, reply="ok"),  # like a delete, it frees pages without decoding them
 }

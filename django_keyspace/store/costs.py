@@ -4,13 +4,16 @@ A small request can be expensive: it may return large records, rewrite them, or 
 the bounds that each operation and command declares in ``operations/``, and the sizes in the headers of the records.
 
 Where these cannot tell, a read or a command is *rehearsed*: it runs on the present state, and its changes are discarded. When
-the time for rehearsals is used up, or an earlier write has changed the sources of a command, upper bounds take their place.
+the time for rehearsals is used up, a command counts like the rehearsed ones of its name, within the bounds of its own
+collections. A combination counts at its upper bound then, and also if an earlier write has changed its sources.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from time import thread_time_ns
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -19,6 +22,7 @@ from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, named_k
 from django_keyspace.operations import collections as commands
 from django_keyspace.store import collections
 from django_keyspace.store.apply import is_culling_write
+from django_keyspace.store.collections.words import span_of
 from django_keyspace.store.plain_values import plain_bytes
 from django_keyspace.store.queries import READS, range_digest
 from django_keyspace.store.record import HEADER_BYTES, Flag, Tag
@@ -36,8 +40,14 @@ WORK_US_MAX: Final = 2_000_000
 """The limit for the time that one call spends on stored data, besides its longest operation."""
 REHEARSAL_US: Final = 150_000
 """A leader rehearses on its event loop, so this is well below the election timeout."""
+_OPERATION_US: Final = 200
+"""Any operation may take this long, whatever is stored. The limits on the size of a request bound that time."""
 _BYTES_PER_US: Final = 1_000
+_RECORD_BYTES_PER_US: Final = 2_000
 _MEMBERS_READ_PER_US: Final = 10
+_MEMBER_US_MAX: Final = 10
+_BYTES_PER_US_MIN: Final = 100
+_SHORT_READ_US: Final = 2_000
 _SLICE_US: Final = 1_000
 _QUEUED_BYTES_PER_US: Final = 32
 """Time counts as size in a node's queue of writes, so that a group of calls takes about a quarter of a second at most."""
@@ -50,6 +60,16 @@ _SCORE_BYTES: Final = 20
 _Size = tuple[int, int, int]
 """The bytes of a record; and for a collection, the bytes and the number of its members."""
 _MISSING: Final[_Size] = (0, 0, 0)
+
+
+@dataclass(slots=True)
+class _Totals:
+    """The sums over the rehearsals of one operation or command."""
+
+    count: int = 0
+    time_us: int = 0
+    reply_bytes: int = 0
+    written_bytes: int = 0
 
 
 class Estimate:
@@ -68,6 +88,7 @@ class Estimate:
         work_us: the processor time that depends on stored data, not on the size of the request.
         has_decompressed: whether any of these sizes is that of a decompressed value.
         written: the size of each record after the call.
+        now_ms: the log time by which keys expire, if it is later than that of the last write. The caller may set it.
     """
 
     def __init__(
@@ -78,7 +99,7 @@ class Estimate:
         decompresses: bool = False,
         rehearsal_us: float = REHEARSAL_US,
     ) -> None:
-        self.reply_bytes = self.copied_bytes = self.added_bytes = self.work_us = 0
+        self.reply_bytes = self.copied_bytes = self.added_bytes = self.work_us = self.now_ms = 0
         self.has_decompressed = self._has_deleted_range = False
         self.written: dict[Address, _Size] = {}
         self._limit_bytes = limit_bytes
@@ -89,7 +110,8 @@ class Estimate:
         # What the present transaction has written: LMDB reuses those pages, but not the pages of an outer transaction.
         self._dirty: dict[Address, int] = {}
         self._dirty_pages: dict[Address, int] = {}
-        self._rehearsed: dict[str, tuple[int, int]] = {}  # the total time and the number of rehearsals, by name
+        self._rehearsed: defaultdict[str, _Totals] = defaultdict(_Totals)
+        self._removal_us: dict[Address, int] = {}
         self._largest_command_bytes = self._longest_us = 0
 
     @property
@@ -135,39 +157,43 @@ class Estimate:
         elif name in commands.OPERATIONS:
             self._add_command(call, txn, store)
         elif OPERATIONS[name].bounds.reads == "slice":
-            result = self._rehearse(
+            result, time_us = self._rehearse(
                 name, _SLICE_US, lambda now_ms: READS[name](txn, store, now_ms, *call[1:]), txn, store
             )
+            self._work(time_us)
             self.reply_bytes += size_of(result)
         elif OPERATIONS[name].bounds.reads == "database":
             self._add_scan(call, txn, store)
 
     def _until_refused(self, parts: Iterable[T]) -> Iterable[T]:
         for part in parts:
-            if self._limit_bytes != NO_LIMIT and (
-                self.reply_bytes > self._limit_bytes or self.copies_too_much or self.takes_too_long
-            ):
+            if self._limit_bytes != NO_LIMIT and self._is_decided():
                 return
             yield part
 
-    def _work(self, time_us: int) -> None:
-        self.work_us += time_us
-        self._longest_us = max(self._longest_us, time_us)
+    def _is_decided(self) -> bool:
+        return self.reply_bytes > self._limit_bytes or self.copies_too_much or self.takes_too_long
 
-    def _rehearse(self, name: str, bound_us: int, run: Callable[[int], T], txn: Any, store: Environment) -> T | None:
-        """Count the time of a function that takes the log time, and return its result. None if it failed or did not run."""
-        total_us, count = self._rehearsed.get(name, (0, 0))
+    def _work(self, time_us: int) -> None:
+        if time_us > _OPERATION_US:
+            self.work_us += time_us - _OPERATION_US
+            self._longest_us = max(self._longest_us, time_us - _OPERATION_US)
+
+    def _rehearse(
+        self, name: str, bound_us: int, run: Callable[[int], T], txn: Any, store: Environment
+    ) -> tuple[T | None, int]:
+        """Run a function that takes the log time. Returns its result, or None if it failed or did not run; and its time."""
+        totals = self._rehearsed[name]
         if self._rehearsal_us <= 0:
-            self._work(max(bound_us, total_us // max(count, 1)))
-            return None
+            return None, max(bound_us, totals.time_us // max(totals.count, 1))
         result, began_ns = None, thread_time_ns()
         with suppress(KeyspaceError):  # the call itself will report it
-            result = run(store.read_meta(txn).log_ms)
+            result = run(max(store.read_meta(txn).log_ms, self.now_ms))
         time_us = (thread_time_ns() - began_ns) // 1000
         self._rehearsal_us -= time_us
-        self._rehearsed[name] = total_us + time_us, count + 1
-        self._work(time_us)
-        return result
+        totals.count += 1
+        totals.time_us += time_us
+        return result, time_us
 
     # --- blocks and scans
 
@@ -184,11 +210,12 @@ class Estimate:
 
     def _add_condition(self, database: int, condition: Sequence[Any], txn: Any, store: Environment) -> None:
         if condition[0] == "range":
-            self._rehearse(
+            _, time_us = self._rehearse(
                 "range", 0, lambda now_ms: range_digest(txn, store, now_ms, database, *condition[1:3]), txn, store
             )
+            self._work(time_us)
         else:
-            self._work(self._size((database, condition[1]), txn, store)[0] // _BYTES_PER_US)
+            self._work(self._size((database, condition[1]), txn, store)[0] // _RECORD_BYTES_PER_US)
 
     def _add_scan(self, call: Call, txn: Any, store: Environment) -> None:
         name, database = call[:2]
@@ -206,7 +233,7 @@ class Estimate:
         if row.bounds.reads == "records" and presence_of(call) != "always":
             for key in self._until_refused(named_keys(call) or ()):
                 record_bytes = self._size((database, key), txn, store, inflates=row.bounds.stores == "expansion")[0]
-                self._work(record_bytes // _BYTES_PER_US)
+                self._work(record_bytes // _RECORD_BYTES_PER_US)
                 self.reply_bytes += _RESULT_BYTES + record_bytes if row.bounds.returns == "records" else 0
         match call:
             case ("set", _, key, (_, _, payload), *_) | ("cas", _, (_, key, *_), (_, _, payload), _):
@@ -252,10 +279,8 @@ class Estimate:
         if address in self._stored and not inflates:
             return self._stored[address]
         record = txn.get(address[1], b"", store.databases[address[0]])
-        size = len(record), 0, 0
-        if record and (members := collections.length_of(record)):
-            size = len(record), collections.size_of(record) // (2 if record[0] == Tag.ZSET else 1), members
-        elif record and record[1] & Flag.COMPRESSED and (inflates or self._decompresses):
+        size = _size_of(record)
+        if record and not size[2] and record[1] & Flag.COMPRESSED and (inflates or self._decompresses):
             with suppress(KeyspaceError):  # the call itself will report it
                 size = len(plain_bytes(record, store.limits.value_bytes_max)), 0, 0
             self.added_bytes += max(size[0] - len(record), 0) if inflates else 0
@@ -274,24 +299,44 @@ class Estimate:
         sizes = [self._size(address, txn, store) for address in addresses]
         total, written_bytes = _sum(sizes), 0
         if command.reads == "range" or command.returns == "members":
-            # A pop takes as long as what it removes, so repeating it adds little.
-            may_scan = command.reads == "range" and not (command.writes and command.returns == "members")
-            bound_us = _reading_us(total) if may_scan else 0
-            rehearsal = self._rehearse_command(call, bound_us, txn, store)
-            if rehearsal is not None:
-                self.reply_bytes += rehearsal.reply_bytes
-                stored = _sum([self._stored_size(address, txn, store) for address in addresses])
-                self._work(max(bound_us - _reading_us(stored), 0))  # for what earlier writes have added
-            written_bytes = rehearsal.written_bytes if rehearsal is not None else total[1] if may_scan else 0
+            written_bytes = self._add_range(call, addresses, sizes, txn, store)
         else:
             self._work(max(total[0], total[1] // max(total[2], 1)) // _BYTES_PER_US)
         if command.writes:
             is_added = command.stores == "words"
             added = 0, is_added * sum(map(len, words[1:])), is_added * (len(words) - 1) // command.words_per_member
-            for address, size in zip(addresses, sizes, strict=True):
-                self._copy(address, _sum([size, added]))
+            additions = [_MISSING, (0, *_part_of(sizes[0], 1)[1:])] if _moves(command) else [added] * len(sizes)
+            for address, addition in zip(dict.fromkeys(addresses), additions, strict=False):
+                self._copy(address, _sum([self._size(address, txn, store), addition]))
             dirty_bytes = self._dirty_pages.get(addresses[0], 0)
             self._write_pages(addresses[0], min(dirty_bytes + written_bytes, 2 * total[1]))
+
+    def _add_range(self, call: Call, addresses: list[Address], sizes: list[_Size], txn: Any, store: Environment) -> int:
+        """Count a command that searches or returns members. Returns the bytes of the pages that it writes."""
+        command, total = commands.command_of(call), _sum(sizes)
+        moves, removes = _moves(command), command.writes and command.span != "all"
+        part = _part_of(sizes[0], 1) if moves else _part_read(call, total)
+        bound_us = 0 if removes else _reading_us(part)
+        rehearsal, time_us = self._rehearse_command(call, bound_us, txn, store)
+        if rehearsal is not None:
+            reply_bytes, written_bytes, _ = rehearsal
+            stored = _sum([self._stored_size(address, txn, store) for address in addresses])
+            time_us += max(bound_us - _reading_us(stored), 0)  # for what earlier writes have added
+        else:
+            totals = self._rehearsed[command.name]
+            if totals.count:
+                reply_bytes = min(totals.reply_bytes // totals.count, total[1])
+                written_bytes = min(totals.written_bytes // totals.count, total[1])
+            else:
+                reply_bytes, written_bytes = part[1] if command.returns == "members" else 0, part[1]
+        time_us = min(time_us, _most_us(part))
+        if removes:  # each rehearsal finds the same members, but they are removed only once
+            spent_us = self._removal_us.get(addresses[0], 0)
+            time_us = min(time_us, max(_most_us(total) - spent_us, 0))
+            self._removal_us[addresses[0]] = spent_us + time_us
+        self._work(time_us)
+        self.reply_bytes += reply_bytes
+        return max(written_bytes, part[1]) if moves else written_bytes  # the next item may be larger than the first
 
     def _add_combination(
         self, call: Call, target: Address, sources: list[Address], txn: Any, store: Environment
@@ -304,9 +349,13 @@ class Estimate:
         copies = 2 if command.type == "zset" else 1
         written_bytes = copies * (member_bytes + _SCORE_BYTES * members * (copies - 1))
         bound_us = min(total[2], result[2] * len(sizes)) + total[1] // _BYTES_PER_US
-        if self._has_deleted_range or any(each in self.written or each in self._pending for each in sources):
-            self._work(bound_us)
-        elif (rehearsal := self._rehearse_command(call, bound_us, txn, store)) is not None:
+        rehearsal, time_us = None, bound_us
+        if not self._has_deleted_range and not any(each in self.written or each in self._pending for each in sources):
+            rehearsal, time_us = self._rehearse_command(call, bound_us, txn, store)
+        self._work(min(time_us, _most_us(total)))
+        if rehearsal is not None:
+            if rehearsal.length is None:
+                return  # the target stays as it is
             written_bytes, members = rehearsal.written_bytes, rehearsal.length
             member_bytes = written_bytes // copies
         self.written[target] = 0, member_bytes, members
@@ -314,10 +363,15 @@ class Estimate:
 
     def _rehearse_command(
         self, call: Call, bound_us: int, txn: Any, store: Environment
-    ) -> collections.Rehearsal | None:
-        return self._rehearse(
+    ) -> tuple[collections.Rehearsal | None, int]:
+        rehearsal, time_us = self._rehearse(
             call[2], bound_us, lambda now_ms: collections.rehearse(txn, store, now_ms, call), txn, store
         )
+        if rehearsal is not None:
+            totals = self._rehearsed[call[2]]
+            totals.reply_bytes += rehearsal.reply_bytes
+            totals.written_bytes += rehearsal.written_bytes
+        return rehearsal, time_us
 
     def _write_pages(self, address: Address, size_bytes: int) -> int:
         """Note that this many bytes of a collection's pages are now in memory. Returns how many of them are new."""
@@ -328,18 +382,83 @@ class Estimate:
         return new_bytes
 
 
+class _Copies(Estimate):
+    """An estimate that stops early only for its copies."""
+
+    def _is_decided(self) -> bool:
+        return self.copied_bytes > self._limit_bytes
+
+
 def _sum(sizes: Sequence[_Size]) -> _Size:
     record_bytes, member_bytes, members = map(sum, zip(_MISSING, *sizes, strict=True))
     return record_bytes, member_bytes, members
+
+
+def _size_of(record: bytes) -> _Size:
+    if record and (members := collections.length_of(record)):
+        return len(record), collections.size_of(record) // (2 if record[0] == Tag.ZSET else 1), members
+    return len(record), 0, 0
+
+
+def _moves(command: commands.Command) -> bool:
+    """Return whether a command moves a stored item from its first key to its second."""
+    return command.stores == "words" and command.returns == "members"
+
+
+def _part_of(size: _Size, members: int) -> _Size:
+    """Return the size of so many average members."""
+    return size[0], size[1] * members // max(size[2], 1), members
+
+
+def _part_read(call: Call, size: _Size) -> _Size:
+    """Return how much of its collections a command may read, as far as its words tell."""
+    command, words = commands.command_of(call), call[3]
+    if command.reads == "members":
+        return _part_of(size, len(words) - 1)
+    if command.span == "all":
+        return size
+    options = [word.lower() for word in words[3:]]
+    with suppress(ValueError, IndexError):  # the command itself will report it
+        if command.span == "count":
+            count = int(words[1]) if len(words) > 1 else 1
+            return _part_of(size, min(-count, commands.MEMBERS_PER_CALL_MAX) if count < 0 else min(count, size[2]))
+        if options.count(b"limit") == 1:
+            offset, count = (int(options[options.index(b"limit") + at]) for at in (1, 2))
+            return size if count < 0 else _part_of(size, min(abs(offset) + count, size[2]))
+        if command.span == "ranks" and b"byscore" not in options and b"bylex" not in options:
+            start, stop = span_of(int(words[1]), int(words[2]), size[2])
+            return _part_of(size, stop - start)
+    return size
 
 
 def _reading_us(size: _Size) -> int:
     return size[1] // _BYTES_PER_US + size[2] // _MEMBERS_READ_PER_US
 
 
+def _most_us(size: _Size) -> int:
+    """Return the longest time that any command takes for these members."""
+    return (size[0] + size[1]) // _BYTES_PER_US_MIN + size[2] * _MEMBER_US_MAX
+
+
+def is_short_read(call: Call, txn: Any, store: Environment) -> bool:
+    """Return whether a ``collection_read`` reads so little that an event loop may wait for it."""
+    keys, database = commands.command_of(call).keys_of(call[3]), store.databases[call[1]]
+    size = _sum([_size_of(txn.get(key, b"", database)) for key in keys])
+    return _most_us(_part_read(call, size)) <= _SHORT_READ_US
+
+
 def estimate_of(calls: Sequence[Call], context: WriteContext, rehearsal_us: float = REHEARSAL_US) -> Estimate:
     """Estimate calls that are applied one after the other, without a limit."""
-    estimate = Estimate(rehearsal_us=rehearsal_us)
+    return _add_all(Estimate(rehearsal_us=rehearsal_us), calls, context)
+
+
+def copies_exceed(limit_bytes: int, calls: Sequence[Call], context: WriteContext, rehearsal_us: float) -> bool:
+    """Return whether calls that are applied one after the other write more than this much stored data again."""
+    return _add_all(_Copies(limit_bytes, rehearsal_us=rehearsal_us), calls, context).copied_bytes > limit_bytes
+
+
+def _add_all(estimate: Estimate, calls: Sequence[Call], context: WriteContext) -> Estimate:
+    estimate.now_ms = context.log_time_ms
     for call in calls:
         estimate.add(call, context.txn, context.store)
     return estimate

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from django_keyspace.exceptions import KeyspaceError, UnknownOutcome
 from django_keyspace.operations import Call, may_take_long
 from django_keyspace.store.apply import apply
-from django_keyspace.store.costs import estimate_of
+from django_keyspace.store.costs import copies_exceed
 from django_keyspace.store.replies import apply_block
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def is_too_large(context: WriteContext, calls: Sequence[Call]) -> bool:
         return False
     limit_bytes = max(ENTRY_BYTES_MIN, 2 * context.store.options.reply_bytes_max)
     # Upper bounds are quick, but only a rehearsal justifies a copy of the store.
-    return all(estimate_of(calls, context, time_us).copied_bytes > limit_bytes for time_us in (0, inf))
+    return all(copies_exceed(limit_bytes, calls, context, time_us) for time_us in (0, inf))
 
 
 class Pieces:
@@ -67,7 +67,7 @@ class Pieces:
     def is_large(self, context: WriteContext, calls: Sequence[Call]) -> bool:
         """Return whether an atomic block needs :meth:`apply_atomic` instead of a child transaction."""
         return id(calls) in self._failures or (
-            context.txn is self._txn and estimate_of(calls, context, 0).copied_bytes > PIECE_BYTES
+            context.txn is self._txn and copies_exceed(PIECE_BYTES, calls, context, 0)
         )
 
     def apply_atomic(self, context: WriteContext, calls: Sequence[Call]) -> list[Any] | UnknownOutcome:

@@ -28,3 +28,13 @@ def test_a_large_hash_is_read_and_decoded_in_a_thread(tmp_path: Path, monkeypatc
     assert threads and threading.current_thread() not in threads
     assert asyncio.run(cache.ahget("prices", "7")) == 7
     assert threading.current_thread() in threads
+
+
+def test_short_ranges_are_read_without_a_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache = KeyspaceCache(str(tmp_path), {})
+    cache.hset("cart", "pear", 2)
+    cache.zadd("scores", {number: number for number in range(2_000)})
+    monkeypatch.delattr(asyncio, "to_thread")
+    assert asyncio.run(cache.ahgetall("cart")) == {"pear": 2}
+    assert asyncio.run(cache.azrevrange("scores", 0, 1)) == [1_999, 1_998]
+    assert asyncio.run(cache.asmembers("missing")) == set()

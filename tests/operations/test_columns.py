@@ -59,6 +59,7 @@ def test_a_command_declares_its_bounds(row: collections.Command) -> None:
     assert row.reads in get_args(collections.Reads)
     assert row.stores in get_args(collections.Stores)
     assert row.returns in get_args(collections.Returns)
+    assert row.span == "all" or row.reads == "range"
     assert row.writes or row.stores == "nothing"
     assert (row.name in collections.COMBINING) == row.name.endswith("store")
     assert row.reply in ("plain", "ok") or row.returns == "members"
@@ -81,6 +82,8 @@ def test_derived_sets() -> None:
         (("prune", 0, b"k"), True),
         (collections.collection_call(0, "hget", [b"k", b"f"]), False),
         (collections.collection_call(0, "hgetall", [b"k"]), True),
+        (collections.collection_call(0, "lpop", [b"k"]), False),
+        (collections.collection_call(0, "lpop", [b"k", b"1000"]), True),
         (operations.safe_read(collections.collection_call(0, "smembers", [b"k"])), True),
         (("atomic", [], [("delete", 0, b"k")] * 3), False),
         (("atomic", [], [("delete", 0, b"k")] * 1_000), True),

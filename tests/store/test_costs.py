@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import threading
+import time
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace, ValueTooLarge
 from django_keyspace.operations import OPERATIONS, Call, Limits, check_call, expands, safe_read
 from django_keyspace.operations.collections import collection_call
-from django_keyspace.store import Store, StoreOptions, costs, forget_store, open_store, queries
+from django_keyspace.store import Store, StoreOptions, collections, costs, forget_store, open_store, queries
 from django_keyspace.store.costs import Estimate
 from django_keyspace.store.record import Flag
 from django_keyspace.store.replies import size_of
 from django_keyspace.store.retention.capacity import incoming_bytes
+from django_keyspace.store.write_transaction import WriteContext
 from tests.operations import samples
 from tests.store.helpers import MIB
 from tests.store.logged import set_call
@@ -169,9 +172,87 @@ def test_long_blocks_of_ordinary_calls_are_admitted(store: Store, calls: list[Ca
     assert estimate(store, ("batch", calls * 2_000), 64 * MIB, rehearsal_us=0).refusal() is None
 
 
+@pytest.mark.parametrize(
+    "texts",
+    [
+        ["zincrby board 1 member", "zrevrange board 0 9 withscores"],
+        ["zincrby board 1 member", "zrangebyscore board 5 +inf LIMIT 0 10"],
+        ["zincrby board 1 member", "zrange board 5 +inf BYSCORE LIMIT 0 10"],
+        ["zincrby board 1 member", "zrandmember board"],
+        ["zadd board 1 member", "zremrangebyrank board 0 -20001"],
+        ["zadd board 1 member", "zremrangebyscore board 0 10000"],
+        ["zadd recent 1 member", "zremrangebyrank recent 0 -101"],
+        ["lrem viewed 0 item", "lpush viewed item", "ltrim viewed 0 9"],
+    ],
+    ids=lambda texts: texts[1],
+)
+def test_long_blocks_of_short_ranges_are_admitted(store: Store, texts: list[str]) -> None:
+    store.write(*command("zadd board " + " ".join(f"{number} user:{number}" for number in range(20_000))))
+    block = ("batch", [command(text) for text in texts] * 5_000)
+    assert estimate(store, block, 64 * MIB, rehearsal_us=10_000).refusal() is None
+
+
+@pytest.mark.parametrize("words", ["0 -1", "0 9 byscore", "0 9 byscore limit 0 -1"])
+def test_long_blocks_of_long_ranges_are_refused(store: Store, words: str) -> None:
+    assert estimate(store, ("batch", [command(f"zrange zset {words}")] * 5_000), rehearsal_us=0).takes_too_long
+
+
+def test_trimming_many_feeds_does_not_count_as_rewriting_them(store: Store) -> None:
+    entries = " ".join(f"{number} {number:050}" for number in range(300))
+    store.write_many([command(f"zadd feed:{number} {entries}") for number in range(100)])
+    trims = [command(f"zremrangebyscore feed:{number} 0 0") for number in range(100)]
+    assert not estimate(store, ("batch", trims), MIB, rehearsal_us=1).copies_too_much
+
+
+@pytest.mark.parametrize("text", ["smembers {}", "sunionstore result {}"])
+def test_a_slow_command_does_not_count_for_small_ones(store: Store, monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    monkeypatch.setattr(costs, "thread_time_ns", iter([0, 10**9]).__next__)
+    store.write(*command("sadd small member"))
+    calls = [command(text.format("set")), *[command(text.format("small"))] * 100]
+    assert estimate(store, ("batch", calls), 4 * MIB).refusal() is None
+
+
+def test_replies_count_after_the_time_for_rehearsals(store: Store) -> None:
+    for rehearsal_us in (0, 1):
+        found = estimate(store, ("batch", [command("smembers set")] * 10), rehearsal_us=rehearsal_us)
+        assert 10 * SET_BYTES <= found.reply_bytes <= 11 * SET_BYTES
+
+
+def test_moved_items_count_although_the_first_is_small(store: Store) -> None:
+    store.write(*command("lpush list small"))
+    assert estimate(store, ("batch", [command("lmove list done left right")] * 101)).copied_bytes >= SET_BYTES
+    rotations = ("batch", [command("rpoplpush list list")] * 1_000)
+    assert estimate(store, rotations).copied_bytes <= 5 * SET_BYTES
+
+
+def test_a_source_still_counts_after_a_failed_attempt_to_replace_it(store: Store) -> None:
+    unions = [samples.sample("sunionstore", number, MEMBER_BYTES) for number in range(30)]
+    with pytest.raises(NoSpace):
+        store.write("batch", [command("sunionstore set list"), *unions])
+
+
+def test_an_expired_set_does_not_reduce_a_difference(store: Store) -> None:
+    store.write("batch", [command("sunionstore seen set"), ("touch", 0, b"seen", 20)])
+    while store.read("exists", 0, b"seen"):
+        time.sleep(0.005)
+    with pytest.raises(NoSpace):
+        store.write("batch", [command(f"sdiffstore unseen:{number} set seen") for number in range(30)])
+
+
 def test_the_longest_operation_is_exempt_from_the_limit_on_time(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(costs, "WORK_US_MAX", 0)
     assert estimate(store, command("sunion set set")).refusal() is None
+
+
+def test_the_check_for_a_large_entry_stops_at_its_limit(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    rehearse = Mock(wraps=collections.rehearse)
+    monkeypatch.setattr(collections, "rehearse", rehearse)
+    unions = [samples.sample("sunionstore", number, MEMBER_BYTES) for number in range(30)]
+    calls = [("batch", [*[("get", 0, samples.VALUE)] * 10, *unions])]
+    assert store.read_transaction(
+        "estimate", lambda txn, found: costs.copies_exceed(4 * MIB, calls, WriteContext(txn, found, 0, 0), 1e9)
+    )
+    assert rehearse.call_count == 5
 
 
 def test_a_node_gives_up_a_long_batch_of_reads(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:

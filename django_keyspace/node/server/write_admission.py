@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from django_keyspace.exceptions import StorageError, UnknownOutcome
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.node.write_queue import Done
-from django_keyspace.operations import BY_KEY, OPERATIONS, WRITES, Call, changes_data, is_retry
+from django_keyspace.operations import BY_KEY, OPERATIONS, WRITES, Call, changes_data, expands, is_retry
 from django_keyspace.store import deduplication
 from django_keyspace.store.costs import Estimate
 from django_keyspace.store.environment import Environment
@@ -42,9 +42,12 @@ class WriteAdmission:
     def __init__(self, service: Service) -> None:
         self._service = service
         self._pending: dict[Address, Estimate] = {}
+        self._admitted: dict[tuple[bytes, int], Estimate] = {}  # the pending writes, by session and sequence number
 
     def estimate(self, call: Call, *, decompresses: bool = False) -> Estimate:
         """Estimate the costs of a call, from this node's copy of the store."""
+        if is_retry(call) and (admitted := self._admitted.get((call[1], call[2]))) is not None:
+            return admitted  # a new estimate would count the first attempt too
         estimate = Estimate(self._service.hello.frame_bytes_max, self._pending, decompresses=decompresses)
 
         def add(txn: Any, store: Environment) -> None:
@@ -52,6 +55,8 @@ class WriteAdmission:
                 estimate.add(call, txn, store)
 
         with suppress(StorageError):  # the store is being replaced or is damaged, which the call itself will report
+            if expands(call):
+                estimate.now_ms = self._service.store.log_time_ms()
             self._service.store.read_transaction("estimate", add)
         return estimate
 
@@ -75,10 +80,14 @@ class WriteAdmission:
             raise refusal
         if estimate.reply_bytes > OUTPUT_BYTES_HIGH:
             self._service.outputs.require_room(estimate.reply_bytes + log.pending_bytes)
-        log.propose((call,), size_bytes + estimate.total_bytes, partial(self._finish, estimate, done))
+        log.propose((call,), size_bytes + estimate.total_bytes, partial(self._finish, call, estimate, done))
         self._pending.update(dict.fromkeys(estimate.written, estimate))
+        if call[0] == "once":
+            self._admitted[call[1], call[2]] = estimate
 
-    def _finish(self, estimate: Estimate, done: Done, results: list[Any]) -> None:
+    def _finish(self, call: Call, estimate: Estimate, done: Done, results: list[Any]) -> None:
+        if call[0] == "once":
+            self._admitted.pop((call[1], call[2]), None)
         for address in estimate.written:
             if self._pending.get(address) is estimate:
                 del self._pending[address]

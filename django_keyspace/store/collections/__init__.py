@@ -80,12 +80,12 @@ class Rehearsal(NamedTuple):
     Attributes:
         reply_bytes: the size of its reply.
         written_bytes: the size of the pages and roots that it writes.
-        length: the number of members that its first key then has.
+        length: the number of members that its first key then has; None if the command fails.
     """
 
     reply_bytes: int
     written_bytes: int
-    length: int
+    length: int | None
 
 
 def rehearse(txn: Any, store: Environment, now_ms: int, call: Call) -> Rehearsal:
@@ -97,7 +97,7 @@ def rehearse(txn: Any, store: Environment, now_ms: int, call: Call) -> Rehearsal
         written_bytes = sum(each.unsaved_bytes for each in scope.opened.values() if each.is_changed)
         return Rehearsal(reply_bytes, written_bytes, 0 if first is None else first.length)
     except LocalError:
-        return Rehearsal(0, 0, 0)
+        return Rehearsal(0, 0, None)
     finally:
         scope.close()
 
