@@ -260,10 +260,7 @@ def test_pickles_are_loaded_only_by_an_explicit_option(cache) -> None:
 def test_the_prefix_of_djangos_backends_is_found(cache, monkeypatch: pytest.MonkeyPatch) -> None:
     with serving(FakeRedis, DJANGOS) as server:
         source = f"redis://{server.address}/0"
-        with pytest.raises(CommandError, match=r"Nothing was imported.*--key-prefix ''"):
-            imported(source)
-        assert cache.keys() == []
-        assert "If it should, use --key-prefix ''" in imported(source, strip="")
+        assert "The prefix is kept" in (said := imported(source)) and "use --key-prefix ''" in said
         assert cache.get(":1:number") == 7
         cache.clear()
         monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))

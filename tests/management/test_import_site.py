@@ -129,10 +129,10 @@ def test_an_alias_of_another_kind_is_written_only_if_named(site: Site) -> None:
     site.assert_moved()
 
 
-def test_another_key_prefix_is_refused_or_moved(site: Site) -> None:
+def test_another_key_prefix_is_moved_on_request(site: Site) -> None:
     site.start(default={"KEY_PREFIX": "old"})
     site.switch(KEY_PREFIX="new")
-    assert "--key-prefix 'old'" in site.run() and cache.client.get_client().dbsize() == 0
+    assert "--key-prefix 'old'" in site.run("--dry-run")
     assert "No key of the source has the KEY_PREFIX 'typo'" in site.run("--key-prefix", "typo")
     site.client.set("new:1:text", pickle.dumps("of another site"))
     site.run("--key-prefix", "old")
@@ -148,6 +148,39 @@ def test_raw_keeps_the_cache_readable(site: Site, backend: str) -> None:
     site.settings.SESSION_ENGINE = "django.contrib.sessions.backends.db"
     said = site.run("--raw")
     assert cache.get_many(VALUES) == VALUES and ("instead of --raw" in said) == (backend == "KeyspaceCache")
+
+
+def test_raw_stores_all_but_the_caches_values_for_good(site: Site) -> None:
+    site.start(default={"KEY_PREFIX": "shop"})
+    site.client.mset({"shop:1:price": "9.5", "shop:42:price": "7.5"})
+    site.client.rpush("shop:42:log", pickle.dumps([1]))
+    site.switch()
+    site.run("--raw")
+    cache.clear()
+    client = cache.client.get_client()
+    assert client.mget("shop:1:price", "shop:42:price") == [b"9.5", b"7.5"] and client.exists("mail")
+    assert client.lrange("shop:42:log", 0, -1) == [pickle.dumps([1])] and cache.get("list") is None
+
+
+@pytest.mark.parametrize(
+    ("backend", "other"),
+    [("DjangoRedisCache", "shop:42:price"), ("DjangoRedisCache", ":1:stray"), ("KeyspaceCache", "shop:1:own")],
+)
+def test_plain_keys_become_cache_keys(site: Site, settings: Any, backend: str, other: str) -> None:
+    site.client.mset({"greeting": "hello", other: 1})
+    entry = {"BACKEND": f"django_keyspace.backend.{backend}", "LOCATION": site.folder / "store", "KEY_PREFIX": "shop"}
+    settings.CACHES = {"default": entry}
+    assert "Imported 2 records" in site.run("--no-input") and cache.get("greeting") == "hello"
+
+
+def test_a_hash_that_lists_a_cache_key_keeps_its_name(site: Site) -> None:
+    site.start(default={"KEY_PREFIX": "shop"})
+    hashes = {"prices": {b"shop:42:pear": b"2"}, "index": {b"shop:1:text": b"a", b"other": b"b"}}
+    for name, fields in hashes.items():
+        site.client.hset(name, mapping=fields)
+    site.switch()
+    site.run()
+    assert {name: cache.client.get_client().hgetall(name) for name in hashes} == hashes
 
 
 def test_a_hash_of_django_redis_6_is_converted(site: Site) -> None:

@@ -142,13 +142,12 @@ class Command(KeyspaceCommand):
         return Importer(cache, choices, Tally())
 
     def _moves_keys(self, prefix: str, options: Options) -> bool:
-        """Ask whether the keys with another ``KEY_PREFIX`` are this site's. Raises if nobody can answer."""
+        """Ask whether the keys with another ``KEY_PREFIX`` are this site's. Without a terminal, name the flag."""
         what = f"The source has cache keys with the KEY_PREFIX {prefix!r}, which the alias {options['alias']!r} does not read."
         if not options["interactive"] or sys.stdin is None or not sys.stdin.isatty():
-            raise CommandError(
-                f"{what} Nothing was imported. Give the alias that KEY_PREFIX, or move the keys with --key-prefix {prefix!r}. "
-                "With --strip '', they become cache keys as they are."
-            )
+            remedy = f"If they are this site's, give the alias that KEY_PREFIX, or use --key-prefix {prefix!r}."
+            self.stderr.write(f"{what} The prefix is kept. {remedy}", self.style.WARNING)
+            return False
         self.stderr.write(f"{what} Remove the prefix, so that this site finds them? [Y/n] ", str, ending="")
         self.stderr.flush()
         return input().strip().lower() in ("", "y", "yes")

@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import replace
+from itertools import islice
 from typing import Final
 
 from django.conf import settings
@@ -27,6 +28,7 @@ _SURELY_DJANGOS: Final = re.compile(
     rb"(|.*?(?=:\d+:(?:django\.contrib\.sessions\.|views\.decorators\.cache\.|template\.cache\.))):\d+:"
 )
 """Matches a key with an empty ``KEY_PREFIX``, or one that Django itself has named. Captures the prefix."""
+_WORDS_SAMPLED: Final = 200
 _SERIALIZERS: Final = {"json": "json", "django-json": "json", "msgpack": "msgpack"}
 
 
@@ -40,17 +42,17 @@ def is_read_by_site(alias: str) -> bool:
     return isinstance(keyspace_cache(alias), DjangoRedisCache) or alias == _session_alias()
 
 
-def _first_word(row: Row, form: str) -> bytes:
+def _first_words(row: Row, form: str, number: int) -> list[bytes]:
     if row.form != form or row.words is None:
-        return b""
+        return []
     with closing(row.words()) as words:
-        return next(words, b"")
+        return list(islice(words, number))
 
 
 def _is_celerys(row: Row) -> bool:
     if _CELERY_KEY.search(row.key):
         return True
-    first = _first_word(row, "list")  # a queue may have any name
+    first = b"".join(_first_words(row, "list", 1))  # a queue may have any name
     return first.startswith(b"{") and b'"delivery_tag"' in first and b'"delivery_info"' in first
 
 
@@ -72,6 +74,10 @@ class _Alias:
         """Return the version in one of its keys; None for other keys."""
         match = self._key.match(key)
         return match[1] if match else None
+
+    def surely_wrote(self, key: bytes) -> bool:
+        """Return whether one of its keys is more than a lookalike. With the prefix ``shop``, ``shop:42:price`` may be."""
+        return self.version_of(key) == self.version or bool(_SURELY_DJANGOS.match(key))
 
     def converted_hash(self, row: Row, version: bytes) -> Row:
         """Return a hash of django-redis 6 or earlier, which put the prefix before each field instead of the name."""
@@ -103,7 +109,8 @@ class SiteKeys:
     def __init__(self, alias: str | None, old_prefix: str | None) -> None:
         self.main = _Alias(alias or "default", old_prefix)
         self.renamed = _Alias(self.main.name)
-        self._is_limited = alias is not None
+        self.has_client = isinstance(self.main.cache, DjangoRedisCache)
+        self._is_limited, self._names_prefix = alias is not None, old_prefix is not None
         self._aliases = [self.main, *(_Alias(name) for name in valid_configs() if name != self.main.name)]
         self._sessions = _session_alias()
 
@@ -123,13 +130,13 @@ class SiteKeys:
 
     def survey(self, keys: Iterable[bytes]) -> tuple[bool, str | None]:
         """Return whether some keys are this site's, and otherwise the ``KEY_PREFIX`` of another site's, if there are any."""
-        has_client, has_celery = isinstance(self.main.cache, DjangoRedisCache), False
-        if self.main.has_key_function and has_client:
+        has_celery = False
+        if self.main.has_key_function and self.has_client:
             return True, None
         others: Counter[bytes] = Counter()
         for key in keys:
             reader = self.reader_of(key)
-            if reader and self.may_write(reader, key):
+            if reader and self.may_write(reader, key) and (self._names_prefix or reader.surely_wrote(key)):
                 return True, None
             if self.main.has_key_function and SESSION_KEY in key:
                 return True, None
@@ -137,7 +144,7 @@ class SiteKeys:
                 others[match[1]] += 1
             has_celery = has_celery or bool(_CELERY_KEY.search(key))
         if not others:
-            return has_client and has_celery, None
+            return self.has_client and has_celery, None
         return False, others.most_common(1)[0][0].decode(errors="replace")
 
 
@@ -147,8 +154,8 @@ class SiteImporter:
     def __init__(self, keys: SiteKeys, options: ImportOptions, *, is_redis: bool) -> None:
         self._keys, self._options, self._is_redis = keys, options, is_redis
         self.tally = Tally()
-        as_they_are = is_redis and not options.raw
-        self._others = Importer(keys.main.cache, replace(options, keeps_names=as_they_are), self.tally)
+        self._is_for_client = is_redis and keys.has_client and not options.raw
+        self._others = Importer(keys.main.cache, replace(options, keeps_names=self._is_for_client), self.tally)
         self._caches: dict[str, Importer] = {}
         self._versions: defaultdict[_Alias, set[bytes]] = defaultdict(set)
         self._has_sessions = False
@@ -164,10 +171,13 @@ class SiteImporter:
             importer.add(Page(rows, None, 0))
 
     def _route(self, row: Row) -> tuple[Importer, Row] | None:
-        main, is_raw = self._keys.main, self._options.raw
-        alias = self._keys.reader_of(row.key)
-        if alias is None and (alias := self._keys.reader_of(field := _first_word(row, "hash"))):
-            row = alias.converted_hash(row, alias.version_of(field) or b"")
+        main, alias = self._keys.main, self._keys.reader_of(row.key)
+        if self._options.raw and not self._needs_conversion(alias, row):
+            return self._others, row
+        if alias is None and (fields := _first_words(row, "hash", _WORDS_SAMPLED)[::2]):
+            reader = self._keys.reader_of(fields[0])
+            if reader and all(map(reader.surely_wrote, fields)):
+                alias, row = reader, reader.converted_hash(row, reader.version_of(fields[0]) or b"")
         if alias is None and self._is_redis and _is_celerys(row):
             reason = CELERY
         elif alias is None and main.has_key_function and (SESSION_KEY in row.key or is_packed_pickle(row.value)):
@@ -175,8 +185,8 @@ class SiteImporter:
         elif alias is None and self._keys.renamed.version_of(row.key) is not None:
             reason = "keys that have the alias's KEY_PREFIX already, which an import without --key-prefix brings"
         elif alias is None:
-            if is_raw or not (match := _SURELY_DJANGOS.match(row.key)):
-                return self._others, replace(row, is_plain=self._is_redis and not is_raw)
+            if not (match := _SURELY_DJANGOS.match(row.key)):
+                return self._others, replace(row, is_plain=self._is_for_client)
             reason = f"keys with a KEY_PREFIX that no alias has, which --key-prefix {match[1].decode(errors='replace')!r} imports"
         elif not self._keys.may_write(alias, row.key):
             reason = f"keys of another alias, which --alias {alias.name} imports"
@@ -189,6 +199,12 @@ class SiteImporter:
             return self._importer(alias), replace(row, key=key, is_plain=self._is_from_client(alias, row))
         self.tally.left_out[reason] += 1
         return None
+
+    def _needs_conversion(self, alias: _Alias | None, row: Row) -> bool:
+        """Return whether a record is the cache's, and the cache could not read it if it were stored raw."""
+        if SESSION_KEY in row.key or is_packed_pickle(row.value) or lacks_decompressor(row.value):
+            return alias is not None or self._keys.main.has_key_function
+        return alias is not None and alias.surely_wrote(row.key) and (bool(row.words) or self._values(alias) != "auto")
 
     def _is_from_client(self, alias: _Alias, row: Row) -> bool:
         """Return whether a value under a cache key is the Redis client's. django-redis pickles all but integers."""
@@ -218,7 +234,11 @@ class SiteImporter:
         for name, importer in self._caches.items():
             yield f"Cache keys of the alias {name!r}: {importer.imported:,}."
         if self._others.imported and self._is_redis:
-            yield f"Kept {counted(self._others.imported, 'key')} unchanged, for Redis clients."
+            others = counted(self._others.imported, "key")
+            if self._is_for_client or self._options.raw:
+                yield f"Kept {others} unchanged, for Redis clients."
+            else:
+                yield f"Added the alias's prefix to {others} that had none. For a Redis client, use --raw or DjangoRedisCache."
         yield from self._others.notes()
         for alias, versions in self._versions.items():
             if alias.version not in versions and not alias.has_key_function:
