@@ -7,6 +7,7 @@ from argparse import ArgumentParser
 from collections.abc import Iterator
 from dataclasses import asdict
 
+from django_keyspace.aliases import valid_configs
 from django_keyspace.locations import find_folder
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.output.tables import counted
@@ -42,7 +43,8 @@ class Command(KeyspaceCommand):
         source, target = find_folder(options["folder"]), find_folder(options["to"])
         if os.path.isdir(os.path.join(source, STORE_FOLDER)):
             source = os.path.join(source, STORE_FOLDER)
-        report = salvage(source, target, guesses_databases=options["guess_databases"])
+        only_database_0 = not any(config.database for config in valid_configs().values())
+        report = salvage(source, target, guesses_databases=options["guess_databases"], only_database_0=only_database_0)
         if options["json"]:
             self.write_json({"folder": target, **asdict(report)})
         elif options["verbosity"]:
@@ -57,6 +59,8 @@ def _sentences(report: Report, source: str, target: str) -> Iterator[str]:
         yield f"Left out about {counted(report.unattributed, 'record')} that may belong to another key or database."
     if report.database_unknown:
         yield "Several databases share the damaged file. --guess-databases saves more, but may mix up their records."
+    if report.database_assumed and report.records + report.model_records:
+        yield "The list of databases is lost, so all records are in database 0. If there were several, they are mixed up."
     if report.unreadable:
         yield f"Could not read about {counted(report.unreadable, 'record')}, evictable ones included."
     if report.unlinked:

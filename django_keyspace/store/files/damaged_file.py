@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import re
 import struct
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
@@ -16,6 +17,7 @@ import lmdb
 
 from django_keyspace._platform import LMDB_PAGE_BYTES
 from django_keyspace.operations import MODELS_BASE
+from django_keyspace.store.environment import _KEPT_KEYS
 from django_keyspace.store.files.page_check import (
     _DATABASE,
     _IN_OVERFLOW,
@@ -227,6 +229,16 @@ def record_trees(catalogue: dict[bytes, bytes]) -> dict[int, bytes]:
         for name, record in catalogue.items()
         if (match := _DATABASE_NAME(name)) and entries_of(record)
     }
+
+
+def kept_counts(catalogue: dict[bytes, bytes]) -> Counter[int]:
+    """Return the number of non-evictable records of each database that has any."""
+    counts = Counter[int]()
+    for base, name in zip((0, MODELS_BASE), _KEPT_KEYS, strict=True):
+        data = catalogue.get(name, b"")
+        for index in range(len(data) // 8):
+            counts[base + index] = int.from_bytes(data[8 * index : 8 * index + 8], "little")
+    return +counts
 
 
 def pages_tree(catalogue: dict[bytes, bytes]) -> bytes:

@@ -19,13 +19,14 @@ from django_keyspace.exceptions import ConfigurationError, DamagedStore, Storage
 from django_keyspace.operations import DATABASES_DEFAULT, MODELS_BASE
 from django_keyspace.store import clock
 from django_keyspace.store.collections.salvage import SalvagedCollections
-from django_keyspace.store.environment import _KEPT_KEYS, Environment
+from django_keyspace.store.environment import Environment
 from django_keyspace.store.errors import advice, explain
 from django_keyspace.store.files.damaged_file import (
     ALL_KEYS,
     DamagedFile,
     KeyRange,
     entries_of,
+    kept_counts,
     pages_tree,
     record_trees,
 )
@@ -40,6 +41,9 @@ from django_keyspace.store.write_transaction import WriteContext
 
 _MODEL_KEY: Final = re.compile(rb"[a-z][^\0]+\0").match
 _TAGS: Final = frozenset(Tag)
+_GUESS: Final = (
+    "Nothing was saved. Restore a backup, or add --guess-databases, which may give one alias another's records."
+)
 _COMMIT_BYTES: Final = 16 * 2**20
 _SKIPPED_BLOCKS: Final = 1000
 
@@ -58,6 +62,7 @@ class Report:
         unattributed: about how many were left out because they may belong to another key or database.
         unreadable: about how many other records are lost, of any kind.
         database_unknown: some were left out only because several databases have non-evictable records.
+        database_assumed: the file's list of databases is lost, so all records were put into database 0.
         exact: the new store has all non-evictable records of a state that really existed.
         from_checkpoint: that state is the last checkpoint, so later writes are missing.
     """
@@ -69,17 +74,19 @@ class Report:
     unattributed: int = 0
     unreadable: int = 0
     database_unknown: bool = False
+    database_assumed: bool = False
     exact: bool = False
     from_checkpoint: bool = False
 
 
-def salvage(source: str, target: str, *, guesses_databases: bool = False) -> Report:
+def salvage(source: str, target: str, *, guesses_databases: bool = False, only_database_0: bool = True) -> Report:
     """Create a new store from the readable records of another one, which is not changed.
 
     Arguments:
         source: the folder of a store that no process has open.
         target: a folder that is missing or empty.
         guesses_databases: trust damaged trees, although they may lead to the records of another database.
+        only_database_0: the site uses no other database, so a file whose list of databases is lost needs no guess.
     Raises:
         ConfigurationError, StorageError: no store was made.
     """
@@ -94,6 +101,13 @@ def salvage(source: str, target: str, *, guesses_databases: bool = False) -> Rep
         with DamagedFile(old.file(DATA_FILE), checkpoint.roots if checkpoint else None) as file:
             map_bytes = 3 * os.path.getsize(old.file(DATA_FILE))
             report = _Salvage(file, is_synced or checkpoint is not None, guesses_databases).into(new, map_bytes)
+        is_empty = not (report.records or report.model_records)
+        if report.database_assumed and not (is_empty or only_database_0 or guesses_databases):
+            raise ConfigurationError(
+                f"{old.path} has lost its list of databases, and this site uses others than 0. {_GUESS}"
+            )
+        if report.database_unknown and is_empty:
+            raise ConfigurationError(f"{old.path} is too damaged to tell the records of its databases apart. {_GUESS}")
         report.from_checkpoint = checkpoint is not None
         if os.path.isdir(target):
             os.rmdir(target)  # Windows does not replace an empty folder
@@ -130,11 +144,11 @@ class _Salvage:
         file.may_be_stale = not self._is_synced
         file.may_be_torn = file.may_be_stale and file.has_torn_leaf(_is_intact)
         self._gaps: dict[int, list[KeyRange]] = {number: [] for number in self._trees}
-        if not self._trees and not is_current:
+        self._report = Report(database_assumed=not self._trees and not is_current)
+        if self._report.database_assumed:
             self._gaps = {0: [ALL_KEYS], MODELS_BASE: [ALL_KEYS]}
         versions = [catalogue] if self._is_synced else [catalogue, *file.catalogues()]
-        self._keepers = {number for version in versions for number in _keepers(version)} or set(self._gaps)
-        self._report = Report()
+        self._keepers = {number for version in versions for number in kept_counts(version)} or set(self._gaps)
         self._pages_tree = pages_tree(catalogue)
         self._collections = SalvagedCollections()
 
@@ -165,8 +179,10 @@ class _Salvage:
         if saved:
             folder.mark_keeps_records()
         report.model_records = saved - report.records
-        lost = max(sum(map(entries_of, self._trees.values())) - saved - report.evictable, 0)
-        if self._trees:  # stale pages also hold keys that were deleted
+        # A torn catalogue has impossible counts.
+        counts = [count for count in map(entries_of, self._trees.values()) if count < map_bytes // HEADER_BYTES]
+        lost = max(sum(counts) - saved - report.evictable, 0)
+        if counts and len(counts) == len(self._trees):  # stale pages also hold keys that were deleted
             report.unattributed = min(report.unattributed, lost)
         report.unreadable = max(lost - report.unattributed, 0)
         report.exact = self._is_synced and not any(self._gaps.values()) and not incomplete
@@ -249,13 +265,6 @@ class _Salvage:
             incomplete = self._collections.settle(context)
             environment.change_kept_records(txn, context.kept)
         return incomplete
-
-
-def _keepers(catalogue: dict[bytes, bytes]) -> Iterator[int]:
-    """Yield the databases that have non-evictable records."""
-    for base, name in zip((0, MODELS_BASE), _KEPT_KEYS, strict=True):
-        counts = catalogue.get(name, b"")
-        yield from (base + index for index in range(len(counts) // 8) if any(counts[8 * index : 8 * index + 8]))
 
 
 def _is_key(key: bytes) -> bool:

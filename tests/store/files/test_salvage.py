@@ -20,9 +20,10 @@ from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store
 from django_keyspace.store.files import folder, salvage
+from django_keyspace.store.files.damaged_file import DamagedFile
 from django_keyspace.store.files.folder import DATA_FILE, STATE_FILE, Folder
 from django_keyspace.store.files.page_check import LmdbFile
-from django_keyspace.store.record import deadline_of, payload_of
+from django_keyspace.store.record import META_KEY, deadline_of, payload_of
 from tests.store.files.helpers import SEQUENCE, make, next_id
 from tests.store.files.power_cuts import PAGE, SECTOR, Disk, records
 from tests.store.helpers import put, val
@@ -176,7 +177,13 @@ def mixed_after_writes(path: Path, seed: int, sizes: tuple[int, int], databases:
 def test_no_value_is_saved_under_another_key(tmp_path: Path, sizes: tuple[int, int], databases: int, step: int) -> None:
     unattributed = saved = 0
     for seed in range(6):
-        report = json.loads(run(mixed_after_writes(tmp_path / str(seed), seed, sizes, databases, step), "--json"))
+        try:
+            report = json.loads(run(mixed_after_writes(tmp_path / str(seed), seed, sizes, databases, step), "--json"))
+        except CommandError as error:
+            assert databases > 1 and "--guess-databases" in str(error)
+            unattributed += 1
+            continue
+        assert report["unreadable"] < 10**6
         new = make(Path(report["folder"]))
         for number in range(databases):
             for key, record in Database(EmbeddedEngine(new).execute, number).rows():
@@ -194,10 +201,30 @@ def test_several_databases_are_saved_from_an_intact_file_or_on_request(tmp_path:
         root = int.from_bytes(dict(file.main_records())[b"database1\0"][-8:], "little")
     spoil(store, root * PAGE)
     shutil.rmtree(whole["folder"])
-    said = run(store)
-    assert "Saved 0 records" in said and "may belong to another key" in said and "--guess-databases" in said
-    shutil.rmtree(whole["folder"])
+    with pytest.raises(CommandError, match=r"Nothing was saved.*--guess-databases"):
+        run(store)
     assert json.loads(run(store, "--json", "--guess-databases"))["records"] > 90
+
+
+def test_databases_are_not_merged_when_their_list_is_lost(tmp_path: Path, settings: Any) -> None:
+    store = mixed_after_writes(tmp_path / "old", 1, (8, 60), 2, 0)
+    data = Path(store.folder.file(DATA_FILE))
+    data.write_bytes(data.read_bytes().replace(META_KEY, bytes(len(META_KEY))))
+    entry = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": store.path}
+    settings.CACHES = {"default": entry, "sessions": entry | {"OPTIONS": {"database": 1}}}
+    with pytest.raises(CommandError, match=r"lost its list of databases.*--guess-databases"):
+        run(store)
+    assert "all records are in database 0" in run(store, "--guess-databases")
+
+
+def test_an_impossible_count_is_not_reported(store: Store) -> None:
+    store.shutdown()
+    with DamagedFile(store.folder.file(DATA_FILE)) as file:
+        tree = dict(file.main_records())[b"database0\0"]
+    data = Path(store.folder.file(DATA_FILE))
+    data.write_bytes(data.read_bytes().replace(tree, tree[:32] + b"\x7f" * 8 + tree[40:]))
+    report, found = salvaged(store)
+    assert found == KEPT and report["unreadable"] == 0
 
 
 def test_wrong_folders_are_refused(store: Store, tmp_path: Path) -> None:
