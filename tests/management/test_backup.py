@@ -11,14 +11,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from django.core.cache import cache
+from django.core.cache import cache, caches
 
 from django_keyspace._platform import IS_WINDOWS, user_id
 from django_keyspace.exceptions import StorageError, UnknownOperation
 from django_keyspace.management.cluster import node_reports
 from django_keyspace.management.targets import target_from
 from django_keyspace.management.transfer import backup as backup_module
-from django_keyspace.management.transfer import backup_file
 from django_keyspace.management.transfer.backup import make_backup, source_of
 from django_keyspace.store import Store, forget_store, open_store
 from django_keyspace.testing import RunningNode, running_cluster, running_node
@@ -242,9 +241,7 @@ def test_a_damaged_store_does_not_replace_a_backup(filler: bytes, tmp_path: Path
 
 
 @pytest.mark.parametrize("key", ["small", "large", "hash"])
-def test_a_damaged_value_is_never_called_verified(
-    key: str, settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_damaged_value_is_never_called_verified(key: str, settings: Any, tmp_path: Path) -> None:
     settings.CACHES = {"default": alias_at(tmp_path / "store", compressor=None)}
     cache.set_many({"sound": 1, "small": "<small>", "large": "x" * 600_000 + "<large>"})
     cache.hset("hash", mapping={number: "<hash>" if number == 500 else "x" * 20 for number in range(1000)})
@@ -253,19 +250,34 @@ def test_a_damaged_value_is_never_called_verified(
     cache.shutdown()
     earlier = file.read_bytes()
     data.write_bytes(data.read_bytes().replace(f"<{key}>".encode(), f"<{key}?".encode()))
-    error = str(run("keyspace_backup", "--to", file).error)
-    assert f"damage in 1 record: b':1:{key}' in database 0" in error and file.read_bytes() == earlier
+    ran, damaged = run("keyspace_backup", "--to", file), tmp_path / "backup.damaged"
+    assert f"damage in 1 record: b':1:{key}' in database 0" in str(ran.error) and damaged.name in str(ran.error)
+    assert file.read_bytes() == earlier and "verified" not in ran.out
 
-    with monkeypatch.context() as patch:  # as earlier releases wrote it
-        patch.setattr(backup_file, "verify", lambda path: None)
-        assert run("keyspace_backup", "--to", tmp_path / "damaged").error is None
-    assert f":1:{key}" in str(run("keyspace_restore", tmp_path / "damaged", "--check").error)
+    assert f":1:{key}" in str(run("keyspace_restore", damaged, "--check").error)
+    assert f":1:{key}" in run("keyspace_restore", damaged, "--data", tmp_path / "last resort").out
     settings.CACHES = {"default": alias_at(tmp_path / "new")}
-    words = ("keyspace_restore", tmp_path / "damaged", "--alias", "default", "--yes")
+    words = ("keyspace_restore", damaged, "--alias", "default", "--yes")
     assert "--force" in str(run(*words, "--replace").error)
     for flags in ([], ["--replace", "--force"]):
         assert f"b':1:{key}' is damaged" in run(*words, *flags).out
         assert {*cache.keys()} == {"sound", "small", "large", "hash"} - {key}
+
+
+def test_a_damaged_cache_value_stops_no_backup_or_restore(settings: Any, tmp_path: Path) -> None:
+    store, folder = tmp_path / "store", tmp_path / "backups"
+    settings.CACHES = {"default": alias_at(store, evictable=True), "orders": alias_at(store, database=1)}
+    cache.set("page", "<page>")
+    caches["orders"].set_many({str(number): number for number in range(300)})
+    cache.lock("job").acquire()
+    cache.shutdown()
+    (store / "data.mdb").write_bytes((store / "data.mdb").read_bytes().replace(b"<page>", b"<page?"))
+    ran = run("keyspace_backup", "--all", "--to", folder)
+    assert ran.error is None and "with damaged records" in ran.out
+    assert "1 evictable record: b':1:page'" in run("keyspace_restore", folder / "default.keyspace", "--check").out
+    caches["orders"].delete("7")
+    assert run("keyspace_restore", folder, "--all", "--replace", "--yes").error is None
+    assert caches["orders"].get("7") == 7
 
 
 def test_a_file_beside_the_backup_stays(backup: Path, tmp_path: Path) -> None:

@@ -372,7 +372,7 @@ def test_a_value_beyond_the_limit_is_refused_first(backup: Path, settings: Any, 
 
 
 @pytest.mark.parametrize("command", ["keyspace_restore", "keyspace_copy"])
-def test_a_merge_into_one_alias_spares_the_others(command: str, backup: Path, settings: Any, tmp_path: Path) -> None:
+def test_only_database_0_stands_for_the_whole_store(command: str, backup: Path, settings: Any, tmp_path: Path) -> None:
     settings.CACHES = {name: alias_at(tmp_path / "store", database=n) for n, name in enumerate(("default", "orders"))}
     for name in settings.CACHES:
         caches[name].set("key", "night")
@@ -381,5 +381,19 @@ def test_a_merge_into_one_alias_spares_the_others(command: str, backup: Path, se
     for name in settings.CACHES:
         caches[name].set("key", "day")
     words = (backup, "--alias") if command == "keyspace_restore" else (tmp_path / "old",)
-    assert "left out: 1" in succeed(command, *words, "default", "--yes")
-    assert (cache.get("key"), caches["orders"].get("key")) == ("night", "day")
+    assert "left out: 0" in succeed(command, *words, "orders", "--yes")
+    assert (cache.get("key"), caches["orders"].get("key")) == ("day", "night")
+    caches["orders"].set("key", "day")
+    assert "2 records in databases 0 (default), 1 (orders)" in str(run(command, *words, "default").error)
+    succeed(command, *words, "default", "--yes")
+    assert (cache.get("key"), caches["orders"].get("key")) == ("night", "night")
+
+
+@pytest.mark.parametrize("saved", [b"cart:7:items", b":1:of an earlier version"])
+def test_an_aliass_own_backup_needs_no_force(saved: bytes, backup: Path, settings: Any, tmp_path: Path) -> None:
+    settings.CACHES = {"default": alias_at(tmp_path / "store") | {"VERSION": 2}}
+    cache._execute(("set", 0, saved, (2, 0, b"night"), None, "always"))
+    succeed("keyspace_backup", "--to", backup)
+    cache.set("later", 1)
+    replace(backup, "--alias", "default")
+    assert cache.get("later") is None

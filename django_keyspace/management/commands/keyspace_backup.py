@@ -63,6 +63,8 @@ class Command(KeyspaceCommand):
         elif left_out and options["verbosity"]:
             warning = f"Aliases not in this backup: {', '.join(left_out)}. Use --all to back up every alias."
             self.stdout.write(self.style.WARNING(warning))
+        if failure := _failure(backup):
+            raise CommandError(failure)
 
     def _back_up_all(self, options: Options) -> None:
         if options["using"] or options["location"] or options["node"]:
@@ -87,6 +89,7 @@ class Command(KeyspaceCommand):
                 failures.append(f"The alias {alias!r} was not backed up: {error}")
         if options["json"]:
             self.write_json([as_json(backup) for backup in backups])
+        failures += filter(None, map(_failure, backups))
         if failures or not backups:
             raise CommandError("\n".join(failures) or "No alias has a store yet. Nothing was backed up.")
 
@@ -104,7 +107,24 @@ class Command(KeyspaceCommand):
             backup = make_backup(source, path, begun, site)
         if not quiet:
             self.stdout.write("\n".join(sentences(backup)))
+        if backup.damage and backup.damage.is_harmless:
+            self.stderr.write(f"{backup.damage.sentence} {_remedy(backup)}", self.style.WARNING)
         return backup
+
+
+def _remedy(backup: Backup) -> str:
+    if backup.description.source == "cluster":
+        return f"Check the disk of {backup.read_from}, and back up another member with --node."
+    return f"Check the disk of {backup.read_from}, then delete or rewrite the damaged records, or see keyspace_salvage."
+
+
+def _failure(backup: Backup) -> str:
+    """Return the error for a backup with damaged non-evictable records, or else an empty string."""
+    if backup.damage is None or backup.damage.is_harmless:
+        return ""
+    return (
+        f"{backup.damage.sentence} The rest is in {backup.path}, and no earlier backup was replaced. {_remedy(backup)}"
+    )
 
 
 def sentences(backup: Backup) -> list[str]:
@@ -112,7 +132,7 @@ def sentences(backup: Backup) -> list[str]:
     of = backup.description
     position = f"log position {of.revision:,}" if of.source == "cluster" else f"revision {of.revision:,}"
     return [
-        f"{backup.path}: {size(backup.size_bytes)}, verified."
+        f"{backup.path}: {size(backup.size_bytes)}, {'with damaged records' if backup.damage else 'verified'}."
         + (f" Aliases: {', '.join(of.aliases)}." if of.aliases else ""),
         f"{content_of(of)}; {position}; read from {backup.read_from} at {of.made_at}.",
     ]
@@ -124,5 +144,6 @@ def as_json(backup: Backup) -> dict[str, Any]:
         "file": backup.path,
         "size_bytes": backup.size_bytes,
         "read_from": backup.read_from,
+        **({"damage": backup.damage.sentence} if backup.damage else {}),
         **asdict(backup.description),
     }

@@ -23,6 +23,7 @@ from django_keyspace.management.transfer.copy_plan import (
     choose_databases,
     plan_warnings,
     records_at_risk,
+    what_is_at_risk,
     without_bystanders,
 )
 from django_keyspace.management.transfer.record_copy import MarkFile, RecordCopy
@@ -70,7 +71,7 @@ class Command(KeyspaceCommand):
             marks = MarkFile(options["mark"], plan)
             mark = marks.read()
             if there and mark is None and not plan.keeps_existing:
-                what = f"{target.name} has {counted(there, 'record')}. Keys that are also in the source will be overwritten."
+                what = f"{what_is_at_risk(source, target, plan)} Keys that are also in the source will be overwritten."
                 confirm(what, yes=options["yes"])
             quiet = options["json"] or not options["verbosity"]
             done = mark.records if mark else 0

@@ -27,6 +27,7 @@ from django_keyspace.management.transfer.copy_plan import (
     choose_databases,
     plan_warnings,
     records_at_risk,
+    what_is_at_risk,
     without_bystanders,
 )
 from django_keyspace.management.transfer.record_copy import MarkFile, RecordCopy
@@ -123,11 +124,12 @@ class Command(KeyspaceCommand):
     def _check(self, options: Options) -> Result:
         file = options["file"]
         with self._progress("bytes", options) as progress:
-            found = describe(file, progress.advance)
+            found, warnings = describe(file, progress.advance)
+        result = {"file": file, "warnings": warnings} if warnings else {"file": file}
         if found is None:
-            return f"{file} is intact. It is a node's snapshot, which has no description.", {"file": file}
+            return f"{file} is intact. It is a node's snapshot, which has no description.", result
         where = f"a {found.source}, revision {found.revision:,}, made at {found.made_at} by release {found.release}"
-        return f"{file} is intact: {content_of(found)} from {where}.", {"file": file, **asdict(found)}
+        return f"{file} is intact: {content_of(found)} from {where}.", result | asdict(found)
 
     def _restore(self, options: Options) -> Result:
         if options["all"]:
@@ -137,8 +139,14 @@ class Command(KeyspaceCommand):
         if not options["data"]:
             return self._restore_into(options)
         options["data"] = find_folder(options["data"])
-        if options["id"]:
-            return self._restore_member(options)
+        sentence, result = self._restore_member(options) if options["id"] else self._restore_folder(options)
+        try:
+            _, warnings = describe(options["file"], lambda size_bytes: None)
+        except DamagedStore as error:  # it may be the only backup
+            warnings = [str(error)]
+        return sentence, result | {"warnings": warnings} if warnings else result
+
+    def _restore_folder(self, options: Options) -> Result:
         data = options["data"]
         with self._progress("bytes", options) as progress:
             figures = restore_folder(options["file"], data, progress.advance, options["skip_ids"])
@@ -234,8 +242,8 @@ class Command(KeyspaceCommand):
             plan = CopyPlan(file, target.name, databases, into, keeps_existing=options["keep_existing"])
             if options["database"] is None:
                 plan = without_bystanders(source, target, plan)
-            if there := records_at_risk(source, target, plan):
-                question = f"{target.name} has {counted(there, 'record')} in these databases. {_OVERWRITES}"
+            if records_at_risk(source, target, plan):
+                question = f"{what_is_at_risk(source, target, plan)} {_OVERWRITES}"
                 confirm(question, yes=options["yes"] or plan.keeps_existing)
             warnings = list(plan_warnings(source, target, plan, is_explicit=options["database"] is not None))
             with self._progress("records", options, "Restored") as progress:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -31,7 +32,7 @@ from django_keyspace.management.cluster.diagnosis import Answer, Answers, lag_of
 from django_keyspace.management.cluster.node_client import NodeGroup, ask_all
 from django_keyspace.management.cluster.node_reports import older_node
 from django_keyspace.management.targets import Target
-from django_keyspace.management.transfer.backup_file import BackupWriter, Description, require_target
+from django_keyspace.management.transfer.backup_file import BackupWriter, Damage, Description, require_target
 from django_keyspace.node.server.backup_copies import CRC_BYTES, copy_store
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import OK
@@ -196,6 +197,7 @@ class Backup:
     size_bytes: int
     description: Description
     read_from: str
+    damage: Damage | None = None
 
 
 def make_backup(
@@ -217,8 +219,7 @@ def make_backup(
         try:
             return _attempt(source, path, begun, site or Description())
         except DamagedStore as error:
-            remedy = "Check the disk, then delete the damaged records, or see keyspace_salvage."
-            remedy = "Back up another member with --node." if source.kind == "cluster" else remedy
+            remedy = "Back up another member with --node." if source.kind == "cluster" else "See keyspace_salvage."
             raise DamagedStore(
                 f"{error} No backup of {source.name} was written, so keep your earlier ones. {remedy}"
             ) from error
@@ -242,6 +243,6 @@ def _attempt(source: Source, path: str, begun: Callable[[int], Callable[[int], N
             for piece in pieces:
                 writer.write(piece)
                 advance(len(piece))
-        size_bytes = writer.finish()  # after the copy has ended, so that the store can reuse its pages
+        path, damage = writer.finish()  # after the copy has ended, so that the store can reuse its pages
         on_error.pop_all()
-    return Backup(path, size_bytes, description, source.name)
+    return Backup(path, os.path.getsize(path), description, source.name, damage)

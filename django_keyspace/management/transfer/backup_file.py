@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Final
 
 from django_keyspace._platform import open_file
-from django_keyspace.exceptions import ConfigurationError, DamagedSnapshot, DamagedStore, DiskFailed, ForeignStore
+from django_keyspace.exceptions import ConfigurationError, DamagedSnapshot, DiskFailed, ForeignStore
 from django_keyspace.management.output.tables import counted
 from django_keyspace.node.io.disk import DiskFile, HostDisk, HostFile
 from django_keyspace.node.raft import Membership
@@ -152,22 +152,37 @@ class _StoreInBackup(DamagedFile):
         return b"".join(parts)
 
 
-def verify(path: str, advance: Callable[[int], None] = lambda size_bytes: None) -> None:
+@dataclass(frozen=True, slots=True)
+class Damage:
+    """The records that were damaged before a store was copied.
+
+    Attributes:
+        sentence: names them.
+        is_harmless: all are evictable, so the site can do without them.
+    """
+
+    sentence: str
+    is_harmless: bool
+
+
+def verify(path: str, advance: Callable[[int], None] = lambda size_bytes: None) -> Damage | None:
     """Check a backup's digests, and the checksums of all values and collections in it.
 
     Raises:
         DamagedSnapshot: the file was changed.
-        DamagedStore: the store was damaged before it was copied.
+        DamagedStore: the store's trees were damaged before it was copied.
     """
     with _StoreInBackup(path, advance) as file:
-        damaged = damaged_keys(file)
-    if damaged:
-        names = [
-            f"{key!r:.100} in {'the models of ' if number >= MODELS_BASE else ''}database {number % MODELS_BASE}"
-            for number, key in damaged[:_KEYS_NAMED]
-        ]
-        more = ", ..." if len(damaged) > _KEYS_NAMED else ""
-        raise DamagedStore(f"The store has damage in {counted(len(damaged), 'record')}: {', '.join(names)}{more}.")
+        damaged, is_harmless = damaged_keys(file)
+    if not damaged:
+        return None
+    names = [
+        f"{key!r:.100} in {'the models of ' if number >= MODELS_BASE else ''}database {number % MODELS_BASE}"
+        for number, key in damaged[:_KEYS_NAMED]
+    ]
+    more = ", ..." if len(damaged) > _KEYS_NAMED else ""
+    records = counted(len(damaged), "evictable record" if is_harmless else "record")
+    return Damage(f"The store has damage in {records}: {', '.join(names)}{more}.", is_harmless)
 
 
 class BackupWriter:
@@ -182,6 +197,7 @@ class BackupWriter:
     """
 
     def __init__(self, path: str, description: Description) -> None:
+        self._path = path
         folder, self._name = os.path.split(os.path.realpath(path))  # keep a symbolic link, and replace its target
         self._disk = HostDisk(folder)
         head = Snapshot(description.revision, 0, Membership(), description.log_ms)
@@ -193,14 +209,20 @@ class BackupWriter:
         """Add a piece of the store."""
         self._writer.write(data)
 
-    def finish(self) -> int:
-        """Sync the backup, :func:`verify` it, and rename it into place. Returns the size of the file in bytes."""
-        temporary = self._writer.finish()
-        verify(self._disk.path(temporary))
+    def finish(self) -> tuple[str, Damage | None]:
+        """Sync the backup, :func:`verify` it, and rename it into place. Returns its path, and the damage in it.
+
+        With damaged non-evictable records, it gets another name, because an earlier backup may still have them.
+        """
+        temporary, path, name = self._writer.finish(), self._path, self._name
+        damage = verify(self._disk.path(temporary))
+        if damage and not damage.is_harmless:
+            name += ".damaged"
+            require_target(path := self._disk.path(name))
         give_to_owner(self._disk.path(temporary))
-        self._disk.rename(temporary, self._name)
+        self._disk.rename(temporary, name)
         self._disk.sync_folder()
-        return os.path.getsize(self._disk.path(self._name))
+        return path, damage
 
     def abort(self) -> None:
         """Abandon the backup, and remove its temporary file."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from django_keyspace.aliases import alias_config, keyspace_cache
 from django_keyspace.backend.values.codec import signing_key_index
 from django_keyspace.exceptions import ConfigurationError, NotSupported
+from django_keyspace.management.output.tables import counted
 from django_keyspace.management.targets import Target
 from django_keyspace.management.transfer.object_copy import find_models
 from django_keyspace.management.transfer.record_pages import Database
@@ -88,9 +90,9 @@ def choose_databases(
 def without_bystanders(source: Target, target: Target, plan: CopyPlan) -> CopyPlan:
     """Return the plan without the databases in use that the target does not name, so that none is overwritten.
 
-    A folder and a URL without a number, or with 0, name all databases.
+    A target with database 0, such as the default alias, stands for its whole store.
     """
-    if plan.keeps_existing or plan.into is not None or not (target.alias or target.database):
+    if plan.keeps_existing or plan.into is not None or not target.database:
         return plan
     theirs, ours = source.record_counts(), target.record_counts()
     in_use = {number for number, counts in enumerate(zip(theirs, ours, strict=False)) if all(counts)}
@@ -112,6 +114,21 @@ def records_at_risk(source: Target, target: Target, plan: CopyPlan) -> int:
     return sum(ours[number] for number in written)
 
 
+def label(database: int, aliases: dict[str, int]) -> str:
+    """Return the number of a database, with the aliases that use it."""
+    names = ", ".join(alias for alias, number in aliases.items() if number == database)
+    return f"{database} ({names})" if names else str(database)
+
+
+def what_is_at_risk(source: Target, target: Target, plan: CopyPlan) -> str:
+    """Return a sentence that names the target's databases in which a merge may overwrite records."""
+    theirs, ours, aliases = source.record_counts(), target.record_counts(), target.aliases()
+    written = [plan.destination(number) for number in plan.databases if theirs[number] or plan.into is not None]
+    names = [label(number, aliases) for number in written if ours[number]]
+    where = f"databases {', '.join(names)}; --database N writes only one" if names[1:] else f"database {''.join(names)}"
+    return f"{target.name} has {counted(sum(ours[number] for number in written), 'record')} in {where}."
+
+
 def plan_warnings(source: Target, target: Target, plan: CopyPlan, *, is_explicit: bool) -> Iterator[str]:
     """Yield warnings about records that the site will not find in the target."""
     left_out = [str(n) for n, count in enumerate(source.record_counts()) if count and n not in plan.databases]
@@ -122,8 +139,12 @@ def plan_warnings(source: Target, target: Target, plan: CopyPlan, *, is_explicit
             yield from unreadable_reasons(source, number, target.alias)
 
 
-def unreadable_reasons(source: Target, number: int, alias: str) -> Iterator[str]:
-    """Yield the reasons why an alias could not read the records of a database."""
+def unreadable_reasons(source: Target, number: int, alias: str, *, has_its_name: bool = False) -> Iterator[str]:
+    """Yield the reasons why an alias could not read the records of a database.
+
+    Arguments:
+        has_its_name: the source is a backup of an alias of this name. It may have no cache keys, or an earlier ``VERSION``.
+    """
     models, _ = find_models(Database(source.engine.execute, MODELS_BASE + number))
     wanted = alias_config(alias).model_prefix
     if models and not any(name.startswith(f"{wanted}:".encode()) if wanted else b":" not in name for name in models):
@@ -133,7 +154,8 @@ def unreadable_reasons(source: Target, number: int, alias: str) -> Iterator[str]
     except NotSupported:  # a KEY_FUNCTION has no known prefix
         return
     records = Database(source.engine.execute, number)
-    if records.has_prefix(b"") and not records.has_prefix(prefix):
+    is_missing = records.has_prefix(b"") and not records.has_prefix(prefix)
+    if is_missing and (not has_its_name or _has_only_other_sites(records, alias)):
         yield (
             f"The alias {alias!r} reads keys that begin with {prefix.decode()!r}, and none of these keys does. "
             "Give it the KEY_PREFIX and VERSION of the source."
@@ -141,3 +163,13 @@ def unreadable_reasons(source: Target, number: int, alias: str) -> Iterator[str]
     signed = [record for _, record in next(records.pages(prefix), []) if is_signed(record)]
     if signed and all(signing_key_index(record) is None for record in signed):
         yield f"The alias {alias!r} cannot verify these values. Add the source's SECRET_KEY to SECRET_KEY_FALLBACKS."
+
+
+def _has_only_other_sites(records: Database, alias: str) -> bool:
+    """Return whether a database has cache keys, but none with the alias's ``KEY_PREFIX``."""
+    cache = keyspace_cache(alias)
+    is_own = re.compile(rb"%s:\d+:" % re.escape(cache.key_prefix.encode())).match
+    if any(is_own(key) for key, _ in records.rows(f"{cache.key_prefix}:".encode())):
+        return False
+    version = f":{cache.version}:".encode()
+    return any(version in key or is_signed(record) for key, record in records.rows())

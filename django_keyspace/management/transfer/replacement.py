@@ -22,7 +22,7 @@ from django_keyspace.management.targets import Target
 from django_keyspace.management.transfer.backup import source_of
 from django_keyspace.management.transfer.backup_file import Description
 from django_keyspace.management.transfer.collection_copy import is_collection
-from django_keyspace.management.transfer.copy_plan import CopyPlan, require_database, unreadable_reasons
+from django_keyspace.management.transfer.copy_plan import CopyPlan, label, require_database, unreadable_reasons
 from django_keyspace.management.transfer.object_copy import ModelCopy, find_models
 from django_keyspace.management.transfer.record_copy import RecordCopy
 from django_keyspace.management.transfer.record_pages import (
@@ -103,8 +103,8 @@ class Replacement(RecordCopy):
             into = self.plan.destination(number)
             if theirs[number] or ours[into]:
                 yield (
-                    f"Database {_label(into, aliases)} of {self.target.name} has {counted(ours[into], 'record')}. It gets the "
-                    f"{theirs[number]:,} of database {_label(number, about.aliases)} in {self.source.name}{made}."
+                    f"Database {label(into, aliases)} of {self.target.name} has {counted(ours[into], 'record')}. It gets the "
+                    f"{theirs[number]:,} of database {label(number, about.aliases)} in {self.source.name}{made}."
                 )
 
     def repeats(self, other: Replacement) -> bool:
@@ -128,10 +128,10 @@ class Replacement(RecordCopy):
                 continue
             is_known = any(about.aliases.get(alias) == number for alias in ours)
             if about.aliases and not is_known and not self.is_explicit:
-                yield f"It is a backup of {', '.join(about.aliases)}, and would replace database {_label(into, aliases)}."
+                yield f"It is a backup of {', '.join(about.aliases)}, and would replace database {label(into, aliases)}."
             for alias in ours:
                 if not any(unreadable_reasons(self.target, into, alias)):
-                    yield from unreadable_reasons(self.source, number, alias)
+                    yield from unreadable_reasons(self.source, number, alias, has_its_name=is_known)
 
     def require_small_values(self) -> None:
         """Raise :class:`ValueTooLarge` if a folder would refuse one of the backup's values."""
@@ -256,11 +256,6 @@ def _fits(replacements: list[Replacement], limit: int) -> bool:
 
 def _ignore(count: int) -> None:
     pass
-
-
-def _label(database: int, aliases: dict[str, int]) -> str:
-    names = ", ".join(alias for alias, number in aliases.items() if number == database)
-    return f"{database} ({names})" if names else str(database)
 
 
 def _differences(source: Database, target: Database) -> Iterator[tuple[bytes, bytes | None]]:

@@ -44,20 +44,22 @@ SKIP_IDS_DEFAULT: Final = 1_000_000
 Advance = Callable[[int], None]
 
 
-def describe(path: str, advance: Advance) -> Description | None:
-    """Verify a backup and return its description, or None for a node's snapshot.
+def describe(path: str, advance: Advance) -> tuple[Description | None, list[str]]:
+    """Verify a backup. Return its description (None for a node's snapshot), and a warning of damaged evictable records.
 
     Raises:
         KeyspaceError: the file is damaged or not a backup.
     """
     with open_backup(path) as (description, _):
         try:
-            verify(path, advance)
+            damage = verify(path, advance)
+            if damage and not damage.is_harmless:
+                raise DamagedStore(damage.sentence)
         except DamagedStore as error:
             raise DamagedStore(
                 f"{path} is a copy of a damaged store. {error} Prefer another backup: this one restores only the rest."
             ) from error
-    return description
+    return description, [damage.sentence] if damage else []
 
 
 def restore_folder(path: str, data: str, advance: Advance, skip_ids: int = 0) -> dict[str, Any]:

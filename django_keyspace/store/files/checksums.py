@@ -12,31 +12,46 @@ from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import DamagedStore
 from django_keyspace.store.collections import pages
 from django_keyspace.store.collections.collection import checked_page, size_of
-from django_keyspace.store.files.damaged_file import DamagedFile, KeyRange, Row, entries_of, pages_tree, record_trees
+from django_keyspace.store.files.damaged_file import (
+    DamagedFile,
+    KeyRange,
+    Row,
+    entries_of,
+    kept_counts,
+    pages_tree,
+    record_trees,
+)
 from django_keyspace.store.record import HEADER_BYTES, META_KEY, Flag, content_of
 
 _DAMAGED = "Pages of the store are missing or overwritten."
 
 
-def damaged_keys(file: DamagedFile) -> list[tuple[int, bytes]]:
-    """Return the database and key of each damaged value or collection. Raises :class:`DamagedStore` for a damaged tree."""
+def damaged_keys(file: DamagedFile) -> tuple[list[tuple[int, bytes]], bool]:
+    """Return the database and key of each damaged value or collection, and whether all of them are evictable.
+
+    Raises:
+        DamagedStore: a tree is damaged.
+    """
     try:
         catalogue = dict(file.main_records())
         if META_KEY not in catalogue:
             raise DamagedStore(_DAMAGED)
         owners, sizes = _collection_pages(_all_rows(file, pages_tree(catalogue)))
-        damaged = []
+        damaged, kept = [], 0
         for database, tree in record_trees(catalogue).items():
             for key, record in _all_rows(file, tree):
                 if not record or len(record) < HEADER_BYTES or content_of(record)[2] != crc32(record[HEADER_BYTES:]):
                     damaged.append((database, key))
-                elif record[1] & Flag.PAGED:
+                    continue
+                if record[1] & Flag.PAGED:
                     address = pages.address_of(database, pages.id_of(record))
                     if owners.get(address) == key and len(record) + sizes[address] != size_of(record):
                         damaged.append((database, key))
+                        continue
+                kept += not record[1] & Flag.EVICTABLE
     except (lmdb.CorruptedError, struct.error) as error:
         raise DamagedStore(_DAMAGED) from error
-    return damaged
+    return damaged, kept == kept_counts(catalogue).total()  # a damaged record's own flags prove nothing
 
 
 def _all_rows(file: DamagedFile, tree: bytes) -> Iterator[Row]:
