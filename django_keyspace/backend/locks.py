@@ -207,14 +207,14 @@ class BaseLock(Lease):
         owner = self._held.owner
         if owner is None:
             return False
-        record = (yield from ops.at("safe", 0, None, ("get", self._cache._database, self._full)))[0]
+        record = (yield from ops.safe_read(("get", self._cache._database, self._full)))[0]
         return record is not None and payload_of(record) == owner
 
     owned, aowned = twins(_owned)
 
     def _locked(self) -> Steps[bool]:
         """Return True if this object or any other holds the lock."""
-        return bool((yield from ops.at("safe", 0, None, ("exists", self._cache._database, self._full)))[0])
+        return bool((yield from ops.safe_read(("exists", self._cache._database, self._full)))[0])
 
     locked, alocked = twins(_locked)
 

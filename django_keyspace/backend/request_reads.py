@@ -185,7 +185,7 @@ class RequestEngine(Steppable):
             answer, _, _, node = yield from ops.at("safe" if is_safe else "dirty", 0, None, call)
             if not is_safe and answer[0] != copy.identity:  # another node has answered
                 is_safe = True
-                answer, _, _, node = yield from ops.at("safe", 0, None, (*call[:-1], (0, 0, [])))
+                answer, _, _, node = yield from ops.safe_read((*call[:-1], (0, 0, [])))
         except UnknownOperation:
             self._ask_from_ns = sent_ns + _OLD_NODE_RETRY_NS
             self._hits = self._misses = 0

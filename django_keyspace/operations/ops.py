@@ -104,6 +104,11 @@ def at(level: str, min_index: int, max_staleness_ms: int | None, call: Call) -> 
     return answer
 
 
+def safe_read(call: Call) -> Steps[tuple[Any, int, int | None, str]]:
+    """Run a read at the level ``safe``."""
+    return at("safe", 0, None, call)
+
+
 def members() -> Steps[Members]:
     answer: Members = yield ("members",)
     return answer

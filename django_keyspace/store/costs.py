@@ -10,8 +10,8 @@ collections. A combination counts at its upper bound then, and also if an earlie
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import ChainMap, defaultdict
+from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from time import thread_time_ns
@@ -101,7 +101,7 @@ class Estimate:
     ) -> None:
         self.reply_bytes = self.copied_bytes = self.added_bytes = self.work_us = self.now_ms = 0
         self.has_decompressed = self._has_deleted_range = False
-        self.written: dict[Address, _Size] = {}
+        self.written: MutableMapping[Address, _Size] = {}
         self._limit_bytes = limit_bytes
         self._pending = pending or {}
         self._decompresses = decompresses
@@ -197,6 +197,18 @@ class Estimate:
 
     # --- blocks and scans
 
+    def add_part(self, call: Call, txn: Any, store: Environment) -> None:
+        """Count a call that others follow. An atomic block may have no effect, so its records keep the larger size."""
+        if unwrap_once(call)[0] != "atomic":
+            self.add(call, txn, store)
+            return
+        before, after = self.written, dict[Any, _Size]()
+        self.written = ChainMap(after, before)
+        self.add(call, txn, store)
+        self.written = before
+        for address, size in after.items():
+            before[address] = max(size, self._size(address, txn, store), key=sum)
+
     def _add_block(self, call: Call, txn: Any, store: Environment) -> None:
         calls = call[-1]
         if call[0] == "atomic":
@@ -206,7 +218,7 @@ class Estimate:
         elif is_culling_write(calls):
             calls = calls[1:]  # the eviction policy takes samples
         for inner in self._until_refused(calls):
-            self.add(inner, txn, store)
+            self.add_part(inner, txn, store)
 
     def _add_condition(self, database: int, condition: Sequence[Any], txn: Any, store: Environment) -> None:
         if condition[0] == "range":
@@ -460,5 +472,5 @@ def copies_exceed(limit_bytes: int, calls: Sequence[Call], context: WriteContext
 def _add_all(estimate: Estimate, calls: Sequence[Call], context: WriteContext) -> Estimate:
     estimate.now_ms = context.log_time_ms
     for call in calls:
-        estimate.add(call, context.txn, context.store)
+        estimate.add_part(call, context.txn, context.store)
     return estimate

@@ -79,8 +79,9 @@ def test_the_declared_bounds_cover_what_a_call_does(store: Store, name: str) -> 
         [("touch", 0, b"set", None)],
         [command("sunionstore other set"), ("delete", 0, b"set"), command("sunionstore set other")],
         [command("sunionstore missing set"), ("prune", 0, b"missing")],
+        [("atomic", [(0, ("absent", b"set"))], [("delete", 0, b"set")])],
     ],
-    ids=["plain", "renamed", "touched", "copied", "pruned"],
+    ids=["plain", "renamed", "touched", "copied", "pruned", "not deleted"],
 )
 @pytest.mark.parametrize("name", ["sunionstore", "sinterstore", "sdiffstore"])
 def test_a_block_that_would_store_too_much_is_refused(store: Store, name: str, first: list[Call]) -> None:

@@ -262,7 +262,7 @@ class DjangoRedisCache(KeyspaceCache):
                 return (yield from self._incr(key, delta, version, default=default, timeout=timeout))
         # The store increments only 64-bit integers. Other sums are computed here and swapped in.
         full = self._key(key, version)
-        record = (yield from ops.at("safe", 0, None, ("get", self._database, full)))[0]
+        record = (yield from ops.safe_read(("get", self._database, full)))[0]
         while True:
             if type(record) is Current:
                 raise NotANumber(f"The value of {key!r} has tags, so it cannot be a counter. Nothing was changed.")
@@ -323,7 +323,7 @@ class DjangoRedisCache(KeyspaceCache):
         """Set a key's timeout, and return whether the key exists. With None, this is :meth:`persist`."""
         self._check_client(client)
         if self._expire(timeout) is None:
-            left_ms = (yield from ops.at("safe", 0, None, ("ttl", self._database, self._key(key, version))))[0]
+            left_ms = (yield from ops.safe_read(("ttl", self._database, self._key(key, version))))[0]
             if left_ms is None or left_ms < 0:
                 return False
         return (yield from self._touch(key, timeout, version))

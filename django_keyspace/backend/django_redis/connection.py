@@ -25,7 +25,7 @@ from django_keyspace.exceptions import (
     ValueTooLarge,
     error_from_code,
 )
-from django_keyspace.operations import BLOCKS, RUNS, WRITES, Call, Limits, check_call
+from django_keyspace.operations import BLOCKS, RUNS, WRITES, Call, Limits, check_call, safe_read
 from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.operations.steps import Steps, run_steps
 from django_keyspace.store.collections.words import score_text
@@ -208,7 +208,7 @@ class InProcessConnection(redis.Connection):
             return result
         if state.config.consistency == "safe" or name in WRITES or name in RUNS or name in BLOCKS or name == "status":
             return state.engine.execute(*call)
-        return state.engine.execute("at", "safe", 0, None, call)[0]
+        return state.engine.execute(*safe_read(call))[0]
 
 
 def _now_ms() -> int:

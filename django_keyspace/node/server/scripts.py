@@ -17,8 +17,8 @@ from typing import Any, Final
 from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoConnection, NoSpace, UnknownOutcome
 from django_keyspace.node.commit_log import ReplicatedLog, View
 from django_keyspace.node.script_barrier import Hold
-from django_keyspace.node.write_queue import Done
-from django_keyspace.operations import Call, is_retry, unwrap_once
+from django_keyspace.node.write_queue import GROUP_BYTES_MAX, Done
+from django_keyspace.operations import Call, expands, is_retry, may_take_long, unwrap_once
 from django_keyspace.store import Store
 from django_keyspace.store.costs import Estimate
 from django_keyspace.store.redis.isolation import RedisDatabase
@@ -245,6 +245,10 @@ def _size_bytes(call: Call) -> int:
     """Estimate the memory that an operation takes."""
     if call[0] == "once":
         return _size_bytes(unwrap_once(call)) + len(call[6] or b"")
+    if expands(call) and may_take_long(call):
+        return (
+            incoming_bytes(call) + GROUP_BYTES_MAX
+        )  # it may store as much as a script can, so it gets a group of its own
     parts = len(call[-1]) if isinstance(call[-1], Sized) else 0
     return incoming_bytes(call) + _CALL_BYTES * (1 + parts)
 

@@ -15,7 +15,10 @@ from django_keyspace.client.remote import remote_engine
 from django_keyspace.exceptions import KeyspaceError, Overloaded, ScriptFailed, ScriptTimeout
 from django_keyspace.node.commit_log import LocalLog
 from django_keyspace.node.script_barrier import Hold
+from django_keyspace.node.server import scripts
 from django_keyspace.node.server.scripts import ScriptService
+from django_keyspace.node.write_queue import GROUP_BYTES_MAX
+from django_keyspace.operations.collections import collection_call
 from django_keyspace.store import Store
 from django_keyspace.store.record import Flag
 from django_keyspace.store.retention import clearing
@@ -267,3 +270,9 @@ async def test_clearing_everything_is_one_operation(store: Store, log: LocalLog)
     for n in range(30):
         store.write("set", 0, b"%03d" % n, (1, int(Flag.EVICTABLE) * (n % 3 > 0), b"v"), None, "always")
     assert await ran(service, ("clear", 0, True)) == 30
+
+
+def test_the_unions_of_a_script_get_a_group_of_their_own() -> None:
+    union = collection_call(0, "sunionstore", [b"result", b"set"])
+    assert scripts._size_bytes(("atomic", [], [union])) >= GROUP_BYTES_MAX
+    assert scripts._size_bytes(("atomic", [], [("delete", 0, b"result")])) < 1_000
