@@ -85,6 +85,8 @@ _FORMAT_1: Final = int.from_bytes(b"keyspc1\0", "little")
 _FORMAT_2: Final = int.from_bytes(b"keyspc2\0", "little")
 _HITS, _MISSES, _EVICTED, _IDLE_MS, _GRACE_ENDS, _NEW_AFTER, _NEW_AFTER_NEXT, _MOMENTS = 1, 2, 3, 4, 5, 6, 7, 16
 """Positions in the last page, which holds eight-byte numbers after the magic number."""
+_ADDED, _STEPS = 8, slice(9, _MOMENTS)
+"""Further positions: the number of records ever added, as of the last step, and the revisions of the last steps."""
 _MOMENTS_KEPT: Final = 256
 """For this many recent ticks, the file keeps the log time at which the tick began."""
 _FIGURES: Final = struct.Struct(f"={_MOMENTS + _MOMENTS_KEPT}Q")
@@ -196,6 +198,29 @@ class Usage:
             figures[_NEW_AFTER] = figures[_NEW_AFTER_NEXT] if is_known else estimate
             figures[_NEW_AFTER_NEXT], figures[_GRACE_ENDS] = revision, now + _GRACE_TICKS
         return int(figures[_NEW_AFTER])
+
+    def latest_after(self, revision: int, records: int, wanted: int) -> int:
+        """Return the revision after which the store's latest records were added, at most about ``wanted`` of them.
+
+        Revisions cannot tell that by themselves: one write may add many records, or none. So the file notes the revision
+        whenever another fraction of ``wanted`` has been added.
+
+        Arguments:
+            revision: the store's current revision.
+            records: how many records the store has.
+            wanted: the number of latest records.
+        """
+        if self.scores is None:
+            return revision
+        figures = self._figures
+        revisions, added = figures[_STEPS], records + figures[_EVICTED]
+        step = wanted // len(revisions) + 1
+        steps, rest = divmod(max(added - figures[_ADDED], 0), step)
+        figures[_ADDED] = added - rest
+        for _ in range(min(steps, len(revisions))):
+            revisions[:-1] = revisions[1:]
+            revisions[-1] = revision
+        return int(revisions[0])
 
     def score(self, database: int, key: bytes) -> int:
         """Return a key's score relative to the present, or :data:`UNKNOWN` if there is no table.

@@ -6,8 +6,9 @@ and long ago. The threshold comes from a sample of the whole store. A higher tie
 many places has found too few of a lower one. So a recently read record stays while unread ones are plentiful, whatever
 the sizes and the key order. Records that are not evictable and leases (:attr:`Flag.LEASE`) are never taken.
 
-The last tier keeps values that are written once and read later, such as login codes. A record is small if it is far below the
-average size. So that tier holds a bounded share of the store: a flood of small records lowers the average until they drop out.
+The last tier keeps values that are written once and read later, such as login codes. It has two kinds of records, and a flood
+of either takes only a bounded share of the store. Records far below the average size drop out when they lower that average.
+Records of a few hundred bytes drop out when they are no longer among the latest that were added.
 
 The choice is handed to the ``evict`` operation as a list of keys. ``MAX_ENTRIES`` is enforced here too: see
 :meth:`Evictor.cull`.
@@ -42,6 +43,10 @@ _RECENT_TICKS: Final = HALF_LIFE
 """A read protects a record until at least this much time has passed: about half a turnover of the store."""
 _SMALL_SHARE: Final = 12
 """A record is small if the average is this many times as large. Any use protects it for a turnover of the store."""
+_CODE_BYTES: Final = 400
+"""A value of 256 bytes with its key, header and signature. Such a record is small while it is among the latest ones."""
+_BYTES_PER_LATEST: Final = 2560
+"""One record per this many bytes of data counts as one of the latest. That bounds the space of a flood of codes."""
 ROUND_ADDRESSES_MAX: Final = 250
 _EXPIRED_MAX: Final = 250
 _BARREN_MAX: Final = 128
@@ -107,7 +112,7 @@ class Evictor:
         self._least: Worth = (_IDLE, UNKNOWN - 1, 0, 0)  # below all records: the first round takes a sample
         self._stride = self._entries = 1
         self._rows_scanned = self._revision = self._new_after = self._rounds = self._short_until = 0
-        self._small_bytes = 0
+        self._small_bytes = self._latest_after = 0
         self._places: deque[Address] = deque(maxlen=_PLACES_KEPT)  # where stretches last found victims
         self._worths: deque[Worth] = deque(maxlen=_WORTHS_KEPT)
 
@@ -184,7 +189,7 @@ class Evictor:
         """Return the keys of a database's evictable records: expired ones first, then by ascending worth."""
         self._read_revisions(context, context.txn.stat(context.databases[database])["entries"])
         rows = []
-        weigh = self._weigher(context, database, 0)
+        weigh = self._weigher(context, database, 0, self._revision)
         for key, record in context.txn.cursor(db=context.databases[database]):
             worth = weigh(key, record)
             if worth is not None:
@@ -208,7 +213,9 @@ class Evictor:
         if not self._numbers:
             return
         self._read_revisions(context, self._entries)
-        self._small_bytes = _average_bytes(context, self._numbers) // _SMALL_SHARE
+        records, data_bytes = _extent(context, self._numbers)
+        self._small_bytes = data_bytes // (_SMALL_SHARE * records or 1)
+        self._latest_after = context.store.usage.latest_after(self._revision, records, data_bytes // _BYTES_PER_LATEST)
         passed: dict[Address, Worth] = {}
         is_short = self._rounds <= self._short_until
         for tier, stretches in (_SHORT_STRETCHES if is_short else _STRETCHES).items():
@@ -244,7 +251,8 @@ class Evictor:
             self._database, self._key = self._numbers[0], b""
         database, least, barren, has_found = self._database, self._least, 0, False
         cursor = context.txn.cursor(db=context.databases[database])
-        weigh, last_row = self._weigher(context, database, self._small_bytes), self._rows_scanned + _STRETCH_ROWS_MAX
+        weigh = self._weigher(context, database, self._small_bytes, self._latest_after)
+        last_row = self._rows_scanned + _STRETCH_ROWS_MAX
         for key, record in cursor if cursor.set_range(self._key or b"\0") else ():
             worth = weigh(key, record)
             barren += 1
@@ -290,11 +298,11 @@ class Evictor:
             self._least = _quantile(self._worths)
 
     def _weigher(
-        self, context: WriteContext, database: int, small_bytes: int
+        self, context: WriteContext, database: int, small_bytes: int, latest_after: int
     ) -> Callable[[bytes, bytes], Worth | None]:
         """Return a function that computes the worth of a database's record, or None if the record must stay.
 
-        Records of up to ``small_bytes`` count as small.
+        Records of up to ``small_bytes`` count as small, and so do those of a code's size with a revision above ``latest_after``.
         """
         usage, footprint = context.store.usage, context.store.footprint
         score_of, was_read = usage.scorer(database), usage.was_read
@@ -320,7 +328,7 @@ class Evictor:
             if key.startswith(TAG_PREFIX):  # a tag record should last as long as its value, and not much longer
                 weight = value_bytes_of(record)
                 weight = footprint(weight) if weight > large else weight
-            if weight <= small_bytes and score >= -TICKS:
+            if score >= -TICKS and (weight <= small_bytes or (weight <= _CODE_BYTES and latest_after < revision)):
                 tier = _SMALL
             span = int(_SCALE * log2(weight)) if weight > large else _SPANS[weight]
             return tier, -rarity - span, revision - latest, size_bytes
@@ -352,12 +360,12 @@ def _quantile(worths: Collection[Worth]) -> Worth:
     return ranked[quarter if _FEW * quarter <= len(ranked) else bisect_left(sums, sums[-1] // 2)]
 
 
-def _average_bytes(context: WriteContext, databases: Sequence[int]) -> int:
-    """Return the average page space of the records in some databases."""
+def _extent(context: WriteContext, databases: Sequence[int]) -> tuple[int, int]:
+    """Return the number of records in some databases, and their page space."""
     stats = [context.txn.stat(context.store.databases[number]) for number in databases]
     pages: int = sum(stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
     entries: int = sum(stat["entries"] for stat in stats)
-    return pages * context.store.page_bytes // max(entries, 1)
+    return entries, pages * context.store.page_bytes
 
 
 def has_evictable(context: WriteContext, database: int) -> bool:

@@ -131,10 +131,25 @@ def test_small_unread_records_stay_among_pages_that_were_all_read(
     assert store.counters.evicted > pages and None not in store.read("get_many", 0, keys)
 
 
-@pytest.mark.parametrize("code_bytes", [6, 200])
-def test_a_flood_of_small_records_leaves_popular_pages_alone(make_store: MakeStore, code_bytes: int) -> None:
+@pytest.mark.parametrize("counts", [0, 10], ids=["quiet", "busy counter"])
+def test_unread_states_stay_among_fragments_that_were_all_read(make_store: MakeStore, counts: int) -> None:
     store, draw = make_store(), random.Random(1)
-    keys = [b"page%05d" % number for number in range(170)]  # two thirds of the store
+    browse(store, draw, 2_000, 900, 3_400)
+    keys = [b"state:%016x" % draw.getrandbits(64) for _ in range(60)]
+    for key in keys:
+        put(store, key, bytes(256))
+        for _ in range(counts):
+            put(store, b"visits", b"1")
+        browse(store, draw, 2_000, 900, 7)
+    assert None not in store.read("get_many", 0, keys)
+
+
+@pytest.mark.parametrize(("code_bytes", "pages"), [(6, 170), (200, 170), (330, 145)])
+def test_a_flood_of_small_records_leaves_popular_pages_alone(
+    make_store: MakeStore, code_bytes: int, pages: int
+) -> None:
+    store, draw = make_store(), random.Random(1)
+    keys = [b"page%05d" % number for number in range(pages)]  # 170 are two thirds of the store
     for key in keys:
         put(store, key, bytes(8_000))
     for _ in range(4 * MIB // (code_bytes + 70) // 100):
