@@ -133,9 +133,7 @@ class MemberRoom:
         if len(voters) - len(full) - len(away) >= majority(len(voters)):
             return None
         also = f", and {', '.join(map(name_of, away))} cannot be reached" if away else ""
-        return NoSpace(
-            f"{full_disks(full)}{also}, so no majority can store writes. Nothing was done. Free some disk space there."
-        )
+        return NoSpace(f"{full_disks(full)}{also}, so no majority can store writes. Free some disk space there.")
 
     def awaits_snapshot(self, store_bytes: int) -> bool:
         """Return whether this node leads, and a snapshot of its store would fit on a lagging member's full disk."""

@@ -147,8 +147,9 @@ def test_writes_name_the_full_disks_that_a_majority_needs(
     assert isinstance(fill_up(cluster, *full), LeadershipLost), "its client retries, and learns the reason"
     cluster.run(5_000)
     (leader,) = (node for node in cluster if node.leads)
-    with pytest.raises(NoSpace, match=words):
+    with pytest.raises(NoSpace, match=words) as refusal:
         leader.propose(incr())
+    assert "Nothing was done" not in str(refusal.value), "the client quotes it for a write that may still be applied"
     with pytest.raises(NoSpace, match=words):
         leader.runtime.hold(lambda *_: None)
     assert isinstance(leader.view(), NoSpace) is ("n1" in full), "a new leader cannot read before its first commit"
