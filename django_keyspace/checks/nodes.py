@@ -40,16 +40,15 @@ def check_durability(alias: str, config: Config) -> Iterator[CheckMessage]:
     endpoints, used = parse_location(config.location).endpoints, entry_config(alias)
     if len(endpoints) > 1 or used is None or used.original is not None:
         return  # a cluster syncs every write, and tests must not contact the site's node
-    hint = "Start the node with --durability commit, or remove the option."
     try:
         if ask_node(endpoints[0], config.security, "members", timeout_ms=ASK_TIMEOUT_MS)["cluster"] is not None:
             return
         durability = ask_node(endpoints[0], config.security, "status", timeout_ms=ASK_TIMEOUT_MS)["durability"]
-    except KeyspaceError:
+    except KeyspaceError as error:
         yield Info(
             f"CACHES[{alias!r}] asks for durability 'commit', but only its node decides that, and {endpoints[0]} could not "
             "be asked.",
-            hint=hint,
+            hint=str(error),
             id="keyspace.I002",
         )
         return
@@ -57,6 +56,6 @@ def check_durability(alias: str, config: Config) -> Iterator[CheckMessage]:
         yield Warning(
             f"CACHES[{alias!r}] asks for durability 'commit', but its node runs with {durability!r}: a power cut loses "
             "acknowledged writes.",
-            hint=hint,
+            hint="Start the node with --durability commit, or remove the option.",
             id="keyspace.W023",
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import shlex
 import socket
 import subprocess
 import sys
@@ -11,9 +12,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from django.core.cache import caches as site_caches
+from django.core.management import call_command
 
 from django_keyspace.checks import check_aliases
-from django_keyspace.management.cluster.alias_locations import location_lines, site_configs
+from django_keyspace.management.cluster.alias_locations import copy_lines, location_lines, site_configs
 from django_keyspace.node_process import node_environment
 from django_keyspace.testing import running_node
 
@@ -69,6 +72,33 @@ def test_a_node_that_is_down_causes_only_a_note(settings: Any) -> None:
         assert ids() == ["keyspace.I002"]
 
 
+@pytest.mark.slow
+@pytest.mark.node
+def test_the_note_says_why_a_running_node_could_not_be_asked(settings: Any) -> None:
+    with running_node(durability="commit", secret="a secret of the node") as node:
+        settings.CACHES = {"default": entry(node.location, secret="a secret of the site", **DURABLE)}
+        (note,) = check_aliases()
+        assert note.id == "keyspace.I002" and "secret" in note.hint
+
+
+@pytest.mark.slow
+@pytest.mark.node
+def test_printed_commands_copy_each_alias_to_its_database(settings: Any, tmp_path: Path) -> None:
+    shared, records = tmp_path / "my cache", tmp_path / "records"
+    entries = {"default": entry(shared), "sessions": entry(shared, database=1), "records": entry(records, **DURABLE)}
+    settings.CACHES = copy.deepcopy(entries)
+    assert copy_lines(site_configs()) == [], "a new site has nothing to copy"
+    for alias in entries:
+        site_caches[alias].set("key", alias)
+    commands = copy_lines(site_configs())[1:]
+    with running_node() as node:
+        exec("\n".join(location_lines(node.location, site_configs())), {"CACHES": entries})
+        settings.CACHES = entries
+        for command in commands:
+            call_command(*shlex.split(command)[2:], verbosity=0)
+        assert [site_caches[alias].get("key") for alias in entries] == list(entries)
+
+
 @pytest.mark.parametrize(
     ("entries", "databases"),
     [
@@ -97,6 +127,7 @@ def test_printed_locations_keep_aliases_apart_and_stay_the_same(
 def test_the_node_prints_a_location_for_each_alias(settings: Any, tmp_path: Path, flags: list[str]) -> None:
     caches = {"default": entry(tmp_path / "cache"), "records": entry(tmp_path / "records", **DURABLE)}
     (tmp_path / "shop.py").write_text(f"INSTALLED_APPS = ['django_keyspace']\nSECRET_KEY = 'x'\nCACHES = {caches}\n")
+    (tmp_path / "records").mkdir()
     command = [sys.executable, "-m", "django", "keyspace_node", "--settings=shop", "--listen=0", *flags]
     with subprocess.Popen(command, cwd=tmp_path, env=node_environment(), stdout=subprocess.PIPE, text=True) as node:
         try:
@@ -105,6 +136,7 @@ def test_the_node_prints_a_location_for_each_alias(settings: Any, tmp_path: Path
             settings.CACHES = caches
             assert [(one.is_remote, one.database) for one in site_configs().values()] == [(True, 0), (True, 1)]
             assert ids() == (["keyspace.W023"] if flags else [])
+            assert flags or f"--id dev --data {tmp_path / 'keyspace-node'} " in "".join(lines), "it keeps its data"
         finally:
             node.terminate()
         assert ("restart it with --durability commit" in node.stdout.read()) is bool(flags)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Mapping
 from itertools import count
 from typing import Any
@@ -54,6 +55,19 @@ def location_lines(location: str, configs: Mapping[str, Config]) -> list[str]:
             if str(name).lower() == "database" and value != database:
                 lines.append(f'{entry}["OPTIONS"]["{name}"] = {database}')
     return lines
+
+
+def copy_lines(configs: Mapping[str, Config]) -> list[str]:
+    """Return the commands that copy the aliases' folders, once the settings have the :func:`location_lines`."""
+    commands = {}
+    for alias, database in _databases(configs).items():
+        config = configs[alias]
+        if not config.is_remote and os.path.isdir(config.location):
+            words = f"{shlex.join([config.location, alias])} --database {config.database} --to-database {database}"
+            commands[database] = f"  python manage.py keyspace_copy {words}"
+    if not commands:
+        return []
+    return ["Existing records stay in their folders. Before you restart the site, copy them:", *commands.values()]
 
 
 def _databases(configs: Mapping[str, Config]) -> dict[str, int]:

@@ -13,7 +13,7 @@ from types import FrameType
 from typing import Any, Final
 
 from django_keyspace.management.base import KeyspaceCommand, Options
-from django_keyspace.management.cluster.alias_locations import location_lines, site_configs
+from django_keyspace.management.cluster.alias_locations import copy_lines, location_lines, site_configs
 from django_keyspace.management.cluster.local_cluster import ASK_TIMEOUT_MS, LocalCluster, make_plan
 from django_keyspace.management.cluster.node_client import ask_all
 from django_keyspace.management.commands.keyspace_status import as_json, status_lines
@@ -77,7 +77,9 @@ class Command(KeyspaceCommand):
         elif options["once"]:
             self.write_lines(status_lines(answers))
         else:
-            self.write_lines(location_lines(cluster.location, site_configs()) or [f'"LOCATION": "{cluster.location}"'])
+            aliases = site_configs()
+            lines = location_lines(cluster.location, aliases) or [f'"LOCATION": "{cluster.location}"']
+            self.write_lines([*lines, *copy_lines(aliases)])
             self.stdout.write(f"The data and the logs are in {cluster.plan.folder}. Ctrl-C stops all nodes.")
         if not options["once"]:
             self._watch(cluster, quiet=options["json"], no_color=options["no_color"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import shlex
 import socket
 import sys
 from argparse import ArgumentParser
@@ -17,7 +18,7 @@ from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.management.base import KeyspaceCommand
-from django_keyspace.management.cluster.alias_locations import asks_for_commit, location_lines, site_configs
+from django_keyspace.management.cluster.alias_locations import asks_for_commit, copy_lines, location_lines, site_configs
 from django_keyspace.node.app import run
 from django_keyspace.node.cli import add_arguments, command_of, config_from, log_format_of
 from django_keyspace.node.config import NodeConfig, parse_listen
@@ -31,7 +32,7 @@ DEVELOPMENT_FOLDER: Final = "keyspace-node"
 _DEPLOYMENT_FLAGS: Final = ("id", "data", "config", "peer", "join", "log")
 _DEVELOPMENT: Final = """
 This is a development node, which only this host can reach. Ctrl-C stops it. For other hosts or containers, add:
-  --id NAME --data DIR --listen 0.0.0.0:7080 --secret-file FILE --durability %s"""
+  --id dev --data %s --listen 0.0.0.0:7080 --secret-file FILE --durability %s"""
 _CACHES_ENTRY: Final = """\
 CACHES = {
     "default": {
@@ -86,12 +87,10 @@ class Command(KeyspaceCommand):
         aliases = site_configs()
         if not is_development and all(alias.is_remote for alias in aliases.values()):
             return  # the site has moved to nodes already
-        lines = [_DEVELOPMENT % config.durability] if is_development else []
+        lines = [_DEVELOPMENT % (shlex.quote(str(config.data)), config.durability)] if is_development else []
         lines.append("\nTo use this node, put this at the end of your settings:\n")
         lines += location_lines(_reachable(location, config), aliases) or [_CACHES_ENTRY % location]
-        lines.append("")
-        if not all(alias.is_remote for alias in aliases.values()):
-            lines.append("Records stay in their folders until you move them with keyspace_copy.")
+        lines += ["", *copy_lines(aliases)]
         if config.secret:
             lines.append("The sites need the node's secret: set KEYSPACE_SECRET_FILE, or the option secret.")
         if config.durability != "commit" and config.log is None and not config.seeks_cluster:
