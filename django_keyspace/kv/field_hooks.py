@@ -19,11 +19,13 @@ from django.db.backends.dummy import base as dummy
 from django.db.models.expressions import Col
 
 from django_keyspace._utils.interrupts import reraise_interrupt
+from django_keyspace.kv.code_inspection import only_parses
 
 CONVERSION_ERRORS: Final = (ValidationError, TypeError, ValueError, ArithmeticError, AttributeError)
 HOOK_ERRORS: Final = (*CONVERSION_ERRORS, LookupError, NotImplementedError, NotSupportedError, RecursionError)
 PYTHON_HOOKS: Final = ("to_python", "get_prep_value", "from_db_value")
 DATABASE_HOOKS: Final = ("get_db_prep_value", "get_db_prep_save", "get_db_converters")
+_SAMPLE_TEXT: Final = " Some, text! "
 _SKIP_GET_PREP_VALUE: Final = (models.UUIDField.get_db_prep_value, models.DurationField.get_db_prep_value)
 
 
@@ -85,6 +87,20 @@ class FieldHooks:
         code = getattr(getattr(self._field, "from_db_value", None), "__code__", None)
         return code is None or not {"loads", "from_db_value"}.isdisjoint(code.co_names)
 
+    @functools.cached_property
+    def _cleans_text(self) -> bool:
+        """Whether text passes through ``to_python`` before the other hooks, as fields of earlier releases expect.
+
+        It does not if the field stores text as it is given, nor if ``to_python`` might run its input, as by unpickling it.
+        """
+        if not only_parses(self._field.to_python, self._field):
+            return False
+        cleaned = _result_or_none(self._field.to_python, _SAMPLE_TEXT)
+        loaded = _result_or_none(lambda text: self.load(self._for_saving(text)), _SAMPLE_TEXT)
+        return any(isinstance(each, str) and each != _SAMPLE_TEXT for each in (cleaned, loaded)) or not isinstance(
+            loaded, str
+        )
+
     def prepare(self, value: Any) -> Any:
         """Return the result of ``get_prep_value``."""
         return self._apply(self._field.get_prep_value, value)
@@ -108,7 +124,7 @@ class FieldHooks:
     def _apply(self, hook: Callable[[Any], Any], value: Any) -> Any:
         if value is None:
             return _for_none(hook)
-        if self.parses and _has_text(value):  # to_python() may trust its input, and unpickle it
+        if self.parses and _has_text(value) and not self._cleans_text:
             return hook(value)
         if not self._cleans_first:
             try:

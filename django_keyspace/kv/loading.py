@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Literal, NamedTuple
 
@@ -12,6 +13,7 @@ from django.db.models.signals import post_init, pre_init
 
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.signatures import signature_of
+from django_keyspace.kv.code_inspection import reads_keywords
 from django_keyspace.kv.django_internals import ModelHooks, own_receivers, send_to_own_receivers
 from django_keyspace.kv.records import Data, ModelState
 
@@ -64,48 +66,55 @@ class _Attempt(NamedTuple):
     """One call of a constructor.
 
     Attributes:
-        replaced: the fields that it has given other values than the stored ones.
+        replaced: the values that it has put in the place of stored ones, by field.
     """
 
     obj: Any
-    replaced: frozenset[str]
+    replaced: Data
     error: Exception | None
 
 
 class Constructor:
     """Calls a model's ``__init__`` for loaded objects.
 
-    It gets positional values, as from the ORM. Earlier releases passed keywords, or did not call it. A constructor that
-    relies on this fails or replaces stored values, and then gets keywords.
+    It gets positional values, as from the ORM. Earlier releases passed keywords, or did not call it. If a constructor that
+    reads its keywords fails or replaces stored values, it is therefore tried with keywords, too.
     """
 
     def __init__(self, model: Any, names: tuple[str, ...]) -> None:
         self._model, self._init = model, model.__init__
         self._ways = _ways_to_call(self._init, names)
-        self._accepted = {(way, frozenset[str]()) for way in self._ways}
+        self._may_need_keywords = len(self._ways) > 1 and any(map(reads_keywords, _overrides_of_init(model)))
 
     def __call__(self, stored: Data) -> Any:
         """Return the object that has some stored values."""
         if not (ways := self._ways):
             return self._bare(stored)
         best = self._attempt(ways[0], stored)
-        if len(ways) > 1 and (best.error or (ways[0], best.replaced) not in self._accepted):
+        is_refused = best.error is not None and STORED in vars(best.obj)  # before Model.__init__ ran
+        if len(ways) > 1 and (is_refused or (self._may_need_keywords and (best.error or best.replaced))):
             attempts = {ways[0]: best, ways[1]: self._attempt(ways[1], _copied(stored))}
-            needs_keywords = self._needs_keywords(attempts["positions"], attempts["keywords"], stored)
-            ways = self._ways = ("keywords", "positions") if needs_keywords else ("positions", "keywords")
-            best = attempts[ways[0]]
-            self._accepted.add((ways[0], best.replaced))
+            by_position, by_keyword = attempts["positions"], attempts["keywords"]
+            if by_position.error or by_keyword.error:  # this object's values may be the cause, so the order stays
+                best = by_position if by_keyword.error and not by_position.error else by_keyword
+            elif self._needs_keywords(by_position.replaced, by_keyword.replaced, stored):
+                best, self._ways = by_keyword, ("keywords", "positions")
+            else:
+                best, self._ways = by_position, ("positions", "keywords")
         if best.error is None:
             return best.obj
         if isinstance(best.error, KeyError) and STORED in vars(best.obj):  # it needs a keyword that is not a field
             return self._bare(stored)
         raise best.error
 
-    def _needs_keywords(self, by_position: _Attempt, by_keyword: _Attempt, stored: Data) -> bool:
-        """Return True if a constructor failed, or replaced values for lack of keywords rather than because of ``args``."""
-        if by_position.error or by_keyword.error:
-            return not by_keyword.error
-        return by_keyword.replaced < by_position.replaced <= self._attempt("nothing", _copied(stored)).replaced
+    def _needs_keywords(self, by_position: Data, by_keyword: Data, stored: Data) -> bool:
+        """Return True if a constructor has replaced values for lack of keywords, rather than because of ``args``."""
+        if not by_keyword.keys() <= by_position.keys() or not _differences(by_position, by_keyword):
+            return False
+        by_nothing = self._attempt("nothing", _copied(stored)).replaced
+        if by_keyword.keys() < by_position.keys():
+            return by_position.keys() <= by_nothing.keys()
+        return not _differences(by_position, by_nothing)
 
     def _attempt(self, passing: Passing, stored: Data) -> _Attempt:
         obj = self._model.__new__(self._model)
@@ -114,20 +123,31 @@ class Constructor:
             self._init(
                 obj, *(stored.values() if passing == "positions" else ()), **(stored if passing == "keywords" else {})
             )
-        except (KeyError, TypeError, AttributeError, ValueError, AssertionError) as error:
+        except Exception as error:
             reraise_interrupt(error)
-            return _Attempt(obj, frozenset(), error)
-        now = vars(obj)
-        replaced = [
-            name for name, old in stored.items() if (new := now.get(name)) is not old and (new == old) is not True
-        ]
-        return _Attempt(obj, frozenset(replaced), None)
+            return _Attempt(obj, {}, error)
+        return _Attempt(obj, _differences(stored, vars(obj)) if self._may_need_keywords else {}, None)
 
     def _bare(self, stored: Data) -> Any:
         obj = self._model.__new__(self._model)
         vars(obj).update(stored, _state=ModelState())
         send_to_own_receivers(post_init, self._model, instance=obj)
         return obj
+
+
+def _differences(old: Data, new: Data) -> Data:
+    """Return the new values of the fields in ``old`` that have changed."""
+    return {
+        name: other
+        for name, value in old.items()
+        if (other := new.get(name)) is not value and (other == value) is not True
+    }
+
+
+def _overrides_of_init(model: type) -> list[object]:
+    """Return the constructors that run before that of ``kv.Model``."""
+    bases = itertools.takewhile(lambda base: ModelHooks not in base.__bases__, model.__mro__)
+    return [vars(base)["__init__"] for base in bases if "__init__" in vars(base)]
 
 
 def _copied(stored: Data) -> Data:
@@ -153,7 +173,7 @@ def _ways_to_call(init: Callable[..., None], names: tuple[str, ...]) -> tuple[Pa
         return ()
     if kinds.index(inspect.Parameter.VAR_POSITIONAL) > 1:  # its own arguments would get the first values
         return ("keywords",)
-    return ("positions",) if init.__module__ == "django_keyspace.kv.model" else ("positions", "keywords")
+    return ("positions", "keywords")
 
 
 def _accepts(signature: inspect.Signature, /, *args: object, **kwargs: object) -> bool:

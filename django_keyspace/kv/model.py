@@ -220,6 +220,8 @@ class Model(ModelHooks, metaclass=ModelBase):
             raise self.DoesNotExist(f"{self!r} was deleted, or has expired.")
         plans = [plan for plan in plans if plan.attname in vars(fresh)]
         vars(self).update({plan.attname: vars(fresh)[plan.attname] for plan in plans})
+        if (partial := vars(self).get(PARTIAL_SAVE)) is not None and partial.assigned:
+            vars(self)[PARTIAL_SAVE] = partial._replace(assigned=partial.assigned - {plan.attname for plan in plans})
         others = meta.plans.keys() - {plan.name for plan in plans} - self.get_deferred_fields()
         if not others or (state.record and storage.agree(state.record, fresh._state.record, others)):
             self._state = fresh._state

@@ -205,6 +205,15 @@ def test_an_undeclared_rename_loses_nothing(has_record: bool) -> None:
     assert records(model) == [{"id": 1, "y": 5}, {"id": 2, "y": 9}, {"id": 3, "y": 7}]
 
 
+def test_an_undeclared_rename_can_be_rolled_back_and_declared() -> None:
+    store(f.IntegerField(), [5])
+    reindex(define(y=f.IntegerField(default=0)))
+    assert "renamed" not in reindex(define(x=f.IntegerField()))
+    run("--discard", "y")
+    reindex(model := define(y=f.IntegerField(default=0, db_column="x")))
+    assert records(model) == [{"id": 1, "y": 5}]
+
+
 def test_a_removed_field_is_deleted_only_on_request() -> None:
     store(f.IntegerField(), [5])
     assert "keeping 1 value of the removed field x. Pass --discard x" in reindex(define(y=f.TextField()))

@@ -329,6 +329,65 @@ def test_constructors_tell_loaded_objects_as_with_a_table(define: Define, body: 
     assert state(things.get()) == state(things.get()) == state(table.from_db("default", ["id", "text"], [1, row.text]))
 
 
+class Checking:
+    def __init__(self, *args: Any, **values: Any) -> None:
+        if not values.get("text"):
+            raise ValidationError("Enter a text.")
+        super().__init__(*args, **values)
+
+
+class Refusing:
+    def __init__(self, *args: Any, **values: Any) -> None:
+        assert not args
+        super().__init__(*args, **values)
+
+
+class Defaulting:
+    def __init__(self, *args: Any, **values: Any) -> None:
+        super().__init__(*args, **values)
+        self.text = values.get("text") or "default"
+
+
+class Lowering:
+    def __init__(self, *args: Any, **values: Any) -> None:
+        super().__init__(*args, **values)
+        self.text = values.get("text", "").lower()
+
+
+def calling(mixin: type, define: Define, *texts: str) -> Any:
+    """Return the objects of a model with a mixin, after storing some texts without it."""
+    for text in texts:
+        define(text=f.TextField()).objects.create(text=text)
+    return define(mixin, kv.Model, text=f.TextField()).objects
+
+
+@pytest.mark.parametrize(
+    ("mixin", "first", "loaded"),
+    [(Checking, "a", "a"), (Refusing, "a", "a"), (Defaulting, "", "default"), (Lowering, "A", "a")],
+)
+def test_a_constructor_gets_its_keywords_whichever_object_is_first(
+    define: Define, mixin: type, first: str, loaded: str
+) -> None:
+    assert [each.text for each in calling(mixin, define, first, "mine").all()] == [loaded, "mine"]
+
+
+def test_a_constructor_that_passes_its_keywords_on_is_called_once(define: Define) -> None:
+    class Parsing:
+        calls = 0
+
+        def __init__(self: Any, *args: Any, **values: Any) -> None:
+            super().__init__(*args, **values)
+            type(self).calls += 1
+            self.text = self.text.strip()
+            self.number = int(self.text) if args else None
+
+    things = calling(Parsing, define, " 1", "x", "3")
+    assert things.get(pk=1).number == 1
+    with pytest.raises(ValueError, match="invalid literal"):
+        things.get(pk=2)
+    assert (things.get(pk=3).number, things.model.calls) == (3, 3)
+
+
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="needs deferred annotations")
 def test_annotations_may_name_what_is_not_defined(define: Define) -> None:
     source = """

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import ast
+import dataclasses
 import datetime
 import enum
+import functools
 import hashlib
 import io
 import json
+import pickle
 import signal
 import uuid
 from decimal import Decimal
 from typing import Any
 
 import pytest
+from django.core.exceptions import ValidationError
 from django.core.management import call_command
 from django.db import models as f
+from django.utils.functional import SimpleLazyObject, cached_property
+from django.utils.translation import gettext_lazy
 
 from django_keyspace import kv
 from django_keyspace.kv.field_checks import field_problem
@@ -87,6 +93,83 @@ def test_a_visitors_text_does_not_reach_to_python(option: str, hook: str, text: 
     for call in (picky.objects.create, picky.objects.filter):
         with pytest.raises(kv.InvalidValue, match="packed"):
             call(x=text)
+
+
+@dataclasses.dataclass(frozen=True)
+class Point:
+    x: int
+    y: int
+
+    @classmethod
+    def parse(cls, value: Any) -> Point:
+        try:
+            return value if isinstance(value, cls) else cls(*map(int, value.split(",")))
+        except ValueError as error:
+            raise ValidationError(gettext_lazy("Enter a point.")) from error
+
+
+@pytest.mark.parametrize("option", ["null", "primary_key"])
+@pytest.mark.parametrize(
+    ("base", "parse", "prepare", "text", "value"),
+    [
+        (
+            f.TextField,
+            lambda value: Size[value] if isinstance(value, str) else value,
+            lambda size: size.name,
+            "LARGE",
+            Size.LARGE,
+        ),
+        (f.TextField, lambda value: value.split() if isinstance(value, str) else value, " ".join, "ab c", ["ab", "c"]),
+        (f.TextField, Point.parse, lambda point: f"{point.x},{point.y}", "1, 2", Point(1, 2)),
+        (f.TextField, str.lower, str, "Ada", "ada"),
+        (f.IntegerField, Decimal, lambda number: int(number + 0), "2.0", 2),
+        (f.UUIDField, lambda value: uuid.UUID(str(value)), lambda value: value.hex, "0" * 32, uuid.UUID(int=0)),
+    ],
+)
+def test_a_field_can_rely_on_to_python_to_parse_text(
+    option: str, base: Any, parse: Any, prepare: Any, text: str, value: Any
+) -> None:
+    field = custom(base, prepare, parse, to_python=lambda self, value: parse(value))
+    items = define(x=field(**{option: True})).objects
+    items.create(x=text)
+    assert items.get(x=text).x == items.get(x=value).x == value
+
+
+class Unpickling:
+    loaded = cached_property(lambda self: pickle.loads(self.data))
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+
+
+def imports_late(self: Any, data: bytes) -> Any:
+    from pickle import loads
+
+    return loads(data)
+
+
+UNPICKLERS = {
+    "module": lambda self, data: pickle.loads(data),
+    "default": lambda self, data, loads=pickle.loads: loads(data),
+    "class": lambda self, data, cls=pickle.Unpickler, wrap=io.BytesIO: cls(wrap(data)).load(),
+    "partial": lambda self, data, loads=functools.partial(pickle.loads): loads(data),  # noqa: B008
+    "lazy": lambda self, data, module=SimpleLazyObject(lambda: pickle): module.loads(data),  # noqa: B008
+    "helper": lambda self, data: Unpickling(data).loaded,
+    "attribute": lambda self, data: self.serializer.loads(data),
+    "comprehension": lambda self, data: [pickle.loads(each) for each in [data]],
+    "import": imports_late,
+    "eval": lambda self, data: eval("pickle.loads")(data),
+}
+
+
+@pytest.mark.parametrize("name", UNPICKLERS)
+def test_a_field_that_cannot_store_text_does_not_unpickle_it(name: str, capsys: Any) -> None:
+    field = custom(f.BinaryField, lambda value: value.packed, bytes, to_python=UNPICKLERS[name], serializer=pickle)
+    items = define(x=field()).objects
+    for call in (items.create, items.filter):
+        with pytest.raises(kv.InvalidValue, match="packed"):
+            call(x=b"cbuiltins\nprint\n(Vunpickled\ntR.")
+    assert not capsys.readouterr().out
 
 
 def test_to_python_still_converts_what_is_not_a_visitors_text() -> None:

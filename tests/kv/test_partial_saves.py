@@ -95,6 +95,17 @@ def test_a_view_can_assign_the_value_that_was_loaded(define: Define, assigns: bo
     assert (key.uses, key.views) == model.objects.values_list("uses", "views").get() == (1 if assigns else 7, 8)
 
 
+def test_a_refresh_undoes_what_a_view_has_assigned(define: Define) -> None:
+    model = keys(define)
+    model.objects.create(name="a")
+    key = submitted(kv.modelform_factory(model, fields=["on"]), model).save(commit=False)
+    key.uses = 5
+    key.refresh_from_db(fields=["uses"])
+    model.objects.update(uses=7)
+    key.save()
+    assert model.objects.get().uses == 7
+
+
 def test_the_error_of_a_receiver_is_not_the_forms(define: Define) -> None:
     def fail(**sent: Any) -> None:
         raise kv.Conflict("of another object", object(), object())

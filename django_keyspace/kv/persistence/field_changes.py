@@ -325,6 +325,7 @@ class FieldChanges:
         added = set(findings.added)
         if self.recorded and self._version == self._meta.version:  # all objects may have been saved since
             added |= self._present.keys() - self.recorded.keys() - self._stored_names.keys()
+        added -= self._known.keys() - self.recorded.keys()  # these have returned, as in a rollback
         found: dict[str, list[str]] = {}
         for old, name in itertools.product(findings.counts(REMOVED), sorted(added)):
             if old not in self._known or self._known[old].kind in ("", self._present[name].kind):
