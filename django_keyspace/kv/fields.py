@@ -501,21 +501,28 @@ class CustomFieldPlan(FieldPlan):
 
     def restored(self, stored: Any) -> Any:
         self.loaded(stored)
-        return self._limited(self._adapted(stored))
+        return self._limited(self._adapted(stored, may_narrow=True))
 
     def narrows(self, stored: Any, restored: Any) -> bool:
-        return self._declared is Decimal and bool(self.column(stored) != self.column(restored))
+        is_cut = self._adapted(stored, may_narrow=True) is not stored and self._adapted(stored) is stored
+        return is_cut or (self._declared is Decimal and bool(self.column(stored) != self.column(restored)))
 
-    def _adapted(self, stored: Any) -> Any:
-        """Apply ``get_db_prep_value`` to a value that was stored before 0.3.0, if both forms load as the same value."""
+    def _adapted(self, stored: Any, may_narrow: bool = False) -> Any:
+        """Apply ``get_db_prep_value`` to a value that was stored before 0.3.0, if both forms load as the same value.
+
+        Arguments:
+            may_narrow: also apply one that normalizes values, such as to lower case.
+        """
         hooks = self._hooks
         if hooks.adapts and (self._prepares or not hooks.converters):  # release 0.2.0 refused other fields
             try:
                 value = self._python(stored)
                 if self._is_form_of(value, stored):
                     saved, sought = (self._for_column(value, each) for each in (hooks.for_saving, hooks.for_lookup))
-                    if saved == sought and (new := _plain_form(saved)) != stored and self._python(new) == value:
-                        return new
+                    if saved == sought and (new := _plain_form(saved)) != stored:
+                        again = self._python(new)
+                        if again == value or (may_narrow and self._for_column(again, hooks.for_saving) == saved):
+                            return new
             except HOOK_ERRORS as error:
                 reraise_interrupt(error)
         return stored

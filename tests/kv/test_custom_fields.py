@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import dataclasses
 import datetime
 import enum
@@ -18,7 +19,7 @@ from typing import Any
 
 import pytest
 from django.core.exceptions import ValidationError
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import models as f
 from django.utils.functional import SimpleLazyObject, cached_property
 from django.utils.translation import gettext_lazy
@@ -170,6 +171,19 @@ def test_a_field_that_cannot_store_text_does_not_unpickle_it(name: str, capsys: 
         with pytest.raises(kv.InvalidValue, match="packed"):
             call(x=b"cbuiltins\nprint\n(Vunpickled\ntR.")
     assert not capsys.readouterr().out
+
+
+@pytest.mark.parametrize("option", ["primary_key", "unique"])
+def test_values_that_were_stored_before_a_field_normalized_them_can_be_narrowed(option: str) -> None:
+    define(x=custom(f.TextField, str.strip)(**{option: True})).objects.create(x="Ada")
+    field = custom(f.TextField, str.strip, get_db_prep_value=lambda self, value, *_, **__: value.strip().lower())
+    items = define(x=field(**{option: True})).objects
+    with contextlib.suppress(CommandError):  # a key cannot stay as it is
+        call_command("keyspace_reindex", verbosity=0, stdout=(out := io.StringIO()), stderr=out)
+    assert "Pass --narrow x" in out.getvalue() and items.get().x == "Ada"
+    call_command("keyspace_reindex", "--narrow", "x", verbosity=0, stdout=out)
+    items.get(x="Ada").save()
+    assert items.get().x == "ada"
 
 
 def test_to_python_still_converts_what_is_not_a_visitors_text() -> None:

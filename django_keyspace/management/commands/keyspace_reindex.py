@@ -127,8 +127,12 @@ class Command(KeyspaceCommand):
                 storage._run(fields.rewrite(rows, consent)) for rows in self._pages(storage, "Converted", options)
             )
 
-        if not storage._run(storage.schema.read())[1].has_key:
-            key_migration.move_objects(storage)
+        def move() -> None:
+            storage.schema.forget()
+            if not storage._run(storage.schema.read())[1].has_key:
+                key_migration.move_objects(storage)
+
+        move()
         storage._run(storage.schema.agree())  # first: a missing field record is a reason to verify indexes
         if is_renaming := storage._run(fields.switch_names(findings)):
             storage.schema.forget()
@@ -147,6 +151,7 @@ class Command(KeyspaceCommand):
             ]
             done = ", and ".join([f"converted {counted(rewrite(), 'object')}", *losses])
             self.stdout.write(f"{storage.meta.label}: {done}.")
+            move()  # narrowed values may be keys
         if not fields.is_current or removed:
             storage._run(fields.store(removed.keys() - set(consent.discard)))
             storage.schema.forget()
