@@ -19,6 +19,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.redirects import sandboxes
 
 if TYPE_CHECKING:
     from django_keyspace.store.store import Store
@@ -77,11 +78,11 @@ class ExitGuard:
 def ends_without_notice() -> bool:
     """Return True in a daemonic child of ``multiprocessing``, such as a pool worker, that has no handler for SIGTERM.
 
-    Its parent terminates it on leaving ``with Pool()``, and at exit.
+    Its parent terminates it on leaving ``with Pool()``, and at exit. Workers of parallel tests have nothing to keep.
     """
     current_process = getattr(sys.modules.get("multiprocessing.process"), "current_process", None)
     is_daemon = current_process is not None and current_process().daemon
-    return is_daemon and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+    return is_daemon and not sandboxes and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
 
 
 @functools.cache

@@ -36,6 +36,10 @@ def terminate():
 """
 ENDINGS = {
     "terminated pool": ("with fork.Pool(2) as pool: pool.map(save, range(20))", 0),
+    "pool with a handler": (
+        "with fork.Pool(2, signal.signal, (signal.SIGTERM, lambda *_: sys.exit())) as pool: pool.map(save, range(20))",
+        0,
+    ),
     "executor": ("with concurrent.futures.ProcessPoolExecutor(2, fork) as pool: pool.map(save, range(20))", 0),
     "forked job": ("save(0)\nif not os.fork(): save_all(); os._exit(0)\nos.wait(); os._exit(3)", 3),
     "exec": ("save_all(); os.execlp('true', 'true')", 0),
@@ -117,6 +121,18 @@ def job():
 with fork.Pool(1) as pool: pool.apply(job)
 """
     assert run(tmp_path, code).stdout.split() == ["{True}", "{False}", "False"]
+
+
+def test_a_worker_of_parallel_tests_does_not_wait_for_its_writes(tmp_path: Path) -> None:
+    code = """
+from django_keyspace.testing.sandbox import Sandbox
+def job():
+    with Sandbox():
+        save_all()
+        return store._opened().checkpoints.is_behind()
+with fork.Pool(1) as pool: print(pool.apply(job))
+"""
+    assert run(tmp_path, code).stdout == "True\n"
 
 
 def test_wrapped_functions_can_be_pickled(tmp_path: Path) -> None:
