@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from django.conf import settings as django_settings
 from django.core.cache import caches
 from django.test import override_settings
 
@@ -176,6 +177,27 @@ def test_a_location_that_a_subclass_chooses_is_replaced(site_settings, store_fol
         assert held.add("whose", "the test's")
         assert caches.create_connection("default").get("whose") == "the test's"
     assert held.get("whose") == "the site's"
+
+
+class LocationFromSettingCache(KeyspaceCache):
+    def __init__(self, location: str, params: dict) -> None:
+        super().__init__(django_settings.FOLDER, params)
+
+
+def test_a_location_that_a_subclass_reads_from_an_override_is_the_tests_own(
+    site_settings, tmp_path, monkeypatch
+) -> None:
+    site_settings.CACHES = {"default": {"BACKEND": f"{__name__}.LocationFromSettingCache"}}
+    monkeypatch.setattr(
+        sandbox._without_overrides(django_settings._wrapped), "FOLDER", tmp_path / "site", raising=False
+    )
+    with sandbox.Sandbox():
+        with override_settings(FOLDER=tmp_path / "own"):
+            own = caches.create_connection("default")
+            assert tmp_path / "own" == django_settings.FOLDER
+        assert own.add("key", 1) and caches.create_connection("default").add("key", 1)
+    own.shutdown()
+    assert (tmp_path / "own").exists() and not (tmp_path / "site").exists()
 
 
 def make_cache(location: str, params: dict) -> KeyspaceCache:

@@ -13,6 +13,7 @@ import atexit
 import contextlib
 import functools
 import sys
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from types import FrameType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
@@ -176,9 +177,21 @@ def install() -> None:
 
 def _join_running_tests() -> None:
     """Isolate a test run that began before the backend was imported, as on a site that has not installed the app."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and _RUNNER in sys.modules:
-        if frame.f_globals.get("__name__") == _RUNNER and frame.f_code.co_qualname.startswith("DiscoverRunner."):
+    test_case = getattr(sys.modules.get("django.test.testcases"), "SimpleTestCase", None)
+    frames: list[FrameType] = []
+    # An async test or a live server imports it in another thread than the one that runs the tests.
+    for frame in (sys._getframe(), sys._current_frames().get(threading.main_thread().ident or 0)):
+        while frame is not None:
+            frames.append(frame)
+            frame = frame.f_back
+    for frame in reversed(frames):  # the outermost lasts longest
+        module, name = frame.f_globals.get("__name__"), frame.f_code.co_qualname
+        if module in _WRAPPERS and name.startswith(("DiscoverRunner.", "BaseDatabaseCreation.create_test_db")):
             start(frame.f_locals.get("self"))
             return
-        frame = frame.f_back
+        if test_case is not None and frame.f_code.co_name in ("__call__", "setUpClass", "tearDownClass"):
+            owner = frame.f_locals.get("cls", frame.f_locals.get("self"))
+            cls: Any = owner if issubclass(type(owner), type) else type(owner)
+            if issubclass(cls, test_case):
+                cls.enterClassContext(isolated_test())
+                return

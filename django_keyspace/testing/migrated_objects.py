@@ -3,7 +3,7 @@
 With ``--keepdb`` or ``--reuse-db``, migrations do not run again, but the temporary stores start empty. So their objects are
 saved in a table of the test database. The table exists only if a migration has created objects.
 
-A fixture may create objects before the test database exists. Those are set aside while the migrations run, and never saved.
+A fixture may create objects before the test database exists. Migrations see those, but they are never saved.
 """
 
 from __future__ import annotations
@@ -24,6 +24,10 @@ TABLE: Final = "keyspace_test_objects"
 # How keys begin: see kv/persistence/key_layout.py. The other counter is that of fencing tokens.
 _COUNTERS: Final = (b"s", b"t")
 _SCHEMA: Final = b"m"
+_OBJECT: Final = b"r"
+_INDEX_ENTRIES: Final = (b"i", b"u")
+_MARK: Final = {"": {b"format": b"2"}}
+"""A table without this row is from release 0.3.0. It includes the objects of fixtures, so it replaces them, as it did then."""
 
 Dump = dict[str, Records]
 
@@ -37,12 +41,7 @@ def keeping_migrated_objects(connection: Any) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _saving(connection: Any) -> Iterator[None]:
-    final = earlier = dump_objects()
-    # The counters stay, so that migrations do not hand out the ids of the objects that are set aside.
-    counters = {
-        alias: {key: record for key, record in records.items() if key.startswith(_COUNTERS)}
-        for alias, records in earlier.items()
-    }
+    earlier = dump_objects()
     saved: Dump = {}
 
     def load(**kwargs: object) -> None:
@@ -50,22 +49,37 @@ def _saving(connection: Any) -> Iterator[None]:
         if TABLE in connection.introspection.table_names():
             for row in _model().objects.using(connection.alias):
                 saved.setdefault(row.alias, {})[bytes(row.key)] = bytes(row.record)
-            load_objects(_merged(saved, counters))
+            load_objects(_merged(saved, earlier) if "" in saved else saved)
 
-    load_objects(counters)
     pre_migrate.connect(load)
     try:
         yield
-        migrated, made = dump_objects(), dict(saved)
-        for alias, records in migrated.items():
-            untouched = {key for key, record in counters.get(alias, {}).items() if records.get(key) == record}
-            made[alias] = {key: records[key] for key in records if key not in untouched or key in saved.get(alias, ())}
-        if saved or any(made.values()):
-            _save(connection, made)
-        final = _merged(migrated, earlier)
     finally:
         pre_migrate.disconnect(load)
-        load_objects(final)
+    if saved and "" not in saved:
+        _save(connection, dump_objects())
+        return
+    made = {
+        alias: _made_by_migrations(records, earlier.get(alias, {}), saved.get(alias, {}))
+        for alias, records in dump_objects().items()
+    }
+    if saved or any(made.values()):
+        _save(connection, made | _MARK)
+
+
+def _made_by_migrations(records: Records, earlier: Records, saved: Records) -> Records:
+    """Leave out the earlier objects and their index entries, even if a migration has changed them."""
+    others = {key for key in earlier.keys() - saved.keys() if key.startswith(_OBJECT)}
+
+    def is_made(key: bytes, record: bytes) -> bool:
+        if key.startswith(_COUNTERS):
+            return key in saved or record != earlier.get(key)
+        if key.startswith(_INDEX_ENTRIES):
+            key = _OBJECT + key[1 : key.index(b"\0") + 1] + payload_of(record)
+        return key not in others
+
+    made = {key: record for key, record in records.items() if is_made(key, record)}
+    return {} if all(key.startswith(_SCHEMA) for key in made) else made
 
 
 def _merged(migrated: Dump, earlier: Dump) -> Dump:

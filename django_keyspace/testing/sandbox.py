@@ -52,9 +52,7 @@ class Sandbox:
         self._made: set[str] = set()
         self._cleaner_pid = None if folder else os.getpid()
         self._entries: Entries | None = None
-        self._site: dict[
-            Hashable, str
-        ] = {}  # an alias for each address and database number that is known to be the site's
+        self._site: dict[Hashable, str] = {}  # an alias for each of the site's known addresses and database numbers
         self._probed_alias: str | None = None
         self._lock = threading.RLock()
 
@@ -132,7 +130,9 @@ class Sandbox:
         """Create the cache of an entry whose backend may choose its own location, which then reaches :meth:`redirect`.
 
         A backend that is not imported yet has no cache. It is probed when its first cache is created.
+        A subclass sees the site's settings, since a location that it reads from an override is the test's own.
         """
+        from django.conf import settings
         from django.core.exceptions import ImproperlyConfigured
 
         from django_keyspace.exceptions import ConfigurationError
@@ -141,8 +141,12 @@ class Sandbox:
         if backend is None or getattr(backend.__init__, "__module__", "").startswith("django_keyspace."):
             return
         params = {name: value for name, value in entry.items() if name not in ("BACKEND", "LOCATION")}
+        current = vars(settings)["_wrapped"]
+        site = _without_overrides(current) if is_ours(entry) else current
         self._probed_alias = alias
         try:
+            if site is not current:
+                settings._wrapped = site
             backend(entry.get("LOCATION", ""), params)
         except Exception as error:
             if is_ours(entry) and not isinstance(error, ConfigurationError | ImproperlyConfigured | ImportError):
@@ -153,6 +157,8 @@ class Sandbox:
             logger.debug("The cache %r cannot be created, so tests cannot reach its store: %r", alias, error)
         finally:
             self._probed_alias = None
+            if site is not current:
+                settings._wrapped = current
 
     def _stand_in(self, alias: str, config: Config) -> Config:
         from django_keyspace.operations import DATABASES_DEFAULT, MODELS_BASE
@@ -191,7 +197,12 @@ def site_settings() -> Any:
     conf = sys.modules.get("django.conf")
     if conf is None or not conf.settings.configured:
         return None
-    found = conf.settings._wrapped
+    return _without_overrides(conf.settings._wrapped)
+
+
+def _without_overrides(found: Any) -> Any:
+    from django import conf
+
     while isinstance(found, conf.UserSettingsHolder) and isinstance(
         found.default_settings, conf.Settings | conf.UserSettingsHolder
     ):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -90,6 +92,77 @@ def test_a_kept_database_has_only_the_objects_of_migrations(tmp_path: Path) -> N
     assert "players: migrated own." in run()
     with pytest.raises(AssertionError, match=r"shop\.player that was created before .* --create-db"):
         run("one", "with the id of the migrated player")
+
+
+def test_migrations_see_the_objects_of_an_early_fixture_but_do_not_keep_them(tmp_path: Path) -> None:
+    site = Site(tmp_path, has_model=True, settings=KEPT_DATABASE)
+    site.write("test_show.py", SHOW_PLAYERS)
+    site.write("conftest.py", EARLY_FIXTURE % ["early", "shared"])
+    (migration,) = (tmp_path / "shop/migrations").glob("0001*.py")
+    more = "Player.objects.get_or_create(name='shared'); Player.objects.update(score=7); Player.objects.create"
+    migration.write_text(migration.read_text().replace("Player.objects.create", more))
+    assert "players: early migrated own shared." in site.pytest("-s", "--reuse-db", "test_show.py")
+    site.write("conftest.py", EARLY_FIXTURE % ["shared"])
+    site.write(
+        "test_index.py",
+        "from shop.models import Player\ndef test_it(db): assert Player.objects.filter(score=7).count() == 0",
+    )
+    assert "players: migrated own shared." in site.pytest("-s", "--reuse-db", "test_show.py", "test_index.py")
+
+
+@pytest.mark.exhaustive
+def test_a_database_that_release_0_3_kept_replaces_the_objects_of_early_fixtures(tmp_path: Path) -> None:
+    site = Site(tmp_path, has_model=True, settings=KEPT_DATABASE)
+    site.write("test_show.py", SHOW_PLAYERS)
+    site.pytest("--reuse-db", "test_show.py")
+    with closing(sqlite3.connect(tmp_path / "test.db")) as database, database:
+        database.execute("DELETE FROM keyspace_test_objects WHERE alias = ''")
+    site.write("conftest.py", EARLY_FIXTURE % ["with the id of the saved player"])
+    for _ in range(2):
+        assert "players: migrated own." in site.pytest("-s", "--reuse-db", "test_show.py")
+
+
+FIRST_USES = {
+    "test": "class Case(SimpleTestCase):\n    def test_it(self): cache.set('a', 1)",
+    "async test": "class Case(SimpleTestCase):\n    async def test_it(self): await cache.aset('a', 1)",
+    "class": """
+class Case(SimpleTestCase):
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cache.set("a", 1)
+    def test_it(self): assert cache.get("a") == 1
+""",
+    "database": """
+class Case(unittest.TestCase):
+    def test_it(self):
+        name = connection.creation.create_test_db(verbosity=0)
+        cache.set("a", 1)
+        connection.creation.destroy_test_db(name, verbosity=0)
+""",
+}
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("first_use", FIRST_USES)
+def test_unittest_is_isolated_if_it_is_the_first_to_import_the_backend(tmp_path: Path, first_use: str) -> None:
+    site = Site(tmp_path, has_model=False, settings="INSTALLED_APPS = []")
+    site.environment["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+    site.write(
+        "test_late.py",
+        f"""
+import unittest, django
+django.setup()
+from django.core.cache import cache
+from django.db import connection
+from django.test import SimpleTestCase
+{FIRST_USES[first_use]}
+class Later(unittest.TestCase):
+    def test_it(self): assert cache.add("a", 2)
+""",
+    )
+    assert "Ran 2 tests" in site.python("-m", "unittest", "test_late")
+    assert site.shell("from django.core.cache import cache; print(cache.get('a'))") == "2"
 
 
 @pytest.mark.exhaustive
