@@ -66,12 +66,14 @@ class FieldHooks:
 
     Attributes:
         adapts: whether the field has its own ``get_db_prep_value`` or ``get_db_prep_save``.
+        saves: whether it has its own ``get_db_prep_save``.
         parses: whether it has its own ``to_python``.
     """
 
     def __init__(self, field: models.Field[Any, Any]) -> None:
         self._field = field
         self.adapts = overrides(field, "get_db_prep_value", "get_db_prep_save")
+        self.saves = overrides(field, "get_db_prep_save")
         self.parses = overrides(field, "to_python")
         # An inherited to_python() knows only the base field's values. It would turn a list into its repr.
         self._cleans_first = self.parses or not (self.adapts or overrides(field, "get_prep_value"))
@@ -162,6 +164,15 @@ def _has_text(value: object) -> bool:
     if isinstance(value, list | tuple | set | frozenset):
         return any(map(_has_text, value))
     return isinstance(value, str | bytes | bytearray | memoryview)
+
+
+def without_text(value: Any) -> Any:
+    """Return a value of the same shape, with a harmless letter for each text that a visitor may have made up."""
+    if isinstance(value, dict):
+        return dict(map(without_text, value.items()))
+    if isinstance(value, list | tuple | set | frozenset) and _has_text(value):
+        return type(value)(map(without_text, value))
+    return ("a" if isinstance(value, str) else b"a") if _has_text(value) else value
 
 
 def _for_none(hook: Callable[[Any], Any]) -> Any:

@@ -53,6 +53,7 @@ from django_keyspace.kv.field_hooks import (
     PYTHON_HOOKS,
     FieldHooks,
     overrides,
+    without_text,
 )
 from django_keyspace.kv.queries.functions import text_of
 from django_keyspace.kv.queries.terms import Json
@@ -278,7 +279,14 @@ class FieldPlan:
                 return old != new and not old.is_nan()
         elif self.kind is datetime.date:
             return datetime.datetime.fromisoformat(stored).time() != datetime.time()
-        return self.kind is datetime.time and "T" in stored[1:]
+        return isinstance(stored, dict | list) or (self.kind is datetime.time and "T" in stored[1:])
+
+    def lacks_conversion(self, stored: Any) -> bool:
+        """Return True if saving would change a value of a release before 0.3.0, and :meth:`restored` does not.
+
+        The value alone does not tell whether such a release has stored it.
+        """
+        return False
 
     def prepared(self, value: Any) -> Any:
         """Return the column value to compare with. It may be one that no object can have, such as a huge number."""
@@ -507,8 +515,14 @@ class CustomFieldPlan(FieldPlan):
         is_cut = self._adapted(stored, may_narrow=True) is not stored and self._adapted(stored) is stored
         return is_cut or (self._declared is Decimal and bool(self.column(stored) != self.column(restored)))
 
+    def lacks_conversion(self, stored: Any) -> bool:
+        if not self._hooks.adapts or self._adapted(stored, may_narrow=True) is not stored:
+            return False
+        value = self.loaded(stored)
+        return self._is_form_of(value, stored) and bool(self.column(self.stored(value)) != self.column(stored))
+
     def _adapted(self, stored: Any, may_narrow: bool = False) -> Any:
-        """Apply ``get_db_prep_value`` to a value that was stored before 0.3.0, if both forms load as the same value.
+        """Return the saved form of a value that was stored before 0.3.0, if both forms load as the same value.
 
         Arguments:
             may_narrow: also apply one that normalizes values, such as to lower case.
@@ -518,8 +532,8 @@ class CustomFieldPlan(FieldPlan):
             try:
                 value = self._python(stored)
                 if self._is_form_of(value, stored):
-                    saved, sought = (self._for_column(value, each) for each in (hooks.for_saving, hooks.for_lookup))
-                    if saved == sought and (new := _plain_form(saved)) != stored:
+                    saved, repeated = (self._for_column(value, hooks.for_saving) for _ in range(2))
+                    if saved == repeated and (new := _plain_form(saved)) != stored:
                         again = self._python(new)
                         if again == value or (may_narrow and self._for_column(again, hooks.for_saving) == saved):
                             return new
@@ -542,8 +556,21 @@ class CustomFieldPlan(FieldPlan):
             return None if self.field.null and self.stored(None) is None else self._for_lookup(None)
         return self._convert(value, self._for_lookup)
 
+    def _is_sought_as_saved(self, value: Any) -> bool:
+        """Return True if :meth:`column` replaces the form that lookups would use, as with ``get_db_prep_save`` alone."""
+        hooks = self._hooks
+        try:
+            sample = without_text(self._python(self._for_saving(value)))
+            sought = _plain_form(self._for_column(sample, hooks.for_lookup))
+        except HOOK_ERRORS as error:
+            reraise_interrupt(error)
+            return False
+        return self._adapted(sought) is not sought
+
     def _for_lookup(self, value: Any) -> Any:
-        found = self._for_column(value, self._hooks.for_lookup)
+        hooks = self._hooks
+        is_saved = hooks.saves and self._is_sought_as_saved(value)
+        found = self._for_column(value, hooks.for_saving if is_saved else hooks.for_lookup)
         is_own_type = self._is_untyped and self.kind is not str
         if is_own_type and self._declared is str and type(found) in (int, float):  # it is loaded from text
             with contextlib.suppress(ModelChanged):

@@ -106,7 +106,9 @@ def test_a_unique_field_that_is_no_longer_null(has_layout: bool) -> None:
     assert len(model.objects.order_by("x")) == 2
     with pytest.raises(CommandError, match="Not ready"):
         reindex(model)
-    reindex(model := define(x=f.IntegerField(unique=True, default=5)))
+    with pytest.raises(CommandError, match="Not ready"):
+        reindex(model := define(x=f.IntegerField(unique=True, default=5)))
+    reindex(model, "--narrow", "x")
     assert [each.x for each in model.objects.order_by("x")] == [1, 5]
 
 
@@ -238,15 +240,37 @@ def cents(places: int, **options: Any) -> Any:
         (f.TextField(), ["007", "8"], f.IntegerField(), 7),
         (f.DateTimeField(), ["2024-01-02T03:00Z", "2024-01-02T00:00Z"], f.DateField(db_index=True), "2024-01-02"),
         (f.DateTimeField(), ["2024-01-02T03:00Z"], f.TimeField(), "03:00:00"),
+        (f.IntegerField(null=True), [None, 1], f.IntegerField(default=5, db_index=True), 5),
+        (f.JSONField(), ["123", "text"], f.TextField(db_index=True), "123"),
+        (f.JSONField(), [123], f.TextField(), "123"),
+        (f.JSONField(), [{"a": 1}], f.TextField(), '{"a": 1}'),
+        (f.JSONField(), ["123", 4], f.IntegerField(), 123),
     ],
 )
 def test_values_are_narrowed_only_on_request(wide: Any, values: list[Any], narrow: Any, narrowed: Any) -> None:
     before = list(store(wide.clone(), values).objects.values_list())
     assert "keeping 1 value of x that its type cannot hold" in reindex(define(x=narrow.clone()))
+    assert "keeping 1 value of x" in run("--all")
     reindex(model := define(x=wide.clone()))
     assert list(model.objects.values_list()) == before
     assert "rounded or cut 1 value of x" in reindex(model := define(x=narrow.clone()), "--narrow", "x")
     assert records(model)[0]["x"] == narrowed and "--narrow x: no field" in run("--narrow", "x")
+
+
+def test_none_is_kept_in_a_field_without_a_default() -> None:
+    store(f.IntegerField(null=True), [None, 1])
+    assert "keeping 1 value of x" in reindex(model := define(x=f.IntegerField(db_index=True)))
+    assert [each.x for each in model.objects.order_by("x")] == [None, 1]
+
+
+def test_only_text_from_during_a_rollback_is_parsed() -> None:
+    store(f.JSONField(), ["123", "true", [1]])
+    reindex(old := define(x=f.TextField()))
+    old.objects.filter(pk=2).update(x="[2]")
+    for each in old.objects.all():
+        each.save()
+    reindex(model := define(x=f.JSONField()))
+    assert records(model) == [{"id": n, "x": x} for n, x in enumerate(["123", [2], [1]], 1)]
 
 
 def test_a_key_is_narrowed_only_if_it_stays_distinct() -> None:
@@ -390,14 +414,14 @@ def test_one_value_that_does_not_fit_stops_all_changes(before: Any, stored: Any,
     unchanged, errors = records(store(before.clone(), stored)), io.StringIO()
     model = define(x=after.clone(), y=f.BooleanField(default=True))
     with pytest.raises(CommandError, match="Not ready"):
-        call_command("keyspace_reindex", verbosity=0, stderr=errors)
+        call_command("keyspace_reindex", "--narrow", "x", verbosity=0, stderr=errors)
     assert "Item 2:" in errors.getvalue() and reason in errors.getvalue() and records(model) == unchanged
 
 
 def test_backfilled_values_match_a_migration() -> None:
     store(f.TextField(null=True), [None]).objects.get().touch(100)
     both, seen = f.IntegerField(default=1, db_default=2), f.DateField(auto_now=True, null=True)
-    reindex(model := define(x=f.TextField(blank=True), both=both, seen=seen))
+    reindex(model := define(x=f.TextField(blank=True), both=both, seen=seen), "--narrow", "x")
     obj = model.objects.get()
     assert (obj.x, obj.both, type(obj.seen)) == ("", 2, datetime.date) and 0 < obj.ttl() <= 100
 

@@ -27,8 +27,9 @@ from django.utils.translation import gettext_lazy
 from django_keyspace import kv
 from django_keyspace.kv.field_checks import field_problem
 from django_keyspace.kv.fields import FieldPlan
+from django_keyspace.kv.persistence import key_migration
 from django_keyspace.kv.persistence.ordered_encoding import ordered
-from tests.kv.test_changed_classes import define, erase
+from tests.kv.test_changed_classes import define, erase, records, run
 
 pytestmark = pytest.mark.usefixtures("embedded_alias")
 Size = enum.Enum("Size", "SMALL LARGE")
@@ -180,7 +181,7 @@ def test_values_that_were_stored_before_a_field_normalized_them_can_be_narrowed(
     items = define(x=field(**{option: True})).objects
     with contextlib.suppress(CommandError):  # a key cannot stay as it is
         call_command("keyspace_reindex", verbosity=0, stdout=(out := io.StringIO()), stderr=out)
-    assert "Pass --narrow x" in out.getvalue() and items.get().x == "Ada"
+    assert "Pass --narrow x" in out.getvalue() and records(items.model)[0]["x"] == "Ada"
     call_command("keyspace_reindex", "--narrow", "x", verbosity=0, stdout=out)
     items.get(x="Ada").save()
     assert items.get().x == "ada"
@@ -315,6 +316,13 @@ NOON, TOKEN = datetime.datetime(2024, 2, 29, 12), uuid.UUID(int=1)
             NOON,
         ),
         (custom(f.TextField, str, lambda text: text.removeprefix("sealed "), get_db_prep_value=sealed), "a", "a", "a"),
+        (custom(f.TextField, str, lambda text: text.removeprefix("sealed "), get_db_prep_save=sealed), "b", "b", "b"),
+        (
+            custom(f.IntegerField, int, abs, get_db_prep_save=lambda self, value, connection: -value),
+            7,
+            7,
+            7,
+        ),
         (custom(f.IntegerField, load=int, get_internal_type=lambda self: "CharField"), 10, 10, 10),
         (
             custom(
@@ -346,6 +354,51 @@ def test_values_that_release_0_2_0_stored(
     call_command("keyspace_reindex", verbosity=0, stdout=io.StringIO())
     items.get(x=value).save()
     assert items.get().x == items.get(x=value).x == value
+
+
+def old_keys(hook: str, convert: Any, *keys: str, load: Any = None) -> Any:
+    """Store keys as release 0.2.0 did, and return the model whose hook that release ignored."""
+    old = define(x=custom(f.TextField, str)(primary_key=True))
+    old.objects.bulk_create(old(x=key) for key in keys)
+    erase(old, old._storage().schema.fields.key)
+    field = custom(f.TextField, str, load, **{hook: lambda self, value, *_, **__: convert(value)})
+    return define(x=field(primary_key=True))
+
+
+@pytest.mark.parametrize("hook", ["get_db_prep_value", "get_db_prep_save"])
+@pytest.mark.parametrize("convert", [str.lower, lambda text: f"#{text.lower()}"], ids=["normalizing", "irreversible"])
+def test_old_keys_that_a_hook_would_change_are_not_duplicated(
+    hook: str, convert: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("django_keyspace.kv.persistence.storage.PAGE_ROWS", 1)
+    model, moves = old_keys(hook, convert, "1", "Ada", "Bo"), [key_migration._move] * 2
+    with pytest.raises(kv.ModelChanged, match="keyspace_reindex"):
+        model(x="Ada").save()
+    with pytest.raises(CommandError, match="Not ready"):
+        run()
+    with monkeypatch.context() as patch, pytest.raises(IndexError):
+        patch.setattr(key_migration, "_move", lambda *arguments: moves.pop()(*arguments))  # noqa: PLW0108
+        run("--narrow", "x")
+    assert "rounded or cut" in run("--narrow", "x")
+    model(x="Ada").save(force=True)
+    assert records(model) == [{"x": convert(key)} for key in ("1", "Ada", "Bo")] and "nothing to build" in run()
+    assert model.objects.get(x="Ada" if hook == "get_db_prep_value" else convert("Ada")).x == convert("Ada")
+
+
+def test_old_keys_are_not_converted_at_random() -> None:
+    model = old_keys("get_db_prep_save", lambda text: f"{uuid.uuid4()} {text}", "a", load=lambda text: text[-1])
+    for use in (model(x="a").save, lambda: run("--narrow", "x")):
+        with pytest.raises((kv.ModelChanged, CommandError)):
+            use()
+    assert records(model) == [{"x": "a"}]
+
+
+def test_a_lookup_does_not_load_a_visitors_text() -> None:
+    loaded: list[str] = []
+    field = custom(f.TextField, str, lambda text: loaded.append(text) or text.split()[-1], get_db_prep_save=sealed)
+    items = define(x=field()).objects
+    items.create(x="typed")
+    assert items.get(x="typed").x == "typed" and "typed" not in loaded
 
 
 def test_an_index_of_numbers_as_text_is_rebuilt(monkeypatch: pytest.MonkeyPatch) -> None:

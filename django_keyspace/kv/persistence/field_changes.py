@@ -40,11 +40,13 @@ if TYPE_CHECKING:
     from django_keyspace.kv.persistence.storage import Storage
 
 FIELDS_FORMAT: Final = 1
-_PARSED: Final = "@parsed"
-"""The entry of an object that lists the fields whose text was parsed as JSON, and gave text that could be parsed again.
+_DONE: Final = "@parsed"
+"""The entry of an object that lists the fields whose converted value could be converted again, such as parsed JSON text.
 
 It lasts until the field record has the new type, so that a run that was interrupted can be repeated.
 """
+_KEPT_JSON: Final = "@json"
+"""The entry of an object with the scalars that were kept from a JSONField, by field. If it returns, they are not parsed."""
 FILLED, CONVERTED, MOVED, NARROWED, REMOVED = "filled", "converted", "moved", "narrowed", "removed"
 
 
@@ -67,7 +69,7 @@ class Consent(NamedTuple):
 
     Attributes:
         discard: the former fields whose values are deleted.
-        narrow: the fields whose values are rounded or cut.
+        narrow: the fields whose values are rounded or cut, whose None becomes the default, or whose JSON becomes text.
     """
 
     discard: Collection[str] = ()
@@ -243,47 +245,94 @@ class FieldChanges:
         names = self._stored_names
         return {names.get(name, name): value for name, value in data.items()} if names else data
 
+    def with_current_key(self, record: bytes) -> Data:
+        """Return the data of a record, with its key values as saving would store them. That may narrow them."""
+        data = self._storage.current_data(record)
+        for plan in self._meta.key_plans:
+            if self._lacks_conversion(plan, data):
+                saved = plan.stored(plan.loaded(data[plan.name]))
+                data = data | {plan.name: saved, _DONE: [*data.get(_DONE, ()), plan.name]}
+            elif data[plan.name] is not None:
+                data = data | {plan.name: plan.restored(data[plan.name])}
+        return data
+
+    def _lacks_conversion(self, plan: FieldPlan, data: Data) -> bool:
+        """Return True for a key from before 0.3.0 that the field now converts irreversibly, as by hashing it."""
+        is_old = not self.recorded and plan.name in self._meta.key_names and plan.name not in data.get(_DONE, ())
+        return is_old and data.get(plan.name) is not None and plan.lacks_conversion(data[plan.name])
+
     def _migrated(self, data: Data, findings: Findings) -> Data:
         """Return upgraded and renamed data with all the model's fields, each in its current form."""
         new: Data = {} if self._meta.version == 1 else {VERSION_NAME: self._meta.version}
         for name, plan in self._meta.plans.items():
-            value = data.get(name)
             if name not in data:
                 value = plan.stored(plan.stamp()) if plan.is_automatic else self._storage.default(plan)
-            elif type(value) is str and (cast := self._cast(plan, value)) is not value:
-                value = value if name in data.get(_PARSED, ()) else cast
-                if type(value) is str and self._cast(plan, value) is not value:
-                    new.setdefault(_PARSED, []).append(name)
-            if value is None and not plan.field.null:
-                value = self._storage.default(plan) if plan.replaces_none else None
-                if value is None and name not in self._meta.key_names:
-                    raise ModelChanged(f"{plan.label} does not allow None. Give it a default, or null=True.")
-            elif value is not None and (type(value) is not plan.plain or plan.kind is int):
-                value = self._restored(plan, value, findings) if name in data else plan.restored(value)
-            new[name] = value
-        for name in data.keys() - self._present.keys() - {VERSION_NAME, _PARSED}:
+                new[name] = self._for_none(plan) if value is None else plan.restored(value)
+            elif data[name] is None:
+                is_kept = plan.field.null or name in self._meta.key_names or not self._narrows(plan, None, findings)
+                new[name] = None if is_kept else self._for_none(plan)
+            else:
+                new[name] = self._restored(plan, data, new, findings)
+        for name in data.keys() - self._present.keys() - {VERSION_NAME, _DONE, _KEPT_JSON}:
             findings.values[REMOVED, name] += 1
             findings.added |= self._present.keys() - data.keys()
             if name not in findings.consent.discard:
                 new[name] = data[name]
         return new
 
-    def _cast(self, plan: FieldPlan, text: str) -> Any:
-        if (former := self._former(plan.name)) and former.kind:
-            with contextlib.suppress(ValueError, RecursionError):  # written by the current class, or not JSON
-                return _cast_text(former.kind, plan.kind, text)
-        return text
+    def _for_none(self, plan: FieldPlan) -> Any:
+        if plan.field.null:
+            return None
+        value = self._storage.default(plan) if plan.replaces_none else None
+        if value is None and plan.name not in self._meta.key_names:
+            raise ModelChanged(f"{plan.label} does not allow None. Give it a default, or null=True.")
+        return value
 
-    def _restored(self, plan: FieldPlan, value: Any, findings: Findings) -> Any:
-        restored = plan.restored(value)
-        if _is_same(restored, value) or not plan.narrows(value, restored):
-            return restored
+    def _cast(self, plan: FieldPlan, text: str) -> Any:
+        former = self._former(plan.name)
+        return _cast_text(former.kind, plan.kind, text) if former and former.kind else text
+
+    def _restored(self, plan: FieldPlan, data: Data, marks: Data, findings: Findings) -> Any:
+        """Return a field's value in its current form, or as it is if narrowing it lacks consent. Adds to the marks."""
+        name, value, former = plan.name, data[plan.name], self._former(plan.name)
+        was_json = _is_same(data.get(_KEPT_JSON, {}).get(name), value) or (former and former.kind == Json.__name__)
+        is_done = name in data.get(_DONE, ())
+        if self._lacks_conversion(plan, data):
+            if plan.stored(plan.loaded(value)) != plan.stored(plan.loaded(value)):
+                raise ModelChanged(f"{plan.label} cannot be a key: it stores a value differently each time.")
+            self._narrows(plan, value, findings)
+            findings.has_marks = True  # moving the object converts the key
+        elif is_done and not self.recorded:
+            marks.setdefault(_DONE, []).append(name)
+        elif type(value) is str and (cast := self._cast(plan, value)) is not value:
+            value = value if is_done or was_json else cast
+            if type(value) is str and self._cast(plan, value) is not value:
+                marks.setdefault(_DONE, []).append(name)
+        is_current = value is None or (type(value) is plan.plain and plan.kind is not int)
+        restored = value if is_current else plan.restored(value)
+        is_same = _is_same(restored, value)
+        if was_json and plan.kind is not Json and not isinstance(value, dict | list):
+            is_ambiguous = type(value) is str and _cast_text(str.__name__, Json, value) is not value
+            if (is_ambiguous or not is_same) and not self._narrows(plan, value, findings):
+                marks.setdefault(_KEPT_JSON, {})[name] = value
+                return value
+        elif not is_same and plan.narrows(value, restored) and not self._narrows(plan, value, findings):
+            return value
+        return self._for_none(plan) if restored is None else restored
+
+    def _narrows(self, plan: FieldPlan, value: Any, findings: Findings) -> bool:
+        """Count a value that would change irreversibly. Returns True if it may. Raises ModelChanged if it cannot stay."""
         findings.values[NARROWED, plan.name] += 1
         if plan.name in findings.consent.narrow:
-            return restored
+            return True
         if plan.name in self._meta.key_names:
-            raise ModelChanged(f"Its key has to be rounded or cut. Pass --narrow {plan.name} to allow that.")
-        return value
+            raise ModelChanged(f"Its key has to change irreversibly. Pass --narrow {plan.name} to allow that.")
+        if value is None and any(index.unique and plan in index.plans for index in self._meta.indexes.values()):
+            raise ModelChanged(
+                f"{plan.label} is in a unique index, and no longer allows None. Pass --narrow {plan.name} to store its "
+                "default, or give it null=True."
+            )
+        return False
 
     def _convert(self, record: bytes, findings: Findings) -> Data | None:
         """Return what to store instead of a record, or None if it can stay. Counts the changes."""
@@ -292,7 +341,7 @@ class FieldChanges:
             return None
         upgraded = self._storage._upgraded(stored)
         new = self._migrated(data := self.renamed(upgraded), findings)
-        findings.has_marks |= _PARSED in new
+        findings.has_marks |= _DONE in new
         if new.keys() == stored.keys() and all(_is_same(value, stored[name]) for name, value in new.items()):
             return None
         findings.values.update((MOVED, old) for old in upgraded.keys() & self._new_names.keys())
@@ -350,9 +399,10 @@ def _is_same(one: object, other: object) -> bool:
 
 def _cast_text(old_kind: str, kind: type, text: str) -> Any:
     """Convert stored text whose meaning depends on the type that its field had."""
-    if kind is Json and old_kind != Json.__name__:
-        return json.loads(text)
-    if kind is str and old_kind == datetime.datetime.__name__:
-        moment = datetime.datetime.fromisoformat(text)
-        return text_of(moment) if moment.isoformat() == text else text
+    with contextlib.suppress(ValueError, RecursionError):  # written by the current class, or not JSON
+        if kind is Json and old_kind != Json.__name__:
+            return json.loads(text)
+        if kind is str and old_kind == datetime.datetime.__name__:
+            moment = datetime.datetime.fromisoformat(text)
+            return text_of(moment) if moment.isoformat() == text else text
     return text

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import DamagedStore, InvalidArgument, KeyTooLong
 from django_keyspace.kv.errors import ModelChanged
+from django_keyspace.kv.field_hooks import DATABASE_HOOKS, overrides
 from django_keyspace.kv.persistence.indexed_writes import ENTRY_TAG, UNSET, Writer
 from django_keyspace.kv.persistence.key_layout import Index
 from django_keyspace.kv.records import Data
@@ -98,7 +99,7 @@ def _examine(storage: Storage, key: bytes, record: bytes) -> tuple[list[Drift], 
         if not _has_key(storage, data, key):
             return [Drift(MISPLACED, "", key, b"")], {}
         storage.instance(record)
-        if storage.unfilled(record) or _without_none(storage, data) != data:
+        if storage.unfilled(record):
             return [Drift(UNFILLED, "", key, b"")], storage.entries(data, key)
         for plan in (plan for index in meta.indexes.values() if index.unique for plan in index.plans):
             if data[plan.name] is None:
@@ -115,12 +116,6 @@ def _has_key(storage: Storage, data: Data, key: bytes) -> bool:
     except UNUSABLE as error:
         reraise_interrupt(error)
         return False
-
-
-def _without_none(storage: Storage, data: Data) -> Data:
-    """Return data with defaults in the fields that are no longer null."""
-    plans = [plan for name, plan in storage.meta.plans.items() if data[name] is None and not plan.field.null]
-    return data | {plan.name: storage.default(plan) for plan in plans if plan.replaces_none}
 
 
 def _inspect_record(storage: Storage, key: bytes) -> Steps[tuple[bytes | None, list[Drift], dict[bytes, bytes | None]]]:
@@ -153,9 +148,7 @@ def mend_object(storage: Storage, key: bytes) -> Steps[list[Drift]]:
             return left
         data = storage.data_of(record)
         if drifts[0].kind == UNFILLED or storage.completed(data) is not data:
-            writer = Writer(
-                storage, lambda key, old, data: data and _without_none(storage, data), tolerates_duplicates=True
-            )
+            writer = Writer(storage, lambda key, old, data: data, tolerates_duplicates=True)
             yield from writer.run([(key, record)])
             continue
         state = yield from storage.schema.for_writing()
@@ -325,15 +318,22 @@ def survey(storage: Storage, indexes: frozenset[str], rows_max: int = SAMPLE_ROW
 
 
 def has_misplaced(storage: Storage) -> Steps[bool]:
-    """Return True if a readable object on the first page is stored under another key than its own."""
-    rows, _ = yield from storage.page(storage.meta.record_prefix, None)
-    for key, record in rows:
-        try:
-            if key != storage.record_key(storage.meta.key_of(storage.current_data(record))):
-                return True
-        except UNUSABLE as error:
-            reraise_interrupt(error)
-    return False
+    """Return True if a readable object is stored under another key than saving would give it.
+
+    The first page decides, unless a release before 0.3.0 has stored keys without the conversions for a database.
+    """
+    meta, fields, last = storage.meta, storage.schema.fields, None
+    reads_all = not fields.recorded and any(overrides(plan.field, *DATABASE_HOOKS) for plan in meta.key_plans)
+    while True:
+        rows, last = yield from storage.page(meta.record_prefix, last)
+        for key, record in rows:
+            try:
+                if key != storage.record_key(meta.key_of(fields.with_current_key(record))):
+                    return True
+            except UNUSABLE as error:
+                reraise_interrupt(error)
+        if last is None or not reads_all:
+            return False
 
 
 def is_empty(storage: Storage) -> Steps[bool]:

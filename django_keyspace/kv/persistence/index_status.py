@@ -120,7 +120,11 @@ class Schema:
         yield from self.fields.refuse_reused_name()
         seen = self._seen
         if seen is None or seen[0] != records or not any(records):
-            seen = self._seen = records, (yield from self._assess(records))
+            state = yield from self._assess(records)
+            # Earlier releases called other hooks.
+            if state.has_key and any(plan.is_custom for plan in self._storage.meta.key_plans):
+                state = state._replace(has_key=not (yield from index_repair.has_misplaced(self._storage)))
+            seen = self._seen = records, state
         self._trusted_until_s = time.monotonic() + TRUSTED_S
         self.known = seen[1]
         return seen
@@ -142,10 +146,7 @@ class Schema:
             ready -= custom - (yield from index_repair.survey(self._storage, custom, rows_max=1)).sound
         unfilled = frozenset(name for name in meta.volatile_names if not layout["filled"].get(name))
         if layout["key"] in (self._key, None):
-            has_key = layout["key"] is not None
-            if has_key and any(plan.is_custom for plan in meta.key_plans):  # earlier releases called other hooks
-                has_key = not (yield from index_repair.has_misplaced(self._storage))
-            return IndexState(ready, unfilled, has_key, layout["verified"])
+            return IndexState(ready, unfilled, layout["key"] is not None, layout["verified"])
         # A renamed field or a new version may give the same keys.
         sample = yield from index_repair.survey(self._storage, frozenset(), rows_max=1)
         return IndexState(

@@ -57,8 +57,7 @@ def check_keys(storage: Storage) -> int:
     """Return the highest automatic id. Raises ModelChanged unless the converted objects have distinct keys."""
     meta, seen, highest_id = storage.meta, set(), 0
     for _, record in _all(storage):
-        data = storage.current_data(record)
-        data |= {plan.name: plan.restored(data[plan.name]) for plan in meta.key_plans if data[plan.name] is not None}
+        data = storage.schema.fields.with_current_key(record)
         values = [plan.column(data[plan.name]) for plan in meta.key_plans]
         if meta.auto_field is not None:
             if values == [None]:
@@ -85,7 +84,7 @@ def _move(storage: Storage, place: bytes) -> Steps[None]:
         return "set", database, key, (RECORD_TAG, 0, payload), storage.expire_of(UNSET, old), "always"
 
     while record := (yield from ops.get(database, place)):
-        data = storage.current_data(record)
+        data = storage.schema.fields.with_current_key(record)
         if meta.auto_field is not None and data[meta.auto_field.name] is None:
             yield from storage.give_ids([data])
         target = storage.record_key(meta.key_of(data))
@@ -97,7 +96,7 @@ def _move(storage: Storage, place: bytes) -> Steps[None]:
                 return
         elif other is None:
             calls.append(("delete", database, place))
-        elif meta.key_of(storage.current_data(other)) == meta.key_of(data):
+        elif meta.key_of(storage.schema.fields.with_current_key(other)) == meta.key_of(data):
             raise _bad_key(storage, [data[name] for name in meta.key_names])
         else:
             calls.append(put(place, payload_of(other), other))

@@ -31,8 +31,8 @@ class Command(KeyspaceCommand):
 
     help = (
         "Update stored objects after a change of a key-value model, as migrate does for tables: store new defaults, convert "
-        "values, build indexes, and move objects to a new key. Values are deleted only with --discard, and rounded or cut "
-        "only with --narrow. The site can keep running, except that a model is unavailable until its objects have their "
+        "values, build indexes, and move objects to a new key. Values are deleted only with --discard, and rounded, cut or "
+        "replaced only with --narrow. The site can keep running, except that a model is unavailable until its objects have their "
         "new key."
     )
     json_help = None
@@ -55,7 +55,7 @@ class Command(KeyspaceCommand):
             action="append",
             default=[],
             metavar="FIELD",
-            help="Round or cut the stored values of a field to fit its new type. May be repeated.",
+            help="Round or cut the stored values of a field to fit its new type, and replace None. May be repeated.",
         )
         parser.add_argument("--dry-run", action="store_true", help="Print what would be done, and change nothing.")
         parser.add_argument("--mark", metavar="FILE", help="Save the progress in this file, and resume from it.")
@@ -138,7 +138,7 @@ class Command(KeyspaceCommand):
             storage.schema.forget()
             time.sleep(2 * index_status.TRUSTED_S)  # until all readers know the new names
         removed = findings.counts(REMOVED)
-        if findings.outdated or is_renaming:
+        if findings.outdated or is_renaming or findings.counts(NARROWED).keys() & consent.narrow:
             losses = [
                 f"deleted the values of {name} ({number:,})"
                 for name, number in removed.items()
@@ -151,7 +151,7 @@ class Command(KeyspaceCommand):
             ]
             done = ", and ".join([f"converted {counted(rewrite(), 'object')}", *losses])
             self.stdout.write(f"{storage.meta.label}: {done}.")
-            move()  # narrowed values may be keys
+            move()  # converted values may be keys
         if not fields.is_current or removed:
             storage._run(fields.store(removed.keys() - set(consent.discard)))
             storage.schema.forget()
@@ -241,7 +241,7 @@ def _kept(storage: Storage, findings: Findings) -> Iterator[str]:
         if name not in consent.narrow:
             yield (
                 f"keeping {counted(number, 'value')} of {name} that its type cannot hold in full. "
-                f"Pass --narrow {name} to round or cut them."
+                f"Pass --narrow {name} to round, cut or replace them."
             )
 
 
