@@ -166,15 +166,6 @@ def _has_text(value: object) -> bool:
     return isinstance(value, str | bytes | bytearray | memoryview)
 
 
-def without_text(value: Any) -> Any:
-    """Return a value of the same shape, with a harmless letter for each text that a visitor may have made up."""
-    if isinstance(value, dict):
-        return dict(map(without_text, value.items()))
-    if isinstance(value, list | tuple | set | frozenset) and _has_text(value):
-        return type(value)(map(without_text, value))
-    return ("a" if isinstance(value, str) else b"a") if _has_text(value) else value
-
-
 def _for_none(hook: Callable[[Any], Any]) -> Any:
     """Call a hook with None, as the ORM does.
 

@@ -53,7 +53,6 @@ from django_keyspace.kv.field_hooks import (
     PYTHON_HOOKS,
     FieldHooks,
     overrides,
-    without_text,
 )
 from django_keyspace.kv.queries.functions import text_of
 from django_keyspace.kv.queries.terms import Json
@@ -296,6 +295,10 @@ class FieldPlan:
             value = self._convert(value)
         return value if value is None or self._refine is None or self.kind in (int, Decimal) else self._refine(value)
 
+    def other_forms(self, value: Any) -> list[Any]:
+        """Return the column values that also count as equal: what only ``get_db_prep_save`` makes, if loading undoes that."""
+        return []
+
     def _convert(self, value: Any, convert: Function | None = None) -> Any:
         if isinstance(value, Promise):
             value = str(value)
@@ -442,8 +445,8 @@ class CustomFieldPlan(FieldPlan):
         if self.kind is object or overrides(field, *PYTHON_HOOKS):
             self._encoding, self.is_ordered = f"{self.kind.__name__} of {type(field).__name__}", True
         # A key has the type that get_prep_value() returns: objects are stored under it.
-        is_key = field in getattr(getattr(getattr(field, "model", None), "_meta", None), "key_fields", ())
-        self._is_untyped = self._declared is object or (is_key and (self.kind is object or self._prepares))
+        self._is_key = field in getattr(getattr(getattr(field, "model", None), "_meta", None), "key_fields", ())
+        self._is_untyped = self._declared is object or (self._is_key and (self.kind is object or self._prepares))
         if not self._is_untyped:
             self.kind = self._declared
 
@@ -519,7 +522,12 @@ class CustomFieldPlan(FieldPlan):
         if not self._hooks.adapts or self._adapted(stored, may_narrow=True) is not stored:
             return False
         value = self.loaded(stored)
-        return self._is_form_of(value, stored) and bool(self.column(self.stored(value)) != self.column(stored))
+        if not self._is_form_of(value, stored):
+            return False
+        saved = self.stored(value)
+        # Release 0.3.0 may have stored it, and hashing a digest again would lose the key.
+        may_be_digest = isinstance(saved, str | bytes) and type(saved) is type(stored) and len(saved) == len(stored)
+        return not may_be_digest and bool(self.column(saved) != self.column(stored))
 
     def _adapted(self, stored: Any, may_narrow: bool = False) -> Any:
         """Return the saved form of a value that was stored before 0.3.0, if both forms load as the same value.
@@ -532,8 +540,10 @@ class CustomFieldPlan(FieldPlan):
             try:
                 value = self._python(stored)
                 if self._is_form_of(value, stored):
-                    saved, repeated = (self._for_column(value, hooks.for_saving) for _ in range(2))
-                    if saved == repeated and (new := _plain_form(saved)) != stored:
+                    # A key must have one form. Other values stay as they are if lookups find them so.
+                    other = hooks.for_saving if self._is_key else hooks.for_lookup
+                    saved = self._for_column(value, hooks.for_saving)
+                    if saved == self._for_column(value, other) and (new := _plain_form(saved)) != stored:
                         again = self._python(new)
                         if again == value or (may_narrow and self._for_column(again, hooks.for_saving) == saved):
                             return new
@@ -556,21 +566,25 @@ class CustomFieldPlan(FieldPlan):
             return None if self.field.null and self.stored(None) is None else self._for_lookup(None)
         return self._convert(value, self._for_lookup)
 
-    def _is_sought_as_saved(self, value: Any) -> bool:
-        """Return True if :meth:`column` replaces the form that lookups would use, as with ``get_db_prep_save`` alone."""
+    def other_forms(self, value: Any) -> list[Any]:
+        if self._hooks.saves and self._prepares and self.kind is not Json:  # release 0.2.0 found these by their values
+            try:
+                return self._saved_forms(value)
+            except Exception as error:  # the hook may refuse, in any way, a value that is only looked up
+                reraise_interrupt(error, lambda: self._saved_forms(value))
+        return []
+
+    def _saved_forms(self, value: Any) -> list[Any]:
         hooks = self._hooks
-        try:
-            sample = without_text(self._python(self._for_saving(value)))
-            sought = _plain_form(self._for_column(sample, hooks.for_lookup))
-        except HOOK_ERRORS as error:
-            reraise_interrupt(error)
-            return False
-        return self._adapted(sought) is not sought
+        saved, sought = (_plain_form(self._for_column(value, each)) for each in (hooks.for_saving, hooks.for_lookup))
+        if saved in (None, sought):
+            return []
+        loaded = self._python(saved)
+        is_alike = not isinstance(sought, int | float) or self._python(sought) == loaded  # text may be unsafe to load
+        return [self.column(saved)] if is_alike and self._is_form_of(loaded, sought) else []
 
     def _for_lookup(self, value: Any) -> Any:
-        hooks = self._hooks
-        is_saved = hooks.saves and self._is_sought_as_saved(value)
-        found = self._for_column(value, hooks.for_saving if is_saved else hooks.for_lookup)
+        found = self._for_column(value, self._hooks.for_lookup)
         is_own_type = self._is_untyped and self.kind is not str
         if is_own_type and self._declared is str and type(found) in (int, float):  # it is loaded from text
             with contextlib.suppress(ModelChanged):

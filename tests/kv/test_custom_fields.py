@@ -385,6 +385,54 @@ def test_old_keys_that_a_hook_would_change_are_not_duplicated(
     assert model.objects.get(x="Ada" if hook == "get_db_prep_value" else convert("Ada")).x == convert("Ada")
 
 
+def test_a_digest_is_not_hashed_again() -> None:
+    """Release 0.3.0 wrote no field record while older objects lacked a field."""
+    model = old_keys("get_db_prep_value", digest := lambda text: f"{hash(text) % 10**8:08}", "old", digest("new"))
+    run("--narrow", "x")
+    assert model.objects.filter(x__in=["old", "new"]).count() == 2
+
+
+@pytest.mark.parametrize("convert", [str.lower, lambda text: f"#{text}" if text[0] == "Z" else text])
+def test_only_the_command_reads_all_old_keys(convert: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("django_keyspace.kv.persistence.storage.PAGE_ROWS", 1)
+    monkeypatch.setattr("django_keyspace.kv.persistence.index_repair.SAMPLE_ROWS", 2)
+    items = old_keys("get_db_prep_value", convert, "1", "2", "Zoe").objects
+    assert items.get(x="1").x == "1"
+    run("--narrow", "x")
+    assert items.get(x="Zoe").x == convert("Zoe")
+
+
+def saving(base: Any, convert: Any, load: Any) -> Any:
+    return custom(base, lambda value: value, load, get_db_prep_save=lambda self, value, connection: convert(value))
+
+
+@pytest.mark.parametrize("option", ["null", "db_index", "primary_key"])
+def test_lookups_match_the_column_although_saving_converts(option: str) -> None:
+    items = define(x=saving(f.IntegerField, lambda number: -number, abs)(**{option: True})).objects
+    items.bulk_create(items.model(x=number) for number in (1, 5))
+    for lookup in ({"x": 5}, {"x": -5}, {"x__in": [5]}, {"x__in": [-5]}, {"x__lt": -3}):
+        assert (items.get(**lookup).x, items.exclude(**lookup).get().x) == (5, 1)
+    assert not items.get_or_create(x=5)[1] and items.get_or_create(x=6)[1]
+
+
+def test_a_lookup_accepts_what_saving_does_not() -> None:
+    def convert(number: int) -> int | None:
+        if number > 9:
+            raise RuntimeError("too large")
+        return number or None
+
+    items = define(x=saving(f.IntegerField, convert, lambda number: number or 0)(null=True)).objects
+    items.create(x=1)
+    assert items.get(x__range=(0, 10)).x == items.get(x__in=[0, 1, 10]).x == 1 and not items.filter(x=10)
+
+
+def test_an_index_of_unconverted_values_stays_right() -> None:
+    define(x=custom(f.IntegerField, int)(db_index=True)).objects.create(x=5)
+    field = saving(f.IntegerField, lambda number: -number, abs)
+    items = define(x=field(db_index=True)).objects
+    assert items.get(x=5).x == items.get(x__gt=3).x == 5
+
+
 def test_old_keys_are_not_converted_at_random() -> None:
     model = old_keys("get_db_prep_save", lambda text: f"{uuid.uuid4()} {text}", "a", load=lambda text: text[-1])
     for use in (model(x="a").save, lambda: run("--narrow", "x")):

@@ -320,19 +320,22 @@ def survey(storage: Storage, indexes: frozenset[str], rows_max: int = SAMPLE_ROW
 def has_misplaced(storage: Storage) -> Steps[bool]:
     """Return True if a readable object is stored under another key than saving would give it.
 
-    The first page decides, unless a release before 0.3.0 has stored keys without the conversions for a database.
+    The first page decides. The sample is larger if a release before 0.3.0 has stored keys without the conversions for a
+    database.
     """
     meta, fields, last = storage.meta, storage.schema.fields, None
-    reads_all = not fields.recorded and any(overrides(plan.field, *DATABASE_HOOKS) for plan in meta.key_plans)
+    is_old = not fields.recorded and any(overrides(plan.field, *DATABASE_HOOKS) for plan in meta.key_plans)
+    rows_left = SAMPLE_ROWS if is_old else 1
     while True:
         rows, last = yield from storage.page(meta.record_prefix, last)
+        rows_left -= len(rows)
         for key, record in rows:
             try:
                 if key != storage.record_key(meta.key_of(fields.with_current_key(record))):
                     return True
             except UNUSABLE as error:
                 reraise_interrupt(error)
-        if last is None or not reads_all:
+        if last is None or rows_left <= 0:
             return False
 
 

@@ -296,6 +296,8 @@ class Resolver:
         if isinstance(value, models.QuerySet):
             read = django_internals.subquery_reader(value, single=lookup != "in")
             return Subquery(read, partial(self._with_results, left, lookup), (left,))
+        if lookup == "exact" and self._other_forms(left, value):
+            lookup, value = "in", [value]
         if lookup == "isnull":
             if type(value) is not bool:
                 raise _wrong_value(left, lookup, value, "True or False")
@@ -312,7 +314,9 @@ class Resolver:
             items = [item for item in _listed(left, lookup, value) if item is not None]
             if any(map(is_expression, items)):
                 return joined(*(self._compared(left, "exact", item) for item in items), any_of=True)
-            value = ValueSet(each for item in items if (each := self._prepared(left, lookup, item)) is not None)
+            forms = [self._prepared(left, lookup, item) for item in items]
+            forms += [each for item in items for each in self._other_forms(left, item)]
+            value = ValueSet(each for each in forms if each is not None)
             if not value:
                 return NOTHING
         elif is_expression(value):
@@ -339,6 +343,10 @@ class Resolver:
             return Constant(None) if not values or values[0] is None else self._compared(left, lookup, values[0])
         test = self._compared(left, lookup, values)
         return joined(test, Constant(None), any_of=True) if None in values else test
+
+    def _other_forms(self, left: Term, value: Any) -> list[Any]:
+        plan = self._plan(left)
+        return plan.other_forms(value) if plan.is_custom and value is not None and not is_expression(value) else []
 
     def _prepared(self, left: Term, lookup: str, value: Any) -> Any:
         if value is None:

@@ -127,12 +127,12 @@ class Command(KeyspaceCommand):
                 storage._run(fields.rewrite(rows, consent)) for rows in self._pages(storage, "Converted", options)
             )
 
-        def move() -> None:
+        def move(is_needed: bool = False) -> None:
             storage.schema.forget()
-            if not storage._run(storage.schema.read())[1].has_key:
+            if not storage._run(storage.schema.read())[1].has_key or is_needed:
                 key_migration.move_objects(storage)
 
-        move()
+        move(any(name in storage.meta.key_names for name in findings.counts(NARROWED)))  # the sample may lack them
         storage._run(storage.schema.agree())  # first: a missing field record is a reason to verify indexes
         if is_renaming := storage._run(fields.switch_names(findings)):
             storage.schema.forget()
